@@ -15,9 +15,10 @@
 cluster: quorate
 
 # The nodes, with their ports for Redis clients, peers, HTTP (health and metrics), Sentinel clients
-# (optional) and cluster-mode clients (optional). Nodes with different lists reject each other. Once a
-# node has data, the ids are fixed; hosts and ports may change. Behind NAT, add the addresses at which
-# clients reach each node, such as `advertise: { host: db.example.com, client: 17001 }`.
+# (optional) and cluster-mode clients (optional). A cluster forms only from equal lists. Afterwards,
+# nodes can join and leave (docs/operating/scaling.md). `zone: NAME` spreads replicas over failure
+# domains. Behind NAT, add the addresses at which clients reach each node, such as
+# `advertise: { host: db.example.com, client: 17001 }`.
 nodes:
   - { id: 1, host: 127.0.0.1, client: 7001, peer: 7101, http: 7201, sentinel: 7301, cluster_client: 7401 }
   - { id: 2, host: 127.0.0.1, client: 7002, peer: 7102, http: 7202, sentinel: 7302, cluster_client: 7402 }
@@ -104,6 +105,11 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #                           # more data than this, the log grows to once or twice the data size
 #   retain: 16MiB           # log kept in memory (four times as much on followers) for replicas that
 #                           # lag briefly; older entries are read from disk
+
+# Moves of replicas between nodes. To change these in a running cluster, run `admin apply`.
+# moves:
+#   rate: 64MiB             # bytes per second that a node copies to one other node
+#   rebuild_after: 300s     # time after which the replicas of a dead node are rebuilt elsewhere
 
 # Worker threads per node. The default is the number of cores minus one, and at least one.
 # threads: 1

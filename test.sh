@@ -74,6 +74,7 @@ simulation() {
     first=$(git ls-files --stage src crates tests/simulation | cksum)
     cargo simulate verify --first "${first% *}"
     cargo simulate search --first "${first% *}" --seeds 400 --seconds 180
+    cargo simulate search --first "${first% *}" --seeds 200 --seconds 120 --resize
 }
 
 # Stable Rust ships the sanitizer's runtime, but accepts the flag only with RUSTC_BOOTSTRAP. An explicit

@@ -71,6 +71,7 @@
 
 pub mod bucket;
 pub mod budgets;
+mod catalog;
 pub mod console;
 pub mod coordinator;
 pub mod dispatch;
@@ -82,6 +83,8 @@ mod interval;
 mod layout;
 pub mod link;
 pub mod lock_manager;
+pub mod map_store;
+pub mod maps;
 pub mod memory_alarm;
 pub mod messages;
 pub mod metrics;

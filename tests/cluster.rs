@@ -78,6 +78,8 @@ mod info;
 mod liveness;
 #[path = "cluster/load.rs"]
 mod load;
+#[path = "cluster/membership.rs"]
+mod membership;
 #[path = "cluster/metrics.rs"]
 mod metrics;
 #[path = "cluster/migrate.rs"]

@@ -7,6 +7,7 @@ mod access;
 mod commit_timer;
 mod leader_history;
 mod linger;
+mod membership;
 mod memory;
 mod quorum;
 mod replication;
@@ -30,8 +31,8 @@ use crate::actors::messages::bucket::{
     AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, Connect, CutOff, DeliverMessages,
     DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions, Granted, HandOver,
     Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, PubSubAck, Raft,
-    Rejoin, ReplicaGenerations, ResolveReplicas, RunHttpCommand, Serve, SetMetrics, SetReadiness,
-    SetSettings, SetStats, SnapshotEvent, Wake,
+    ResolveReplicas, RunHttpCommand, Serve, SetMetrics, SetReadiness, SetSettings, SetStats,
+    SnapshotEvent, Wake,
 };
 use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
@@ -245,7 +246,7 @@ impl Bucket {
         }
         send_raft_messages(&router, &mut out.raft);
         for member in out.members.drain(..) {
-            if let Some(link) = router.links.get(&member.node()) {
+            if let Some(link) = router.link(member.node()) {
                 link.do_send(Seen(member.generation()));
             }
         }
@@ -308,7 +309,7 @@ fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, 
         }
     }
     for (node, part) in parts {
-        if let Some(peer) = router.peers.get(&node) {
+        if let Some(peer) = router.peer(node) {
             peer.do_send(SendPacket(Packet::Raft(part)));
         }
     }
@@ -496,31 +497,11 @@ impl Handler<SnapshotEvent> for Bucket {
     }
 }
 
-impl Handler<ReplicaGenerations> for Bucket {
-    type Result = ();
-
-    fn handle(
-        &mut self,
-        ReplicaGenerations(node, generations): ReplicaGenerations,
-        _: &mut Context<Self>,
-    ) {
-        self.core.record_generations(node, &generations);
-    }
-}
-
 impl Handler<BumpIncarnation> for Bucket {
     type Result = ();
 
     fn handle(&mut self, BumpIncarnation(incarnation): BumpIncarnation, _: &mut Context<Self>) {
         self.core.bump_incarnation(incarnation);
-    }
-}
-
-impl Handler<Rejoin> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, Rejoin(partitions): Rejoin, _: &mut Context<Self>) {
-        partitions.into_iter().for_each(|partition| self.core.place(partition));
     }
 }
 
@@ -624,8 +605,7 @@ impl Handler<NodeUp> for Bucket {
             worker.on_node_up(&hello);
         }
         // The node may have been disconnected when these leaders were elected.
-        let Some(link) =
-            self.worker.as_ref().and_then(|worker| worker.router.links.get(&hello.node))
+        let Some(link) = self.worker.as_ref().and_then(|worker| worker.router.link(hello.node))
         else {
             return;
         };
@@ -647,7 +627,13 @@ impl Handler<NodeDown> for Bucket {
             self.core.leader_died(down.node, now);
         }
         if let Some(worker) = &self.worker {
-            worker.on_node_down(down.node, down.ended.is_some(), down.dead);
+            // The link to a removed node closes after the map has arrived.
+            let is_removed = worker.router.map().removed.contains(&down.node);
+            worker.on_node_down(
+                down.node,
+                down.ended.is_some() || is_removed,
+                down.dead || is_removed,
+            );
         }
     }
 }

@@ -6,14 +6,13 @@ mod workload;
 pub use self::workload::Wire;
 
 use self::workload::WorkloadSource;
+use crate::actors::messages::bucket::SetMap;
 use crate::actors::messages::console::{ConsoleReceived, LinkChanged, Occurred, Sampled, ShowView};
-use crate::actors::messages::link::LinkAddress;
-use crate::actors::messages::peer::SendPacket;
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_cluster::placement::Placement;
 use quorate_cluster::slots::SlotRanges;
-use quorate_cluster::topology::Placement;
 use quorate_config::{Config, Mode, Node, Service};
 use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::recorder::Recorder;
@@ -21,7 +20,7 @@ use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequ
 use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
 use quorate_console::workload::NodeWorkload;
 use quorate_wire::Packet;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The maximum number of requests that wait for a round. Further requests fail.
@@ -31,7 +30,6 @@ const WAITING_MAX: usize = CONNECTIONS_MAX;
 #[derive(Debug)]
 pub struct Console {
     layout: ClusterLayout,
-    peers: BTreeMap<NodeId, LinkAddress>,
     clock: fn() -> Now,
     started: Now,
     recorder: Recorder,
@@ -43,17 +41,10 @@ pub struct Console {
 
 impl Console {
     /// Creates the actor for node `own`.
-    pub fn new(
-        config: &Config,
-        own: NodeId,
-        placement: &Placement,
-        peers: BTreeMap<NodeId, LinkAddress>,
-        clock: fn() -> Now,
-    ) -> Console {
+    pub fn new(config: &Config, own: NodeId, placement: &Placement, clock: fn() -> Now) -> Console {
         let started = clock();
         Console {
             layout: layout(config, own, placement),
-            peers,
             clock,
             started,
             recorder: Recorder::new(own.0, started.wall.0),
@@ -109,8 +100,8 @@ impl Console {
 
     /// Sends a message to a node's Console, which may be this one.
     fn send(&self, to: NodeId, message: ConsoleMessage, ctx: &mut Context<Self>) {
-        match self.peers.get(&to) {
-            Some(peer) => peer.do_send(SendPacket(Packet::Console(message))),
+        match self.workload.router.as_ref().filter(|router| router.node != to) {
+            Some(router) => router.send_to_link(to, Packet::Console(message)),
             None => ctx.notify(ConsoleReceived(to, message)),
         }
     }
@@ -161,12 +152,21 @@ fn layout(config: &Config, own: NodeId, placement: &Placement) -> ClusterLayout 
         own: own.0,
         nodes: config.nodes().iter().map(addresses).collect(),
         partitions: (0..config.groups()).map(PartitionId).filter(is_first).map(partition).collect(),
-        tables: super::layout::layout(config),
+        tables: super::layout::layout(config, placement),
     }
 }
 
 impl Actor for Console {
     type Context = Context<Self>;
+}
+
+impl Handler<SetMap> for Console {
+    type Result = ();
+
+    fn handle(&mut self, SetMap { map, placement, config }: SetMap, _: &mut Context<Self>) {
+        self.layout = layout(&config, NodeId(self.layout.own), &placement);
+        self.collector.set_nodes(&map.members.keys().map(|node| node.0).collect());
+    }
 }
 
 impl Handler<ShowView> for Console {

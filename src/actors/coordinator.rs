@@ -1,10 +1,12 @@
 //! The Coordinator: runs the transactions of one worker thread's clients. The first worker's
 //! Coordinator also runs the startup barrier ([`Startup`]).
 
+mod connector;
 mod interactive;
 mod replicas;
 mod startup;
 
+pub use self::connector::Connector;
 pub use self::replicas::{LoggedReplica, ReplicaFactory, Replicas};
 pub use self::startup::Startup;
 
@@ -12,7 +14,7 @@ use super::drained::run_when_drained;
 use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::messages::bucket::BumpIncarnation;
+use crate::actors::messages::bucket::{BumpIncarnation, SetMap};
 use crate::actors::messages::coordinator::{
     Begin, BlockingAttempt, ForCoordinator, ForStartup, LeaderElected, NodeBusy, NodeDown,
     NodeSuspected, NodeUp, Observe, Report, Start, TxnEvent,
@@ -231,6 +233,17 @@ impl Handler<BumpIncarnation> for Coordinator {
 
     fn handle(&mut self, BumpIncarnation(incarnation): BumpIncarnation, _: &mut Context<Self>) {
         self.transactions.bump_incarnation(incarnation);
+    }
+}
+
+impl Handler<SetMap> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, SetMap { map, placement, .. }: SetMap, ctx: &mut Context<Self>) {
+        self.transactions.set_placement(placement);
+        if let Some(startup) = &mut self.startup {
+            startup.set_map(&map, ctx);
+        }
     }
 }
 

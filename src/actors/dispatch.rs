@@ -32,7 +32,7 @@ pub struct Dispatch {
 impl Dispatch {
     /// Queues a message for a partition's leader, local or remote.
     pub fn to_partition(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
-        if to.index() >= router.topology.placement().len() {
+        if to.index() >= router.topology.partition_count() {
             return;
         }
         self.to_replica(router, router.leader(to), to, message);
@@ -55,7 +55,8 @@ impl Dispatch {
     /// Queues a message for the local replica of a partition. If this node has no replica, the
     /// message is dropped, not forwarded.
     pub fn to_partition_here(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
-        if let Some(bucket) = router.placed.get(to.index()).copied().flatten() {
+        if to.index() < router.topology.partition_count() {
+            let bucket = router.bucket_of(to);
             self.buckets.entry(bucket).or_default().push((to, message));
         }
     }
@@ -99,7 +100,7 @@ impl Dispatch {
             self.peers.entry(node).or_default().push(Packet::Wake(waiters));
         }
         while let Some((node, packets)) = self.peers.pop_first() {
-            if let Some(peer) = router.peers.get(&node) {
+            if let Some(peer) = router.peer(node) {
                 peer.do_send(SendPackets(packets));
             }
         }

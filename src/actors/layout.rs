@@ -1,11 +1,12 @@
-//! The configured replicas of each table, in the form that the health assessment needs.
+//! The replicas of each table, in the form that the health assessment needs.
 
 use quorate_base::ids::PartitionId;
+use quorate_cluster::placement::Placement;
 use quorate_config::{Config, Durability, Mode};
 use quorate_console::health::{ReplicaPlace, ReplicationKind, TableLayout};
 
 /// Returns the layout of all tables. Tables with the same class and quorums share an entry.
-pub(super) fn layout(config: &Config) -> Vec<TableLayout> {
+pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout> {
     let mut layouts: Vec<(usize, TableLayout)> = Vec::new();
     for table in config.tables() {
         let class = config.class_of_table(table.index);
@@ -25,7 +26,7 @@ pub(super) fn layout(config: &Config) -> Vec<TableLayout> {
                     tables: vec![table.index.into()],
                     kind,
                     is_on_disk: table.class.of_keys().durability != Durability::None,
-                    ranges: ids.map(|id| replicas(config, id)).collect(),
+                    ranges: ids.map(|id| replicas(config, placement, id)).collect(),
                 };
                 layouts.push((class, layout));
             }
@@ -35,9 +36,9 @@ pub(super) fn layout(config: &Config) -> Vec<TableLayout> {
 }
 
 /// Returns all replicas of a partition's keys.
-fn replicas(config: &Config, id: PartitionId) -> Vec<ReplicaPlace> {
+fn replicas(config: &Config, placement: &Placement, id: PartitionId) -> Vec<ReplicaPlace> {
     let places = std::iter::once(id).chain(config.peer_partitions(id)).flat_map(|id| {
-        let nodes = config.replicas_of(id).into_iter();
+        let nodes = placement.replicas(id).iter();
         nodes.map(move |node| ReplicaPlace { partition: id.0, node: node.0 })
     });
     places.collect()

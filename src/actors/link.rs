@@ -15,6 +15,7 @@
 
 mod handshake;
 mod inbound;
+mod join;
 mod notify;
 mod round_trips;
 
@@ -23,14 +24,13 @@ use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::link::{
-    DataChange, DataEvent, Seen, SetClusterId, SetIncarnation, UpdateHello,
+    DataChange, DataEvent, Retire, Seen, SetAddresses, SetClusterId, SetIncarnation, UpdateHello,
 };
-use crate::actors::messages::peer::{LinkEvent, SendPacket};
+use crate::actors::messages::peer::{LinkEvent, PeerAddress, SendPacket};
 use crate::actors::router::Router;
 use crate::actors::wal_writer as disk;
 use crate::net::connection::{Closed, Connection, Established};
-use crate::net::credentials::LatestCredentials;
-use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
+use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, SpawnHandle};
 use quorate_base::ids::{Elapsed, LastSeen, NodeId, Now};
 use quorate_cluster::link::{self, Link, LinkEffect, LinkMessage, StreamId};
 use quorate_wire::Packet;
@@ -43,25 +43,29 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub use crate::actors::messages::link::Address;
 pub use handshake::{UNAUTHENTICATED_MAX, accept};
+pub use join::request_join;
 
-/// The peer address of a node, and the credentials for dialling it.
-#[derive(Clone, Debug)]
-pub struct Address {
-    /// The host.
-    pub host: String,
-    /// The port.
-    pub port: u16,
-    /// This node's certificates and secrets.
-    pub credentials: LatestCredentials,
-}
+/// How long the Peers of a removed node keep answering requests that were routed to them earlier.
+const RETIRE_DELAY: Duration = Duration::from_secs(1);
 
 /// The actor for the link to one other node.
 #[derive(Debug)]
 pub struct PeerLink {
     other: NodeId,
-    address: Address,
+    /// The addresses at which the other node may listen. Dials try them in turn.
+    addresses: Vec<Address>,
+    /// The address of the latest dial, and of the latest link.
+    dialled: Option<Address>,
+    linked: Option<Address>,
+    /// The number of dials since the last link.
+    dials: usize,
     link: Link,
+    /// Each worker's Peer for the other node.
+    peers: Vec<PeerAddress>,
+    /// Whether the other node has been removed from the cluster.
+    is_retired: bool,
     /// The link's pending effects.
     effects: Vec<LinkEffect>,
     /// Whether the Peers of a lost link are still disconnecting. All effects wait meanwhile, because
@@ -100,19 +104,24 @@ pub struct PeerLink {
 pub struct Wire(pub Arc<Router>);
 
 impl PeerLink {
-    /// Creates the actor for the link to node `other`.
+    /// Creates the actor for a link. `addresses` must not be empty.
     pub fn new(
-        other: NodeId,
-        address: Address,
+        addresses: Vec<Address>,
         link: Link,
+        peers: Vec<PeerAddress>,
         queue_max: usize,
         clock: fn() -> Now,
         failpoint: Failpoint,
     ) -> PeerLink {
         PeerLink {
-            other,
-            address,
+            other: link.other(),
+            addresses,
+            dialled: None,
+            linked: None,
+            dials: 0,
             link,
+            peers,
+            is_retired: false,
             effects: Vec::new(),
             is_disconnecting: false,
             number: 0,
@@ -155,6 +164,7 @@ impl PeerLink {
     fn apply_effect(&mut self, effect: LinkEffect, router: &Arc<Router>, ctx: &mut Context<Self>) {
         let other = self.other;
         match effect {
+            LinkEffect::Dial if self.is_retired => {}
             LinkEffect::Dial => self.dial(ctx),
             LinkEffect::Retry(after_ms) => {
                 ctx.run_later(Duration::from_millis(after_ms), |link, ctx| link.tick(ctx));
@@ -237,6 +247,18 @@ impl PeerLink {
         self.apply_effects(ctx);
         if self.link.is_suspected() {
             self.peers().for_each(|peer| drop(peer.try_send(LinkEvent::Suspected)));
+        }
+        if self.is_retired
+            && self.link.is_final()
+            && self.effects.is_empty()
+            && !self.is_disconnecting
+        {
+            let peers = std::mem::take(&mut self.peers);
+            actix_rt::spawn(async move {
+                tokio::time::sleep(RETIRE_DELAY).await;
+                peers.iter().for_each(|peer| peer.do_send(LinkEvent::Retired));
+            });
+            ctx.stop();
         }
     }
 
@@ -328,6 +350,25 @@ impl Handler<Seen> for PeerLink {
 
     fn handle(&mut self, Seen(generation): Seen, ctx: &mut Context<Self>) {
         self.record_generation(generation, ctx);
+    }
+}
+
+impl Handler<SetAddresses> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, SetAddresses(addresses): SetAddresses, _: &mut Context<Self>) {
+        self.addresses = addresses;
+    }
+}
+
+impl Handler<Retire> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
+        self.is_retired = true;
+        let now = self.now_ms();
+        self.link.close(now, &mut self.effects);
+        self.apply_effects(ctx);
     }
 }
 

@@ -152,9 +152,8 @@ impl LockManager {
             match effect {
                 LockEffect::Grant { partition, ticket } => {
                     self.waits.end(ticket);
-                    if let Some(Some(placed)) = router.placed.get(partition.index()) {
-                        router.buckets[*placed].do_send(bucket::Granted { partition, ticket });
-                    }
+                    router.buckets[router.bucket_of(partition)]
+                        .do_send(bucket::Granted { partition, ticket });
                 }
                 LockEffect::Wound { txn } => {
                     dispatch.to_coordinator(router, txn.node, ToCoordinator::Wound { txn });

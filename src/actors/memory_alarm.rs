@@ -18,7 +18,6 @@
 use super::env::NodeEnv;
 use super::node_memory::NodeMemory;
 use super::router::Router;
-use crate::actors::messages::peer::SendPacket;
 use quorate_base::eviction::AlarmScope;
 use quorate_batch::admission::MemoryPressure;
 use quorate_config::Config;
@@ -67,7 +66,7 @@ pub(super) async fn monitor(
         available => available / 100 * percent,
     };
     let sample = || (env.usage)().map_or(0, |usage| usage.resident);
-    let is_replicated = config.classes().iter().any(|class| class.replicas > 1);
+    let is_replicated = || router.config().classes().iter().any(|class| class.replicas > 1);
     let (alarm, mut was_raised, mut next_release) = (&router.memory_alarm, false, 0);
     let (mut ceiling, started) = (MemoryCeiling::default(), (env.clock)().mono);
     let mut after_release = 0;
@@ -111,11 +110,8 @@ pub(super) async fn monitor(
                 );
             }
             // Other nodes need not stop for memory that this node's clients hold in buffers.
-            if is_replicated && memory.total() as u64 >= resident / 3 {
-                router
-                    .links
-                    .values()
-                    .for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory(scope))));
+            if is_replicated() && memory.total() as u64 >= resident / 3 {
+                router.broadcast(&Packet::LowMemory(scope));
             }
         }
         if std::mem::replace(&mut was_raised, alarm.is_raised(mono)) && !was_raised {

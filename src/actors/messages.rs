@@ -38,6 +38,7 @@ pub mod coordinator;
 pub mod execute;
 pub mod link;
 pub mod lock_manager;
+pub mod map_store;
 pub mod metrics;
 pub mod peer;
 pub mod report;

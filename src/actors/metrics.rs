@@ -31,6 +31,7 @@ use actix::{
 };
 use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES};
 use quorate_cluster::barrier::Readiness;
+use quorate_cluster::map::Member;
 use quorate_cluster::slots::SlotRanges;
 use quorate_commands::spec;
 use quorate_commands::stats::{
@@ -367,15 +368,10 @@ impl Metrics {
 
     fn partitions(&self) -> Vec<PartitionInfo> {
         let slot_ranges = SlotRanges::new(self.config.partitions());
+        let placement = self.router.topology.placement();
         let stats = |id: PartitionId| {
             let (slots, leader) = (slot_ranges.slots_of(id), self.router.leader(id));
-            let others = self
-                .router
-                .topology
-                .placement()
-                .replicas(id)
-                .iter()
-                .filter(|node| **node != leader);
+            let others = placement.replicas(id).iter().filter(|node| **node != leader);
             PartitionInfo {
                 slots: (*slots.start(), *slots.end()),
                 leader: leader.0,
@@ -491,6 +487,7 @@ impl Metrics {
                 Readiness::Waiting(nodes) => Some(nodes.iter().map(|node| node.0).collect()),
             },
             is_stopping: self.is_stopping,
+            is_drained: self.router.map().members.get(&self.own.id).is_some_and(Member::is_drained),
             lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
@@ -528,7 +525,8 @@ impl Metrics {
             "full": details.is_full,
             "alarm": self.router.memory_alarm.is_raised(now.mono),
         });
-        let never_connected = self.router.peers.keys().filter(|node| !details.met.contains(node));
+        let map = self.router.map();
+        let never_connected = self.router.other_nodes().filter(|node| !details.met.contains(node));
         json!({
             "cluster": self.config.cluster(),
             "cluster_id": details.cluster_id.map(|id| id.to_string()),
@@ -536,7 +534,9 @@ impl Metrics {
             "version": env!("CARGO_PKG_VERSION"),
             "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
             "memory": memory,
-            "layout": layout(&self.config),
+            "layout": layout(&self.config, &map.placement),
+            "map": *map,
+            "shared_settings": self.config.shared_settings(),
             "never_connected": never_connected.map(|node| node.0).collect::<Vec<_>>(),
             "incarnation": self.incarnation.0,
             "formed": *readiness == Readiness::Formed,
@@ -625,7 +625,8 @@ fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -
         (Some(_), Some(_)) => None,
         // A node without a replica is not notified when the leader loses its quorum.
         (Some(_), None) => {
-            let replicas = router.topology.placement().replicas(id);
+            let placement = router.topology.placement();
+            let replicas = placement.replicas(id);
             let near = replicas.iter().filter(|node| !is_away(**node)).count();
             (near <= replicas.len() / 2).then(|| "most of its replicas are unreachable".into())
         }
@@ -743,8 +744,16 @@ async fn collect(
     if let Some(disk) = &disk {
         details.timings.wal_sync = disk.sync_durations.borrow().clone();
     }
-    for (node, link) in &router.links {
-        details.timings.round_trips.insert(*node, link.send(ObserveRoundTrips).await.ok()?);
+    for (node, link) in router.links() {
+        // The link of a removed node may have stopped meanwhile.
+        details
+            .timings
+            .round_trips
+            .extend(link.send(ObserveRoundTrips).await.map(|trips| (node, trips)));
+    }
+    let map = router.map();
+    for nodes in [&mut details.met, &mut details.unreachable, &mut details.suspected] {
+        nodes.retain(|node| map.members.contains_key(node));
     }
     let mut startup = None;
     for worker in router.workers.iter() {
@@ -796,6 +805,7 @@ impl Handler<Collect> for Metrics {
     type Result = ResponseFuture<CollectedSample>;
 
     fn handle(&mut self, _: Collect, _: &mut Context<Self>) -> Self::Result {
+        self.config = self.router.config();
         let connected = self.connected.load(Ordering::Relaxed) as u64;
         let refused = [&self.refused.clients, &self.refused.unauthenticated]
             .map(|count| count.load(Ordering::Relaxed) as u64);

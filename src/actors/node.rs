@@ -1,5 +1,6 @@
 //! A running node: its threads, actors and listeners, and its shutdown sequence.
 
+mod join;
 mod listeners;
 mod start;
 
@@ -87,6 +88,7 @@ impl Node {
     /// The peer port stays open until the process exits, because peers treat a refused connection
     /// as evidence that the process is gone.
     pub async fn stop(self, cluster_stays_up: bool) {
+        let cluster_stays_up = cluster_stays_up && self.router.has_peers();
         self.metrics.do_send(metrics::Stopping);
         self.router.notify_sentinel(AvailabilityEvent::Stopping);
         if cluster_stays_up && self.router.sentinel.is_some() {

@@ -29,7 +29,7 @@ use crate::actors::messages::peer::{Disconnect, LinkEvent, NewLink, SendPacket, 
 use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection};
 use actix::fut::{ActorFutureExt, WrapFuture};
-use actix::{Actor, Addr, Context, Handler, Message, ResponseActFuture};
+use actix::{Actor, ActorContext, Addr, Context, Handler, Message, ResponseActFuture};
 use quorate_base::ids::{NodeId, Now};
 use quorate_batch::Batch;
 use quorate_cluster::link::{Epoch, InputState, StallDetector};
@@ -159,7 +159,7 @@ impl Peer {
     }
 
     fn report(&self, change: DataChange) {
-        if let Some(link) = self.router.as_ref().and_then(|router| router.links.get(&self.other)) {
+        if let Some(link) = self.router.as_ref().and_then(|router| router.link(self.other)) {
             link.do_send(DataEvent(self.link, change));
         }
     }
@@ -229,7 +229,7 @@ impl Peer {
     fn relay(&self, packet: &Packet) {
         let Some(router) = &self.router else { return };
         let Some(relayed) = Relayed::of(packet, |id| router.is_replicated(id)) else { return };
-        for (_, peer) in router.peers.iter().filter(|(id, _)| **id != self.other) {
+        for (_, peer) in router.peers().iter().filter(|(id, _)| *id != self.other) {
             peer.do_send(SendPacket(Packet::Relay(self.other, relayed.clone())));
         }
     }
@@ -281,8 +281,9 @@ impl Handler<Wire> for Peer {
 impl Handler<LinkEvent> for Peer {
     type Result = ();
 
-    fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
+    fn handle(&mut self, event: LinkEvent, ctx: &mut Context<Self>) {
         match event {
+            LinkEvent::Retired => ctx.stop(),
             LinkEvent::Up(link) => self.on_up(link),
             LinkEvent::Attach(index, socket) => {
                 let is_awaited =

@@ -1,10 +1,13 @@
 //! Startup recovery: opens the data directory, and rebuilds the partitions from snapshots and the
 //! log.
 
-use crate::actors::coordinator::LoggedReplica;
+use crate::actors::coordinator::{LoggedReplica, ReplicaFactory};
+use crate::actors::maps::{self, new_placement};
+use crate::actors::wal_writer::Stop;
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
-use quorate_cluster::topology::Placement;
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::placement::Placement;
 use quorate_commands::Redis;
 use quorate_config::{Config, Durability};
 use quorate_consensus::{
@@ -17,7 +20,7 @@ use quorate_partition::replica::Replica;
 use quorate_partition::snapshot::Restorer;
 use quorate_store::tables::KeyHasher;
 use quorate_sys::memory::release_free_memory;
-use quorate_wal::directory::PLACEMENT;
+use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT};
 use quorate_wal::reserve;
 use quorate_wal::{
     Directory, Disk, GroupLog, Identity, NodeDisk, Options, ReadOnlyDisk, Records, SegmentLog,
@@ -41,8 +44,10 @@ const REPLAY_BYTES: usize = 1 << 20;
 pub struct RecoveredState {
     /// The data directory, locked by this process.
     pub directory: Directory,
-    /// The assignment of replicas to nodes.
-    pub placement: Arc<Placement>,
+    /// The node's latest cluster map.
+    pub map: Arc<ClusterMap>,
+    /// Whether the map was read from the directory, rather than derived from the configuration.
+    pub is_map_stored: bool,
     /// The log, ready for appends.
     pub log: SegmentLog,
     /// The snapshot files in the data directory.
@@ -88,8 +93,12 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     let owner = owner(config, node);
     let mut directory =
         Directory::open(NodeDisk, &config.data_dir(node), owner.clone(), &layout(config))?;
-    let placement = Arc::new(stored_placement(config, node, directory.placement())?);
+    let (map, is_map_stored) = load_map(config, node, directory.placement())?;
+    let (placement, held) =
+        (&map.placement, held_replicas(config, node, &directory, &map, is_map_stored)?);
+    directory.set_held(held.clone())?;
     let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
+    snapshots.remove_all(|id| !held.contains_key(&id))?;
     let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
     let options = Options {
@@ -97,12 +106,13 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
         step_bytes: STEP_BYTES.min(timing.segment),
         retain_bytes: timing.retain,
         long_bytes: timing.snapshot_after + timing.retain,
-        direct: relaxed(config, &placement, node).next().is_none(),
+        direct: config.classes().iter().all(|class| class.durability != Durability::Interval),
         newest: directory.segment(),
         synced: Some(directory.synced_file()),
         ..Options::new(owner)
     };
-    let (mut log, found) = SegmentLog::open(NodeDisk, &directory.log_dir(), options)?;
+    let (mut log, mut found) = SegmentLog::open(NodeDisk, &directory.log_dir(), options)?;
+    drop_remains(&held, &mut found.groups, &mut log)?;
     check_snapshots(&latest, &found.groups, &directory.snapshots_dir())?;
     record_snapshots(&latest, &found.groups, &mut log)?;
     latest.iter().for_each(|(id, snapshot)| log.set_snapshot_size(*id, snapshot.bytes));
@@ -127,10 +137,12 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
         let replicas = replicas.map(term).collect::<Result<Vec<_>>>()?;
         directory.rename_writers(replicas, clock.0 / 1000)?;
     }
-    let incarnation = directory.mark_running(boot, clock, unsynced(config, &placement, node))?;
+    let incarnation =
+        directory.mark_running(boot, clock, unsynced(config, placement, node, &held))?;
     Ok(RecoveredState {
         directory,
-        placement,
+        map: Arc::new(map),
+        is_map_stored,
         log,
         snapshots,
         incarnation,
@@ -172,7 +184,9 @@ pub fn plan_new_cluster(
         synced: Some(directory.synced_file()),
         ..Options::new(owner)
     };
-    let groups = SegmentLog::read_contents(&disk, &directory.log_dir(), &options, progress)?.groups;
+    let mut groups =
+        SegmentLog::read_contents(&disk, &directory.log_dir(), &options, progress)?.groups;
+    groups.retain(|id, _| directory.held().is_none_or(|held| held.contains_key(id)));
     check_snapshots(&latest, &groups, &directory.snapshots_dir())?;
     plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)
 }
@@ -230,21 +244,22 @@ fn plan_forced_replicas<D: Disk + Clone>(
         let problem = format!("node {node} was never part of a formed cluster");
         return Err(Error::Directory(problem));
     }
-    let placement = stored_placement(config, node, directory.placement())?;
-    let logged = (0..config.groups()).map(PartitionId).filter(|id| {
-        let replicas = placement.replicas(*id);
-        is_logged(config.class_of(*id).durability) && replicas.contains(&node) && replicas.len() > 1
+    let (map, is_stored) = load_map(config, node, directory.placement())?;
+    let mut held = held_replicas(config, node, directory, &map, is_stored)?;
+    // A replica that is still being copied may have no data, and a single replica needs no quorum.
+    held.retain(|id, _| {
+        map.placement.replicas(*id).contains(&node) && map.placement.is_replicated(*id)
     });
     let mut all = Vec::new();
-    for id in logged {
+    for (id, held) in held {
         let log = groups.remove(&id).unwrap_or_default();
         let snapshot = match latest.get(&id) {
             Some(snapshot) => Some(meta_of(&snapshots.read(snapshot)?)?),
             None => None,
         };
-        let generation = directory.replica_of(id);
+        let replica = describe(directory, id, held);
         let setup =
-            setup(config, &placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
+            setup(config, &map.placement, node, &replica, Incarnation(0), KeyHasher::new(0));
         let recovered = RecoveredGroup {
             state: log.state.map(Into::into),
             snapshot,
@@ -276,22 +291,96 @@ pub fn open_record(
     Ok((directory, incarnation))
 }
 
-/// Checks that the node's data directory matches the configuration, without changing it. Returns
-/// whether a running node has locked the directory.
+/// Checks that the node's data directory matches the configuration, without changing it. Returns the
+/// directory's state, and the map with which the node would start.
 ///
 /// # Errors
 /// The errors of [`open`] that do not require reading the log or the snapshots.
-pub fn check(config: &Config, node: NodeId) -> Result<bool> {
+pub fn check(config: &Config, node: NodeId) -> Result<(Inspection, ClusterMap)> {
     let path = config.data_dir(node);
     let found = Directory::inspect(&NodeDisk, &path, owner(config, node), &layout(config))?;
-    stored_placement(config, node, found.placement.as_deref())?;
-    Ok(found.is_in_use)
+    let (map, _) = load_map(config, node, found.placement.as_deref())?;
+    Ok((found, map))
 }
 
-/// Returns the replica placement of a new cluster.
-pub fn new_placement(config: &Config) -> Placement {
-    let partitions = (0..config.groups()).map(PartitionId);
-    Placement::new(partitions.map(|id| config.replicas_of(id)).collect())
+/// Returns the map in a node's data directory, and true. If there is none, returns the cluster's first
+/// map, and false. `placement` is the first placement that the directory records.
+fn load_map(config: &Config, node: NodeId, placement: Option<&str>) -> Result<(ClusterMap, bool)> {
+    let Some(map) = maps::read(config, node)? else {
+        return Ok((maps::first(config, stored_placement(config, node, placement)?), false));
+    };
+    let is_movable = config.classes().iter().map(|class| class.is_movable());
+    if map.members.contains_key(&node)
+        && map.placement.len() == usize::from(config.groups())
+        && map.classes.iter().map(|class| class.is_movable).eq(is_movable)
+    {
+        return Ok((map, true));
+    }
+    let problem =
+        "the map belongs to another node, or has other tables than the configuration".into();
+    Err(Error::Corrupt(Corrupt { file: config.data_dir(node).join(MAP), offset: 0, problem }))
+}
+
+/// Returns the replicas in a data directory. A directory that records none holds the node's founding
+/// replicas, or nothing if the node is joining.
+fn held_replicas<D: Disk>(
+    config: &Config,
+    node: NodeId,
+    directory: &Directory<D>,
+    map: &ClusterMap,
+    is_map_stored: bool,
+) -> Result<BTreeMap<PartitionId, HeldReplica>> {
+    let founding = |id: PartitionId| {
+        // A replica of an eventual table is alone in its group, under each of its generations.
+        let first = if config.class_of(id).is_eventual() { directory.replica_of(id) } else { 1 };
+        let founders = map.placement.replicas(id).iter().map(|node| ReplicaId::new(*node, first));
+        (id, HeldReplica { since: 0, founders: founders.collect() })
+    };
+    let logged =
+        map.placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
+    let is_founder = directory.is_ready() || directory.is_formed();
+    match directory.held().filter(|_| is_founder) {
+        Some(held) if is_map_stored || *held == logged.clone().map(founding).collect() => {
+            Ok(held.clone())
+        }
+        // The first map would make the node delete the replicas that it has received since.
+        Some(_) => {
+            let file = config.data_dir(node).join(MAP);
+            Err(Error::Corrupt(Corrupt { file, offset: 0, problem: "the file is missing".into() }))
+        }
+        None => Ok(logged.filter(|_| is_founder || !is_map_stored).map(founding).collect()),
+    }
+}
+
+/// Describes a replica in a data directory.
+fn describe<D: Disk>(
+    directory: &Directory<D>,
+    id: PartitionId,
+    held: HeldReplica,
+) -> LoggedReplica {
+    let writers = directory.writers().iter().filter(|writer| writer.copy == id);
+    LoggedReplica {
+        id,
+        held,
+        generation: directory.replica_of(id),
+        writer: writers.map(|writer| writer.number).max().unwrap_or(0),
+        may_have_lost_writes: directory.unverified().contains(&id),
+    }
+}
+
+/// Removes the log records of deleted replicas. They remain if the node crashed during the deletion.
+fn drop_remains(
+    held: &BTreeMap<PartitionId, HeldReplica>,
+    groups: &mut BTreeMap<PartitionId, GroupLog>,
+    log: &mut SegmentLog,
+) -> Result<()> {
+    let mut records = Records::default();
+    for (id, group) in groups.extract_if(.., |id, _| !held.contains_key(id)) {
+        if group != GroupLog::default() || log.next_index(id) > 1 {
+            records.dropped(id);
+        }
+    }
+    log.write(&records).and_then(|()| log.sync())
 }
 
 /// Returns the layout settings that the data directory records. The placement is written only to a
@@ -434,7 +523,7 @@ pub fn restore<D: Disk>(
 }
 
 impl RecoveredState {
-    /// Rebuilds a partition from its snapshot and log, and places it in `bucket`. The log is applied
+    /// Rebuilds a replica from its snapshot and log, and places it in `bucket`. The log is applied
     /// up to its checkpoint, so only its last entries remain in memory.
     ///
     /// # Errors
@@ -443,10 +532,11 @@ impl RecoveredState {
         &mut self,
         bucket: &mut Bucket<Redis>,
         config: &Config,
-        id: PartitionId,
+        logged: &LoggedReplica,
         node: NodeId,
         hasher: KeyHasher,
     ) -> Result<()> {
+        let (id, incarnation) = (logged.id, self.incarnation);
         let latest = self.latest.remove(&id);
         let restored = match &latest {
             Some(snapshot) => Some(restore(config, self.snapshots.read(snapshot)?, id, hasher)?),
@@ -460,15 +550,14 @@ impl RecoveredState {
 
         let invalid =
             |reason: String| Error::Config(format!("partition {id} cannot be recovered: {reason}"));
-        let (generation, incarnation) = (self.directory.replica_of(id), self.incarnation);
-        let setup = setup(config, &self.placement, id, node, generation, incarnation, hasher);
+        let setup = setup(config, &self.map.placement, node, logged, incarnation, hasher);
         let state = self.groups.remove(&id).and_then(|log| log.state).map(Into::into);
         let mut recovered = RecoveredGroup { state, snapshot, ..RecoveredGroup::default() };
         let group = Group::new(&setup, recovered.clone(), 0).map_err(invalid)?;
         bucket.place(Partition::replicated(id, node, incarnation, replica, group));
 
         // If a majority has lost its unsynced entries, the group may overwrite committed ones.
-        let checkpoint = if self.may_have_lost_writes(id) { 0 } else { recovered.checkpoint() };
+        let checkpoint = if logged.may_have_lost_writes { 0 } else { recovered.checkpoint() };
         while recovered.applied() < checkpoint {
             let next = recovered.applied() + 1;
             let chunk =
@@ -487,31 +576,10 @@ impl RecoveredState {
         Ok(())
     }
 
-    /// Returns whether other nodes may rely on writes that this replica lost in a machine crash.
-    fn may_have_lost_writes(&self, id: PartitionId) -> bool {
-        self.directory.unverified().contains(&id) && self.placement.is_replicated(id)
-    }
-
-    /// Describes the recovered replica of a partition, which Bucket `bucket` holds on `node`.
-    pub fn logged_replica(
-        &self,
-        config: &Config,
-        id: PartitionId,
-        bucket: usize,
-        node: NodeId,
-    ) -> LoggedReplica {
-        let mut others = self.placement.replicas(id).to_vec();
-        others.retain(|other| *other != node);
-        let writers = self.directory.writers().iter().filter(|writer| writer.copy == id);
-        let writer = writers.map(|writer| writer.number).max().unwrap_or(0);
-        LoggedReplica {
-            writer: config.class_of(id).is_eventual().then_some(writer),
-            id,
-            bucket,
-            generation: self.directory.replica_of(id),
-            may_have_lost_writes: self.may_have_lost_writes(id),
-            others,
-        }
+    /// Returns the replicas in the data directory.
+    pub fn replicas(&self) -> Vec<LoggedReplica> {
+        let held = self.directory.held().into_iter().flatten();
+        held.map(|(id, held)| describe(&self.directory, *id, held.clone())).collect()
     }
 
     /// Logs a summary of the recovery. Call this after all partitions have been rebuilt.
@@ -538,69 +606,82 @@ impl RecoveredState {
     }
 }
 
-/// Creates a partition with an empty replica of the given generation.
-///
-/// # Errors
-/// When the raft group cannot be created, which no valid configuration causes.
-pub fn empty_partition(
-    config: &Config,
-    placement: &Placement,
-    id: PartitionId,
-    node: NodeId,
-    generation: u32,
-    incarnation: Incarnation,
-    hasher: KeyHasher,
-) -> Result<Partition<Redis>> {
-    if !placement.is_replicated(id) && !config.class_of(id).is_eventual() {
-        log::error!(target: "log", "partition {id} had its only replica on the lost disk");
+/// The inputs for creating this node's replicas while it runs.
+pub struct Factory {
+    /// The node's configuration.
+    pub config: Arc<Config>,
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's incarnation at startup.
+    pub incarnation: Incarnation,
+    /// The hash function for keys.
+    pub hasher: KeyHasher,
+    /// The function that stops the node.
+    pub stop: Stop,
+}
+
+impl ReplicaFactory for Factory {
+    fn is_logged(&self, id: PartitionId) -> bool {
+        is_logged(self.config.class_of(id).durability)
     }
-    let setup = setup(config, placement, id, node, generation, incarnation, hasher);
-    let group = Group::new(&setup, RecoveredGroup::default(), 0)
-        .map_err(|reason| Error::Config(format!("cannot create partition {id}: {reason}")))?;
-    Ok(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group))
+
+    fn setup(&self, replica: &LoggedReplica, placement: &Placement) -> GroupConfig {
+        setup(&self.config, placement, self.node, replica, self.incarnation, self.hasher)
+    }
+
+    fn create(&self, replica: &LoggedReplica, placement: &Placement) -> Option<Partition<Redis>> {
+        let id = replica.id;
+        if !replica.held.founders.is_empty() && !self.config.class_of(id).is_eventual() {
+            log::error!(target: "log", "partition {id} had its only replica on the lost disk");
+        }
+        let group = Group::new(&self.setup(replica, placement), RecoveredGroup::default(), 0);
+        let group =
+            group.map_err(|reason| (self.stop)(&format!("cannot create partition {id}: {reason}")));
+        let replica = Replica::new(id, self.hasher);
+        Some(Partition::replicated(id, self.node, self.incarnation, replica, group.ok()?))
+    }
 }
 
-/// Returns the partitions in which the node acknowledges writes before syncing them.
-fn relaxed<'a>(
-    config: &'a Config,
-    placement: &'a Placement,
-    node: NodeId,
-) -> impl Iterator<Item = PartitionId> + 'a {
-    let is_relaxed = |id: &PartitionId| config.class_of(*id).durability == Durability::Interval;
-    placement.held_by(node).filter(is_relaxed)
-}
-
-/// Returns the replicated partitions in which the node acknowledges writes before syncing them.
-/// Other nodes rely on these acknowledgements, so the replicas become unverified after a machine
-/// crash.
-fn unsynced<'a>(
-    config: &'a Config,
-    placement: &'a Placement,
-    node: NodeId,
-) -> impl Iterator<Item = PartitionId> + 'a {
-    relaxed(config, placement, node).filter(|id| placement.is_replicated(*id))
-}
-
-/// Returns the raft setup of a partition's replica on `node`, in the given generation.
-pub fn setup(
+/// Returns the partitions in which other nodes may rely on writes that this node acknowledged before
+/// syncing them. These replicas become unverified after a machine crash.
+///
+/// Smaller groups and replicas that are still being copied have synced every entry that another node
+/// depends on.
+fn unsynced(
     config: &Config,
     placement: &Placement,
-    id: PartitionId,
     node: NodeId,
-    generation: u32,
+    held: &BTreeMap<PartitionId, HeldReplica>,
+) -> Vec<PartitionId> {
+    let is_unsynced = |id: &PartitionId| {
+        let replicas = placement.replicas(*id);
+        config.class_of(*id).durability == Durability::Interval
+            && replicas.len() >= 3
+            && replicas.contains(&node)
+    };
+    held.keys().copied().filter(is_unsynced).collect()
+}
+
+/// Returns the raft setup of a replica on `node`.
+fn setup(
+    config: &Config,
+    placement: &Placement,
+    node: NodeId,
+    replica: &LoggedReplica,
     incarnation: Incarnation,
     hasher: KeyHasher,
 ) -> GroupConfig {
-    let replicas = placement.replicas(id);
-    // A sole replica needs no new generation, because no other node relies on its state. The
-    // exception is a replica of an eventual table, whose writes other replicas have received.
-    let is_copy = config.class_of(id).is_eventual();
-    let generation = if replicas.len() == 1 && !is_copy { 1 } else { generation };
-    let first = if is_copy { generation } else { 1 };
-    let voters = replicas.iter().map(|node| ReplicaId::new(*node, first)).collect();
+    let (id, voters) = (replica.id, replica.held.founders.clone());
+    // A group that starts again on one node must exceed the terms of the lost group. An eventual
+    // table's replica has no need to, because it never moves.
+    let first_term = match voters[..] {
+        [only] if only.generation() > 1 && !config.class_of(id).is_eventual() => only.generation(),
+        _ => 0,
+    };
     let seed = [incarnation.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
-    let mut setup = GroupConfig::new(ReplicaId::new(node, generation), voters, hasher.hash(&seed));
-    setup.partition = id;
+    let mut setup =
+        GroupConfig::new(ReplicaId::new(node, replica.generation), voters, hasher.hash(&seed));
+    (setup.partition, setup.first_term) = (id, first_term.into());
     let timing = config.replication;
     setup.tick_ms = (timing.heartbeat.as_millis() as u64 / HEARTBEAT_TICKS as u64).max(1);
     setup.heartbeat_ticks = HEARTBEAT_TICKS;
@@ -610,15 +691,18 @@ pub fn setup(
     setup
 }
 
-/// Divides a node-wide byte limit evenly among the node's logged partitions.
+/// Divides a node-wide byte limit evenly among the node's logged partitions. A node that has fewer
+/// than its share is expected to receive it.
 pub fn per_partition_limit(
     config: &Config,
     placement: &Placement,
     node: NodeId,
     bytes: u64,
 ) -> u64 {
-    let logged = placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
-    bytes / (logged.count() as u64).max(1)
+    let logged = || placement.iter().filter(|(id, _)| is_logged(config.class_of(*id).durability));
+    let held = logged().filter(|(id, _)| placement.holds(*id, node)).count();
+    let share = logged().map(|(_, one)| one.replicas.len()).sum::<usize>() / config.nodes().len();
+    bytes / held.max(share).max(1) as u64
 }
 
 /// Returns whether partitions with this durability have a log.

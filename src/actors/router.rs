@@ -2,40 +2,44 @@
 //!
 //! Each worker thread has a router, which leads to that worker's own Coordinator, LockManager and
 //! Peers. Actors on other threads use the first worker's. Callers route by partition id and need not
-//! know whether the destination is a local Bucket or the Peer of another node. The addresses are
-//! fixed. Replica placement and current leaders come from the [`Topology`], which changes at run
-//! time.
+//! know whether the destination is a local Bucket or the Peer of another node. Replica
+//! placement and current leaders come from the [`Topology`]. It changes at run time, as do the cluster
+//! map and the [other nodes](remotes).
 
+mod remotes;
+
+use self::remotes::Remotes;
 use crate::actors::messages::Accepts;
 use crate::actors::messages::bucket;
 use crate::actors::messages::bucket::{
-    ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy,
+    ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy, SetMap,
 };
 use crate::actors::messages::console::ConsoleAddress;
 use crate::actors::messages::coordinator::{self, CoordinatorAddress};
 use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
-use crate::actors::messages::link::LinkAddress;
 use crate::actors::messages::lock_manager::{self, LockManagerAddress};
-use crate::actors::messages::peer::{PeerAddress, SendPacket};
+use crate::actors::messages::map_store::MapStoreAddress;
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::actors::messages::users::UserStoreAddress;
 use crate::actors::node_memory::MemoryAlarm;
 use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
+use quorate_cluster::map::ClusterMap;
 use quorate_cluster::topology::Topology;
+use quorate_config::Config;
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_pubsub::worker_bit;
 use quorate_txn::protocol::ToLocks;
 use quorate_wire::{Packet, PacketBounds};
 use smallvec::SmallVec;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
@@ -51,18 +55,21 @@ pub struct Router {
     pub buckets: Vec<BucketAddress>,
     /// The other actors of each worker.
     pub workers: Arc<[WorkerActors]>,
-    /// The index of the Bucket that holds each partition, or `None` if this node has no replica.
-    pub placed: Vec<Option<usize>>,
+    /// The index of this router's worker.
+    worker: usize,
+    /// The index of the Bucket of each partition, whether or not this node has a replica.
+    placed: Arc<[u16]>,
+    /// The latest map that the node has persisted, and its configuration under that map.
+    map: Arc<ArcSwap<(Arc<ClusterMap>, Arc<Config>)>>,
+    remotes: Arc<ArcSwap<Remotes>>,
     /// The logical partitions of eventual tables. Their ids follow the ids of all raft groups.
     shared: Arc<[SharedPartition]>,
-    /// This worker's Peer for each other node.
-    pub peers: BTreeMap<NodeId, PeerAddress>,
     /// This worker's Coordinator.
     pub coordinator: CoordinatorAddress,
     /// This worker's lock manager.
     locks: LockManagerAddress,
-    /// The link to each other node. It carries the packets that concern the whole node.
-    pub links: BTreeMap<NodeId, LinkAddress>,
+    /// This node's copy of the cluster map.
+    pub map_store: MapStoreAddress,
     /// This node's user store.
     pub users: UserStoreAddress,
     /// This node's WAL writer, if the node has a log.
@@ -79,11 +86,8 @@ pub struct Router {
     pub is_disk_stalled: Arc<AtomicBool>,
     /// The number of times that a partition's route has moved to another leader.
     pub leader_changes: Arc<AtomicU64>,
-    /// The ids of all nodes, sorted.
-    nodes: Vec<NodeId>,
-    /// The index into `destinations` of each other node's Peer, by node id.
-    of_node: Vec<usize>,
-    destinations: Vec<Recipient<Execute>>,
+    /// The Buckets, which are the first destinations. The Peers follow them.
+    local: Vec<Recipient<Execute>>,
 }
 
 /// The actors that share a worker thread with a Bucket.
@@ -93,8 +97,6 @@ pub struct WorkerActors {
     pub coordinator: CoordinatorAddress,
     /// The lock manager of the Bucket's partitions.
     pub locks: LockManagerAddress,
-    /// The Peer for each other node.
-    pub peers: BTreeMap<NodeId, PeerAddress>,
 }
 
 /// A logical partition of eventual tables: one id that any of its replicas can serve.
@@ -124,55 +126,69 @@ async fn await_acks(ack: Acks) {
     }
 }
 
+/// The addresses of a node's actors, apart from those that lead to other nodes.
+#[derive(Debug)]
+pub struct LocalActors {
+    /// The Buckets, by worker.
+    pub buckets: Vec<BucketAddress>,
+    /// The other actors of each worker.
+    pub workers: Vec<WorkerActors>,
+    /// The UserStore.
+    pub users: UserStoreAddress,
+    /// The MapStore.
+    pub map_store: MapStoreAddress,
+    /// The WAL writer and the snapshot store, if the node has a log.
+    pub disk: Option<(Addr<WalWriter>, SnapshotStoreAddress)>,
+    /// The Sentinel actor, if any node has a Sentinel port.
+    pub sentinel: Option<Addr<Sentinel>>,
+    /// The Console.
+    pub console: ConsoleAddress,
+}
+
+/// Returns the index of the Bucket that holds a partition, if the node has a replica.
+///
+/// Nodes with equally many Buckets use the same index, so raft messages arrive on the thread that
+/// handles them. The index is also the same in each storage class, so a logical partition of eventual
+/// tables belongs to the Bucket of its replica.
+pub fn bucket_index(config: &Config, partition: PartitionId, buckets: usize) -> usize {
+    usize::from(partition.0 % config.partitions()) % buckets
+}
+
 impl Router {
-    /// Creates the first worker's router. `shared` lists the replicas of each logical partition of
-    /// eventual tables.
-    #[allow(clippy::too_many_arguments, reason = "one argument per kind of actor address")]
+    /// Creates the first worker's router, without other nodes. `config` results from `map`.
     pub fn new(
         node: NodeId,
         topology: Arc<Topology>,
-        shared: Vec<Vec<PartitionId>>,
-        buckets: Vec<BucketAddress>,
-        mut placed: Vec<Option<usize>>,
-        workers: Vec<WorkerActors>,
-        links: BTreeMap<NodeId, LinkAddress>,
-        users: UserStoreAddress,
-        disk: Option<(Addr<WalWriter>, SnapshotStoreAddress)>,
-        sentinel: Option<Addr<Sentinel>>,
-        console: ConsoleAddress,
+        (map, config): (Arc<ClusterMap>, Arc<Config>),
+        LocalActors { buckets, workers, users, map_store, disk, sentinel, console }: LocalActors,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
-        let mut nodes: Vec<NodeId> = links.keys().copied().chain([node]).collect();
-        nodes.sort_unstable();
-        let mut of_node = vec![0; nodes.last().map_or(0, |last| usize::from(last.0)) + 1];
-        for (destination, id) in (buckets.len()..).zip(links.keys()) {
-            of_node[usize::from(id.0)] = destination;
-        }
-        let shared: Arc<[SharedPartition]> = shared
-            .into_iter()
-            .enumerate()
-            .map(|(number, replicas)| {
-                placed.push(replicas.iter().find_map(|copy| placed[copy.index()]));
-                let home = |copy: &PartitionId| topology.placement().preferred(*copy);
-                let nodes: Vec<NodeId> = replicas.iter().filter_map(home).collect();
-                let own = nodes.iter().position(|home| *home == node);
-                // Spread the nodes that have no replica over the different replicas.
-                let selected = own.unwrap_or(number + usize::from(node.0));
-                SharedPartition { nodes, selected: AtomicUsize::new(selected) }
-            })
-            .collect();
-        let WorkerActors { coordinator, locks, peers } = workers[0].clone();
-        let router = Router {
+        let share = |(number, replicas): (usize, Vec<PartitionId>)| {
+            let homes = replicas.into_iter().filter_map(|copy| map.placement.preferred(copy));
+            let nodes: Vec<NodeId> = homes.collect();
+            let own = nodes.iter().position(|home| *home == node);
+            // Spread the nodes that have no replica over the different replicas.
+            let selected = own.unwrap_or(number + usize::from(node.0));
+            SharedPartition { nodes, selected: AtomicUsize::new(selected) }
+        };
+        let shared: Arc<[SharedPartition]> =
+            config.virtual_partition_replicas().into_iter().enumerate().map(share).collect();
+        let ids = (0..topology.partition_count() + shared.len()).map(|id| PartitionId(id as u16));
+        let WorkerActors { coordinator, locks } = workers[0].clone();
+        Arc::new(Router {
             node,
             topology,
             shared,
+            worker: 0,
+            placed: ids.map(|id| bucket_index(&config, id, buckets.len()) as u16).collect(),
+            map: Arc::new(ArcSwap::from_pointee((map, config))),
+            remotes: Arc::default(),
+            local: buckets.iter().map(|bucket| bucket.recipient()).collect(),
             buckets,
             workers: workers.into(),
-            placed,
-            peers,
             coordinator,
             locks,
-            links,
+            map_store,
             users,
             log,
             snapshot_store,
@@ -181,19 +197,58 @@ impl Router {
             memory_alarm: Arc::default(),
             is_disk_stalled: Arc::default(),
             leader_changes: Arc::default(),
-            nodes,
-            of_node,
-            destinations: Vec::new(),
-        };
-        router.for_worker(0)
+        })
     }
 
     /// Returns the router of a worker thread.
     pub fn for_worker(&self, worker: usize) -> Arc<Router> {
-        let WorkerActors { coordinator, locks, peers } = self.workers[worker].clone();
-        let buckets = self.buckets.iter().map(|bucket| bucket.recipient());
-        let destinations = buckets.chain(peers.values().map(|peer| peer.recipient())).collect();
-        Arc::new(Router { coordinator, locks, peers, destinations, ..self.clone() })
+        let WorkerActors { coordinator, locks } = self.workers[worker].clone();
+        Arc::new(Router { worker, coordinator, locks, ..self.clone() })
+    }
+
+    /// Returns the latest cluster map that the node has persisted.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.map.load().0.clone()
+    }
+
+    /// Returns the other members of the cluster.
+    pub fn other_nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let others = self.map().members.keys().copied().filter(|node| *node != self.node).collect();
+        Vec::into_iter(others)
+    }
+
+    /// Returns the node's configuration at startup, with the nodes and replica counts of the map.
+    pub fn config(&self) -> Arc<Config> {
+        self.map.load().1.clone()
+    }
+
+    /// Puts a persisted map into force, and passes it to the actors that keep state derived from it.
+    pub fn set_map(&self, map: &Arc<ClusterMap>, config: Config) {
+        let (placement, config) = (Arc::new(map.placement.clone()), Arc::new(config));
+        self.map.store(Arc::new((map.clone(), config.clone())));
+        self.topology.set_placement(placement.clone());
+        let message = SetMap { map: map.clone(), placement, config };
+        // The first Coordinator connects to new nodes, which the other actors must know by then.
+        self.buckets.iter().for_each(|bucket| bucket.do_send(message.clone()));
+        self.sentinel.iter().for_each(|sentinel| sentinel.do_send(message.clone()));
+        self.users.do_send(message.clone());
+        self.console.do_send(message.clone());
+        self.coordinators().for_each(|coordinator| coordinator.do_send(message.clone()));
+    }
+
+    /// Returns the index of the Bucket that holds a partition if this node has a replica. The
+    /// partition must exist.
+    #[inline]
+    pub fn bucket_of(&self, partition: PartitionId) -> usize {
+        self.placed[partition.index()].into()
+    }
+
+    /// Returns whether this node holds or receives a replica of a partition.
+    pub fn holds(&self, partition: PartitionId) -> bool {
+        match self.shared(partition) {
+            Some(shared) => shared.nodes.contains(&self.node),
+            None => self.topology.placement().holds(partition, self.node),
+        }
     }
 
     /// Returns the first worker's Coordinator, which also runs the startup barrier.
@@ -206,29 +261,15 @@ impl Router {
         self.workers.iter().map(|worker| &worker.coordinator)
     }
 
-    /// Returns the Peers that carry published messages and the acknowledgements of subscription
-    /// updates: the first worker's. Client tracking needs the invalidations of all workers to arrive
-    /// before the acknowledgement that follows them.
-    pub fn pubsub_peers(&self) -> &BTreeMap<NodeId, PeerAddress> {
-        &self.workers[0].peers
-    }
-
-    /// Sends a packet that concerns the whole node to all other nodes.
-    pub fn broadcast(&self, packet: &Packet) {
-        self.links.values().for_each(|link| link.do_send(SendPacket(packet.clone())));
-    }
-
     /// Validates a packet from another node.
     ///
     /// # Errors
     /// A log message that describes the invalid value.
     #[inline]
-    pub fn check(&self, from: NodeId, packet: &Packet) -> Result<(), String> {
+    pub fn check(&self, packet: &Packet) -> Result<(), String> {
         packet.check(&PacketBounds {
-            from,
-            placement: self.topology.placement(),
+            partitions: self.topology.partition_count(),
             virtual_partitions: self.shared.len(),
-            nodes: &self.nodes,
         })
     }
 
@@ -243,7 +284,7 @@ impl Router {
     }
 
     fn shared(&self, partition: PartitionId) -> Option<&SharedPartition> {
-        self.shared.get(partition.index().checked_sub(self.topology.placement().len())?)
+        self.shared.get(partition.index().checked_sub(self.topology.partition_count())?)
     }
 
     /// Returns whether a partition has several replicas, so that another node can take over after a
@@ -271,26 +312,24 @@ impl Router {
         }
     }
 
-    /// Returns the number of destinations: local Buckets plus Peers.
+    /// Returns the number of destinations: local Buckets plus Peers. It never decreases.
     pub fn destinations(&self) -> usize {
-        self.destinations.len()
+        self.local.len() + self.remotes.load().slots.len()
     }
 
     /// Returns the destination index of every partition, in order of partition id.
     pub fn routes(&self) -> impl Iterator<Item = u16> {
-        let all = self.topology.placement().len() + self.shared.len();
+        let all = self.topology.partition_count() + self.shared.len();
         (0..all as u16).map(|id| self.route(PartitionId(id)) as u16)
     }
 
     /// Returns the index of the destination for a partition's operations: the local Bucket if this
-    /// node leads the partition, and otherwise the leader's Peer.
+    /// node leads the partition, and otherwise the leader's Peer. If this node's map lacks the
+    /// leader, the local Bucket rejects the operations, and they are retried.
     #[inline]
     pub fn route(&self, partition: PartitionId) -> usize {
-        let leader = self.leader(partition);
-        match self.placed[partition.index()] {
-            Some(bucket) if leader == self.node => bucket,
-            _ => self.of_node[usize::from(leader.0)],
-        }
+        let position = self.remotes.load().positions.get(&self.leader(partition)).copied();
+        position.map_or(self.bucket_of(partition), |position| self.local.len() + position)
     }
 
     /// Sends a batch to a destination, with an empty buffer for its replies. The mailbox stays
@@ -304,7 +343,14 @@ impl Router {
     ) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
         let answer = ReplyTo::Session(answer);
-        self.destinations[destination].do_send(Execute { batch, replies, answer });
+        let execute = Execute { batch, replies, answer };
+        match destination.checked_sub(self.local.len()) {
+            None => self.local[destination].do_send(execute),
+            Some(position) => match self.remotes.load().slots.get(position) {
+                Some(Some(remote)) => remote.peers[self.worker].do_send(execute),
+                _ => self.local[0].do_send(execute),
+            },
+        }
         outcome
     }
 

@@ -3,16 +3,15 @@
 //! [`quorate_cluster::availability`] decides. The actor exchanges reports with the other nodes, and
 //! publishes the result in a watch channel. It runs on all nodes if any node has a Sentinel port.
 
-use crate::actors::messages::bucket::{self, BucketAddress};
-use crate::actors::messages::link::LinkAddress;
-use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::bucket::{self, BucketAddress, SetMap};
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::ids::NodeId;
-use quorate_cluster::availability::{Availability, AvailabilityEvent, HostSet, REDIAL_MAX};
+use quorate_cluster::availability::{
+    Availability, AvailabilityEvent, AvailabilityReport, HostSet, REDIAL_MAX,
+};
+use quorate_cluster::map::ClusterMap;
 use quorate_commands::sentinel::{SentinelNode, SentinelView};
 use quorate_config::{Config, Node};
-use quorate_wire::Packet;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -25,12 +24,12 @@ const ISOLATED_ELECTIONS: u32 = 3;
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The actor that tracks the availability of all nodes.
-#[derive(Debug)]
 pub struct Sentinel {
     own: NodeId,
     availability: Availability,
     view: watch::Sender<Arc<SentinelView>>,
-    peers: BTreeMap<NodeId, LinkAddress>,
+    /// The function that sends a report to a node.
+    send: Option<SendReport>,
     buckets: Vec<BucketAddress>,
     /// The number of client connections, and their limit.
     connected: Arc<AtomicUsize>,
@@ -41,6 +40,13 @@ pub struct Sentinel {
     isolated_max: Duration,
     isolation: Option<SpawnHandle>,
 }
+
+type SendReport = Box<dyn Fn(NodeId, AvailabilityReport) + Send>;
+
+/// Provides the Buckets and the way to the other nodes at startup.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Wire(pub Vec<BucketAddress>, pub SendReport);
 
 /// A notification of an event that can change the availability of a node.
 #[derive(Message)]
@@ -56,27 +62,23 @@ impl Sentinel {
     /// Creates the actor of node `own`, or returns `None` if no node has a Sentinel port.
     pub fn new(
         config: &Config,
+        map: &ClusterMap,
         own: NodeId,
-        peers: BTreeMap<NodeId, LinkAddress>,
-        buckets: Vec<BucketAddress>,
         connected: Arc<AtomicUsize>,
         clients_max: Arc<AtomicUsize>,
     ) -> Option<Sentinel> {
         if config.nodes().iter().all(|node| node.sentinel.is_none()) {
             return None;
         }
-        // Without replicated strong tables, a node is useful on its own.
-        let needs_majority =
-            config.classes().iter().any(|class| !class.is_eventual() && class.replicas > 1);
-        let quorum = if needs_majority { config.nodes().len() / 2 + 1 } else { 1 };
+        let quorum = quorum(config, map);
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView { name: config.sentinel_master.clone(), own, quorum, nodes };
         Some(Sentinel {
             own,
             availability: Availability::new(own, quorum),
             view: watch::Sender::new(Arc::new(view)),
-            peers,
-            buckets,
+            send: None,
+            buckets: Vec::new(),
             connected,
             clients_max,
             withdrawal: None,
@@ -90,10 +92,11 @@ impl Sentinel {
         let was_outranked = self.availability.is_outranked();
         let recipients = self.availability.apply(event);
         let report = self.availability.report(self.own);
-        for peer in recipients.iter().filter_map(|node| self.peers.get(node)) {
-            peer.do_send(SendPacket(Packet::Available(report)));
+        if let Some(send) = &self.send {
+            recipients.into_iter().for_each(|node| send(node, report));
         }
-        self.update_view();
+        let view = SentinelView::clone(&self.view.borrow());
+        self.update_view(view);
         if self.availability.is_outranked() {
             if !was_outranked {
                 self.start_withdrawal_timer(ctx);
@@ -110,9 +113,9 @@ impl Sentinel {
         }
     }
 
-    fn update_view(&self) {
+    /// Publishes a view with the nodes' current availability, if it differs from the last one.
+    fn update_view(&self, mut new: SentinelView) {
         self.view.send_if_modified(|view| {
-            let mut new = SentinelView::clone(view);
             for node in &mut new.nodes {
                 let report = self.availability.report(node.id);
                 (node.is_available, node.is_full) = (report.is_available, report.is_full);
@@ -142,6 +145,14 @@ impl Sentinel {
     }
 }
 
+/// Returns the number of nodes that a node must reach to be useful, including itself.
+fn quorum(config: &Config, map: &ClusterMap) -> usize {
+    // Without replicated strong tables, a node is useful on its own.
+    let needs_majority =
+        config.classes().iter().any(|class| !class.is_eventual() && class.replicas > 1);
+    if needs_majority { map.voters().count() / 2 + 1 } else { 1 }
+}
+
 fn advertised(node: &Node) -> SentinelNode {
     let (host, port) = node.advertised(node.client);
     SentinelNode {
@@ -165,6 +176,27 @@ impl Actor for Sentinel {
             let limit = sentinel.clients_max.load(Ordering::Relaxed);
             sentinel.observe(AvailabilityEvent::Counted { open, limit }, ctx);
         });
+    }
+}
+
+impl Handler<Wire> for Sentinel {
+    type Result = ();
+
+    fn handle(&mut self, Wire(buckets, send): Wire, _: &mut Context<Self>) {
+        (self.buckets, self.send) = (buckets, Some(send));
+    }
+}
+
+impl Handler<SetMap> for Sentinel {
+    type Result = ();
+
+    fn handle(&mut self, SetMap { map, config, .. }: SetMap, ctx: &mut Context<Self>) {
+        let quorum = quorum(&config, &map);
+        let is_drained = map.members.get(&self.own).is_some_and(|member| member.is_drained());
+        let nodes = config.nodes().iter().map(advertised).collect();
+        let view = SentinelView { quorum, nodes, ..SentinelView::clone(&self.view.borrow()) };
+        self.update_view(view);
+        self.observe(AvailabilityEvent::Reconfigured { quorum, is_drained }, ctx);
     }
 }
 

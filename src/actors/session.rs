@@ -255,6 +255,16 @@ impl Session {
         }
     }
 
+    /// Refreshes the cached routes, and adds a lane for each destination that is new.
+    #[inline]
+    fn refresh_routes(&mut self) {
+        let destinations = self.worker.routes.refresh();
+        if destinations > self.in_flight.len() {
+            self.gathered.in_flight.grow(destinations);
+            self.in_flight.resize_with(destinations, || BatchState::Here);
+        }
+    }
+
     /// Serves rounds of requests until the connection closes.
     async fn run(&mut self) -> io::Result<()> {
         while self.fill().await? {

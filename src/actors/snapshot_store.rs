@@ -13,7 +13,9 @@ mod transfer;
 use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket;
-use crate::actors::messages::snapshot_store::{SegmentsCollected, SnapshotRequest};
+use crate::actors::messages::snapshot_store::{
+    DeleteSnapshots, SegmentsCollected, SnapshotRequest,
+};
 use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
@@ -116,9 +118,8 @@ impl SnapshotStore {
 
     fn notify(&self, partition: PartitionId, event: FromSnapshotStore<Redis>) {
         let Some(router) = &self.router else { return };
-        if let Some(bucket) = router.placed.get(partition.index()).copied().flatten() {
-            router.buckets[bucket].do_send(bucket::SnapshotEvent(partition, event));
-        }
+        router.buckets[router.bucket_of(partition)]
+            .do_send(bucket::SnapshotEvent(partition, event));
     }
 
     /// Starts the snapshot of the next waiting partition, unless one is in progress.
@@ -263,6 +264,20 @@ impl Handler<SegmentsCollected> for SnapshotStore {
             log_error("cannot delete an obsolete log segment", remove_dropped(&NodeDisk, &left));
             self.throttle.pause(begun);
         }
+    }
+}
+
+impl Handler<DeleteSnapshots> for SnapshotStore {
+    type Result = bool;
+
+    fn handle(&mut self, DeleteSnapshots(ids): DeleteSnapshots, _: &mut Context<Self>) -> bool {
+        self.due.retain(|id| !ids.contains(id));
+        for id in &ids {
+            self.cancel_transfers(*id);
+            self.abandon(*id);
+        }
+        let removed = self.snapshots.remove_all(|id| ids.contains(&id));
+        removed.map_err(|error| (self.stop)(&error.to_string())).is_ok()
     }
 }
 

@@ -2,8 +2,10 @@
 
 use actix::dev::channel::channel;
 use actix::{Actor, Addr, Context};
+use quorate_base::error::{Error, Result};
 use std::fmt::Debug;
 use std::sync::Arc;
+use tokio::sync::oneshot;
 
 /// The capacity of a mailbox, in messages, unless its actor sets another. This is actix's default.
 const MAILBOX: usize = 16;
@@ -30,6 +32,18 @@ impl Thread {
     /// Runs `job` on the thread.
     pub fn execute(&self, job: impl FnOnce() + Send + 'static) {
         self.0.execute(Box::new(job));
+    }
+
+    /// Runs `work` on the thread, and returns its result. The work fails if the thread has exited.
+    pub fn run<T: Send + 'static, W: FnOnce() -> Result<T> + Send + 'static>(
+        &self,
+        work: W,
+    ) -> impl Future<Output = Result<T>> + use<T, W> {
+        let (sender, receiver) = oneshot::channel();
+        self.execute(move || drop(sender.send(work())));
+        async {
+            receiver.await.unwrap_or_else(|_| Err(Error::Directory("the node is stopping".into())))
+        }
     }
 
     /// Runs the task that `create` returns on the thread. The task need not be `Send`.

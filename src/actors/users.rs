@@ -10,13 +10,13 @@ mod settings;
 
 pub use self::settings::Reconfigure;
 
-use self::changes::{Changes, query_catalog};
+use self::changes::Changes;
+use super::catalog::query_catalog;
 use super::env::NodeEnv;
 use super::thread::Thread;
 use super::wal_writer::Stop;
-use crate::actors::messages::bucket::SetUsers;
+use crate::actors::messages::bucket::{SetMap, SetUsers};
 use crate::actors::messages::console::Occurred;
-use crate::actors::messages::peer::SendPacket;
 use crate::actors::messages::users::{Formed, Linked, UsersMessage};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -27,6 +27,7 @@ use quorate_acl::user::DEFAULT;
 use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
+use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_commands::catalog::CatalogQuery;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
@@ -36,7 +37,6 @@ use quorate_wal::{NodeDisk, private};
 use quorate_wire::Packet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// The actor that keeps a node's users up to date.
 pub struct UserStore {
@@ -206,7 +206,7 @@ impl UserStore {
         let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
         let (file, users) = (self.config.data_dir(self.node).join(USERS), self.known.clone());
         let written =
-            self.on_disk(move || private::write_checksummed(&NodeDisk, &file, &users.text().0));
+            self.disk.run(move || private::write_checksummed(&NodeDisk, &file, &users.text().0));
         ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
             move |(_, written), store, ctx| {
                 store.is_installing = false;
@@ -219,17 +219,6 @@ impl UserStore {
                 store.install(ctx);
             },
         ));
-    }
-
-    fn on_disk<T: Send + 'static, W: FnOnce() -> Result<T> + Send + 'static>(
-        &self,
-        work: W,
-    ) -> impl Future<Output = Result<T>> + use<T, W> {
-        let (sender, receiver) = oneshot::channel();
-        self.disk.execute(move || drop(sender.send(work())));
-        async {
-            receiver.await.unwrap_or_else(|_| Err(Error::Directory("the node is stopping".into())))
-        }
     }
 
     fn round(&mut self, ctx: &mut Context<Self>) {
@@ -251,8 +240,8 @@ impl UserStore {
         };
         self.is_querying_catalog = true;
         let (query, now) = (CatalogQuery::Users(self.known.revision().number), (self.clock)());
-        let is_replicated = router.topology.placement().replicas(self.config.catalog()).len() > 1;
-        let pending = query_catalog(router, self.config.catalog(), query);
+        let is_replicated = router.is_replicated(router.map().catalog);
+        let pending = query_catalog(router, query, Users::parse);
         ctx.spawn(pending.into_actor(self).map(move |answer, store, ctx| {
             store.is_querying_catalog = false;
             let Ok(later) = answer else { return };
@@ -260,6 +249,12 @@ impl UserStore {
             store.lease.on_catalog_response(now, is_replicated);
             store.update_workers();
         }));
+    }
+
+    fn set_members(&mut self, map: &ClusterMap) {
+        let members =
+            map.members.iter().map(|(node, one)| (*node, one.state != MemberState::Joining));
+        self.lease.set_members(self.node, members, map.voters_revision);
     }
 
     fn is_confirmed(&self) -> bool {
@@ -274,12 +269,13 @@ impl UserStore {
 
     fn broadcast(&self, request: Option<Now>) {
         let gossip = self.lease.gossip(self.known.revision(), request);
-        self.config.nodes().iter().for_each(|node| self.send_to(node.id, gossip.clone()));
+        let packet = Packet::Users(Box::new(gossip));
+        self.router.iter().for_each(|router| router.broadcast(&packet));
     }
 
     fn send_to(&self, node: NodeId, gossip: UsersGossip) {
-        if let Some(peer) = self.router.as_ref().and_then(|router| router.links.get(&node)) {
-            peer.do_send(SendPacket(Packet::Users(Box::new(gossip))));
+        if let Some(router) = &self.router {
+            router.send_to_link(node, Packet::Users(Box::new(gossip)));
         }
     }
 }
@@ -309,6 +305,7 @@ impl Handler<Wire> for UserStore {
     type Result = ();
 
     fn handle(&mut self, Wire(router): Wire, ctx: &mut Context<Self>) {
+        self.set_members(&router.map());
         self.router = Some(router);
         self.run_rounds(ctx);
     }
@@ -321,6 +318,14 @@ impl UserStore {
     fn run_rounds(&mut self, ctx: &mut Context<Self>) {
         self.round(ctx);
         ctx.run_later(Duration::from_millis(ROUND_MS), UserStore::run_rounds);
+    }
+}
+
+impl Handler<SetMap> for UserStore {
+    type Result = ();
+
+    fn handle(&mut self, SetMap { map, .. }: SetMap, _: &mut Context<Self>) {
+        self.set_members(&map);
     }
 }
 

@@ -20,12 +20,14 @@ use crate::metrics::LogCounts;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
+use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId, ReplicaId};
+use quorate_cluster::placement::{Assignment, Placement};
 use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
 use quorate_config::Durability;
 use quorate_consensus::{Fetch, Persist};
 use quorate_partition::record::must_sync;
 use quorate_sys::memory::{self, IdleDetector};
+use quorate_wal::directory::HeldReplica;
 use quorate_wal::log::Collected;
 use quorate_wal::{Directory, Records, SegmentLog};
 use smallvec::SmallVec;
@@ -185,6 +187,35 @@ pub struct ResetReplicas {
     pub second: u64,
     /// The latest generation that other nodes have seen.
     pub seen: u32,
+}
+
+/// Records that the replicas of these partitions are deleted, first in the data directory and then in
+/// the log. Returns false if that failed and the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct ReleaseReplicas(pub Vec<PartitionId>);
+
+/// Records new, empty replicas. Returns each with its generation, or `None` if the node must stop.
+#[derive(Message)]
+#[rtype(result = "Option<Vec<(PartitionId, HeldReplica, u32)>>")]
+pub struct AcquireReplicas {
+    /// The id of this node.
+    pub node: NodeId,
+    /// The replicas, of which neither the log nor the snapshots contain anything.
+    pub replicas: Vec<NewReplica>,
+    /// The wall-clock time, in seconds since the Unix epoch.
+    pub second: u64,
+}
+
+/// A replica to create.
+#[derive(Clone, Copy, Debug)]
+pub struct NewReplica {
+    /// The partition.
+    pub id: PartitionId,
+    /// The revision of the cluster map that assigned the partition to this node.
+    pub since: u64,
+    /// Whether the replica starts a new group, because the partition has no other.
+    pub is_alone: bool,
 }
 
 /// Persists the latest incarnation and generation seen of another node. Log records that depend on
@@ -550,6 +581,45 @@ impl Handler<ResetReplicas> for WalWriter {
     }
 }
 
+impl Handler<ReleaseReplicas> for WalWriter {
+    type Result = bool;
+
+    fn handle(&mut self, ReleaseReplicas(ids): ReleaseReplicas, _: &mut Context<Self>) -> bool {
+        if self.finished
+            || self
+                .directory
+                .release(&ids)
+                .map_err(|error| (self.stop)(&error.to_string()))
+                .is_err()
+        {
+            return false;
+        }
+        self.reads.retain(|read| !ids.contains(&read.partition));
+        for id in ids {
+            self.records.dropped(id);
+            self.log.set_snapshot_size(id, 0);
+        }
+        self.sync()
+    }
+}
+
+impl Handler<AcquireReplicas> for WalWriter {
+    type Result = MessageResult<AcquireReplicas>;
+
+    fn handle(&mut self, request: AcquireReplicas, _: &mut Context<Self>) -> Self::Result {
+        let AcquireReplicas { node, replicas, second } = request;
+        let ids: Vec<PartitionId> = replicas.iter().map(|replica| replica.id).collect();
+        let describe = |index: usize, generation| HeldReplica {
+            since: replicas[index].since,
+            founders: Vec::from_iter(
+                replicas[index].is_alone.then(|| ReplicaId::new(node, generation)),
+            ),
+        };
+        let acquired = self.directory.acquire(&ids, second, describe);
+        MessageResult(acquired.map_err(|error| (self.stop)(&error.to_string())).ok())
+    }
+}
+
 impl Handler<Seen> for WalWriter {
     type Result = ();
 
@@ -607,7 +677,8 @@ impl Handler<Finish> for WalWriter {
 pub struct WalHandle {
     log: Addr<WalWriter>,
     bucket: usize,
-    /// The durability setting of each partition.
+    /// The durability setting of each partition, and the durability that is in force.
+    configured: Vec<Durability>,
     durability: Vec<Durability>,
     /// Empty buffers that the WAL writer has returned.
     spares: Vec<Records>,
@@ -619,10 +690,23 @@ impl WalHandle {
     pub fn new(
         log: Addr<WalWriter>,
         bucket: usize,
-        durability: Vec<Durability>,
+        configured: Vec<Durability>,
+        placement: &Placement,
         stop: Stop,
     ) -> WalHandle {
-        WalHandle { log, bucket, durability, spares: Vec::new(), stop }
+        let mut handle =
+            WalHandle { log, bucket, configured, durability: Vec::new(), spares: Vec::new(), stop };
+        handle.set_placement(placement);
+        handle
+    }
+
+    /// Makes the partitions whose replicas are changing sync every write, and restores the setting
+    /// of all others.
+    pub fn set_placement(&mut self, placement: &Placement) {
+        let in_force = |((_, assignment), configured): ((_, &Assignment), &Durability)| {
+            if assignment.is_in_transition() { Durability::Sync } else { *configured }
+        };
+        self.durability = placement.iter().zip(&self.configured).map(in_force).collect();
     }
 
     /// Stores returned buffers for reuse.

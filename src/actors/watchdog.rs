@@ -123,7 +123,10 @@ pub async fn run(
         log.send_probe();
         if cause.is_some() {
             // A PeerLink that waits for a busy worker has no link, and its mailbox must not grow.
-            router.links.values().for_each(|link| drop(link.try_send(SendPacket(Packet::Busy))));
+            router
+                .links()
+                .iter()
+                .for_each(|(_, link)| drop(link.try_send(SendPacket(Packet::Busy))));
             router.notify_busy(router.node);
         }
         if cause == Some(BusyCause::Disk) {

@@ -151,7 +151,7 @@ impl WorkerState {
             pauses: Pauses::default(),
             monitors: Monitors::new(router.clone(), setup.clock),
             pubsub: PubSub::new(router.clone(), bucket.clone(), id.worker, &setup, outputs.clone()),
-            trackers: Trackers::new(setup.hasher.hash(b"tracked"), router.peers.keys().copied()),
+            trackers: Trackers::new(setup.hasher.hash(b"tracked"), router.other_nodes()),
             scripts: Scripts::new(&setup, id),
             statistics: Statistics::default(),
             slow: SlowCommands::new(setup.clock, setup.slow.clone()),
@@ -224,6 +224,11 @@ impl WorkerState {
         let (pressure, allowance) = (self.setup.memory.pressure(), self.setup.allowance());
         let unread = |unsent| pressure.unread_ms(unsent, &allowance, unread);
         self.clients.close_timed_out(now, idle, unread);
+    }
+
+    /// Handles a member to which there has been no link yet. It may change keys without notice.
+    pub fn on_node_added(&self, node: NodeId) {
+        self.tracking().set_unreachable(node, true);
     }
 
     /// Handles a new link to a node.

@@ -1,7 +1,7 @@
 //! `--role local`: a whole cluster in one process, on loopback.
 
 use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
-use crate::actors::recovery;
+use crate::actors::{maps, recovery};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
@@ -100,7 +100,22 @@ fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
 fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
     let check = |eventual| -> Result<()> {
         let config = configure(options, eventual)?;
-        config.nodes().iter().try_for_each(|node| recovery::check(&config, node.id).map(drop))
+        config.nodes().iter().try_for_each(|node| {
+            let (_, map) = recovery::check(&config, node.id)?;
+            // Later revisions may differ from the options, because an operator has changed them.
+            let first = maps::first(&config, map.placement.clone());
+            let is_same =
+                map.members.keys().eq(first.members.keys()) && map.classes == first.classes;
+            match is_same
+                || map.revision > 1 && first.members.keys().all(|id| map.members.contains_key(id))
+            {
+                true => Ok(()),
+                false => Err(Error::Directory(format!(
+                    "{} holds a cluster with other nodes or replica counts",
+                    data.display()
+                ))),
+            }
+        })
     };
     // The nodes report all other errors when they start.
     let Err(Error::Directory(problem)) = check(options.eventual) else { return Ok(()) };

@@ -2,12 +2,12 @@
 
 use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
 use super::{descriptors, protection};
-use crate::actors::node;
+use crate::actors::{maps, node};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
-use quorate_config::{Config, WORKER_THREADS_MAX};
+use quorate_config::{Advertise, Config, Node, WORKER_THREADS_MAX};
 use quorate_tools::output;
 use quorate_tools::output::report;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,23 @@ use std::process::ExitCode;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "quorate --role node", disable_version_flag = true)]
 struct NodeOptions {
-    /// ID of this node in the configuration file
+    /// ID of this node; a new node needs one that the cluster has never used
     #[arg(long, required_unless_present = "check")]
     id: Option<u16>,
     /// Cluster configuration file, identical on all nodes
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
+    /// Join a running cluster through the peer port of one of its nodes; ignored once this node is
+    /// a member
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port, requires = "id")]
+    join: Option<(String, u16)>,
+    /// Host of a node that the configuration file does not list; by default the host of its nodes,
+    /// if they share one
+    #[arg(long, requires = "id")]
+    host: Option<String>,
+    /// Zone of a joining node; overrides the configuration file
+    #[arg(long, requires = "join")]
+    zone: Option<String>,
     /// Store data in DIR/node-ID; overrides the configuration file
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -66,13 +77,6 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
 /// Reads the configuration file, and applies the options that override it.
 fn load(options: &NodeOptions) -> Result<Config> {
     let mut config = Config::load(&options.config)?;
-    if let Some(id) = options.id
-        && config.node(NodeId(id)).is_none()
-    {
-        let known: Vec<String> = config.nodes().iter().map(|node| node.id.to_string()).collect();
-        let (file, known) = (options.config.display(), known.join(", "));
-        return Err(Error::Arguments(format!("--id {id}: {file} has nodes {known}")));
-    }
     if let Some(threads) = options.threads {
         config.threads = usize::from(threads);
     }
@@ -81,7 +85,73 @@ fn load(options: &NodeOptions) -> Result<Config> {
     }
     config.log_level = options.log_level.unwrap_or(config.log_level);
     config.skip_unreadable_keys = options.skip_unreadable_keys;
-    Ok(config)
+    config.join.clone_from(&options.join);
+    let Some(id) = options.id.map(NodeId) else { return Ok(config) };
+    let own = own_entry(options, &config, id)?;
+    let zone = options.zone.clone().or(own.zone.clone());
+    Ok(config.with_node(Node { zone, ..own }))
+}
+
+/// Returns the addresses of this node. They come from the file if it lists the node, and otherwise
+/// from the node's cluster map or from the options.
+fn own_entry(options: &NodeOptions, config: &Config, id: NodeId) -> Result<Node> {
+    let file = options.config.display();
+    let member =
+        || Ok(maps::read(config, id)?.and_then(|map| Some(map.members.get(&id)?.node.clone())));
+    match (config.node(id), options.host.clone()) {
+        (Some(_), Some(_)) => {
+            Err(Error::Arguments(format!("--host: {file} already lists node {id}")))
+        }
+        (Some(listed), None) => Ok(listed.clone()),
+        (None, host) => match member()? {
+            Some(member) => Ok(Node { host: host.unwrap_or(member.host.clone()), ..member }),
+            None if options.join.is_some() => derive_entry(config, id, host).ok_or_else(|| {
+                Error::Arguments(format!(
+                    "the address of node {id} is unknown: pass --host, or add it to {file}"
+                ))
+            }),
+            None => {
+                let known: Vec<String> =
+                    config.nodes().iter().map(|node| node.id.to_string()).collect();
+                let known = known.join(", ");
+                Err(Error::Arguments(format!(
+                    "--id {id}: {file} has nodes {known}; pass --join to add a node"
+                )))
+            }
+        },
+    }
+}
+
+/// Returns the entry of a new node, modelled on the first node of the file. It has the same ports on a
+/// host of its own. On a shared host, its ports are shifted by the difference of the ids.
+fn derive_entry(config: &Config, id: NodeId, host: Option<String>) -> Option<Node> {
+    let (nodes, first) = (config.nodes(), config.nodes().first()?);
+    let host = host
+        .or_else(|| nodes.iter().all(|node| node.host == first.host).then(|| first.host.clone()))?;
+    let is_shared = nodes.iter().any(|node| node.host == host);
+    let offset = if is_shared { i32::from(id.0) - i32::from(first.id.0) } else { 0 };
+    let shift =
+        |port: u16| if port == 0 { Some(0) } else { u16::try_from(i32::from(port) + offset).ok() };
+    let optional = |port: Option<u16>| port.map_or(Some(None), |port| shift(port).map(Some));
+    Some(Node {
+        id,
+        host,
+        client: shift(first.client)?,
+        tls_client: optional(first.tls_client)?,
+        peer: shift(first.peer)?,
+        http: shift(first.http)?,
+        sentinel: optional(first.sentinel)?,
+        cluster_client: optional(first.cluster_client)?,
+        advertise: Advertise::default(),
+        zone: None,
+    })
+}
+
+/// Parses `HOST:PORT`, where an IPv6 host is in brackets.
+fn host_and_port(text: &str) -> Result<(String, u16), String> {
+    let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.ok_or("expected a host and a peer port, such as 10.0.0.1:7101")?;
+    Ok((host.trim_start_matches('[').trim_end_matches(']').to_owned(), port))
 }
 
 fn serve(options: &NodeOptions) -> Result<()> {

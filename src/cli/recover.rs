@@ -2,6 +2,7 @@
 //!
 //! The command modifies the data directory of a stopped node. It does not contact any other node.
 
+use crate::actors::maps;
 use crate::actors::recovery::{self, ForcedReplica};
 use crate::cli::run::boot_id;
 use quorate_base::ids::NodeId;
@@ -32,7 +33,9 @@ pub(crate) fn force_recovery(
     let config = Config::load(file).map_err(|error| error.to_string())?;
     let node = NodeId(id);
     let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
-    let is_known = |node: &NodeId| config.nodes().iter().any(|one| one.id == *node);
+    let map = maps::read(&config, node).map_err(|error| error.to_string())?;
+    let is_member = |node: &NodeId| map.as_ref().is_some_and(|map| map.members.contains_key(node));
+    let is_known = |node: &NodeId| config.node(*node).is_some() || is_member(node);
     if let Some(unknown) = lost.iter().chain([&node]).find(|node| !is_known(node)) {
         return Err(format!("there is no node {unknown} in {}", file.display()));
     }

@@ -79,6 +79,9 @@ fn report(field: &str, effect: &ReloadEffect, settings: &Settings) {
         ReloadEffect::NeedsAclLoad => {
             log::warn!(target: "node", "{field} changed: needs ACL LOAD or a restart");
         }
+        ReloadEffect::NeedsApply => {
+            log::warn!(target: "node", "{field} changed: needs `admin apply`");
+        }
         ReloadEffect::NeedsRestart => {
             log::warn!(target: "node", "{field} changed: needs a restart")
         }

@@ -108,7 +108,7 @@ pub(crate) fn run(
         let mut stopping = std::pin::pin!(stop_signal(requests)?);
         let hangups = reloads.as_ref().map(|_| listen(SignalKind::hangup())).transpose()?;
         let mut running = Vec::new();
-        let others_keep_running = nodes.len() < config.nodes().len();
+        let others_keep_running = !config.is_local;
         let served = async {
             for (&id, protection) in nodes.iter().zip(protections) {
                 let (config, shutdown) = (config.clone(), shutdown.clone());

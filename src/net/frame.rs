@@ -297,6 +297,7 @@ mod tests {
             node: NodeId(2),
             incarnation: Incarnation(7),
             digest: 9,
+            founding_digest: 10,
             unverified: Vec::new(),
             formed: false,
             seen: LastSeen { incarnation: Incarnation(8), generation: 2 },

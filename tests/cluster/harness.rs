@@ -465,6 +465,19 @@ impl Cluster {
         self.ids().for_each(|id| self.wait_for_leaders(id));
     }
 
+    /// Reserves ports for another node, and returns its id. No configuration file changes.
+    pub fn add_ports(&mut self) -> u16 {
+        self.ports.push(Ports { client: free_port(), peer: free_port(), http: free_port() });
+        self.processes.push(None);
+        self.ports.len() as u16
+    }
+
+    /// Gives a stopped node new ports. No configuration file changes.
+    pub fn change_ports(&mut self, id: u16) {
+        self.ports[usize::from(id) - 1] =
+            Ports { client: free_port(), peer: free_port(), http: free_port() };
+    }
+
     /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.name
@@ -540,9 +553,13 @@ impl Cluster {
 
     /// Starts a node without waiting for it to become ready.
     pub fn spawn(&mut self, id: u16) {
+        self.spawn_with(id, &self.file_of(id));
+    }
+
+    /// Returns the node's own configuration file if it has one, and otherwise the shared file.
+    fn file_of(&self, id: u16) -> PathBuf {
         let own = self.dir.path().join(format!("node-{id}.yaml"));
-        let file = if own.exists() { own } else { self.dir.path().join("cluster.yaml") };
-        self.spawn_with(id, &file);
+        if own.exists() { own } else { self.dir.path().join("cluster.yaml") }
     }
 
     /// Starts a node with the given configuration file.
@@ -566,9 +583,9 @@ impl Cluster {
 
     /// Starts a node after `prepare` has adjusted the command (see [`Process::start_customised`]).
     pub fn spawn_customised(&mut self, id: u16, prepare: impl FnOnce(&mut Command)) {
+        let file = self.file_of(id);
         let slot = &mut self.processes[usize::from(id) - 1];
         assert!(slot.is_none(), "node {id} is already running");
-        let file = self.dir.path().join("cluster.yaml");
         let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
         let log = self.dir.path().join(format!("node-{id}.log"));

@@ -201,7 +201,7 @@ impl NetworkState {
         // Clients use ID 0, which belongs to no node and is never cut.
         let (from, connection) = match is_peer_port {
             true => match self.read_first(&mut caller, &mut first) {
-                Some(Packet::Join(join)) => (join.node.0, Connection::Data),
+                Some(Packet::Attach(attach)) => (attach.node.0, Connection::Data),
                 Some(Packet::Hello(Hello { node, .. })) if node.0 < id => {
                     (node.0, Connection::Snapshot)
                 }

@@ -10,7 +10,7 @@ use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
 use quorate_testkit::rng::SeededRng;
-use quorate_wire::{Join, Packet};
+use quorate_wire::{Attach, Packet};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,7 +46,7 @@ fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
         match try_first(&mut stream) {
             Some(Packet::Hello(hello)) => return (hello, stream),
             // A data connection of an earlier link, whose dial may have been cancelled.
-            Some(Packet::Join(_)) | None => {}
+            Some(Packet::Attach(_)) | None => {}
             Some(other) => panic!("expected a hello, got {other:?}"),
         }
     }
@@ -95,7 +95,7 @@ fn failed_handshakes_are_logged_with_their_reason() {
         ("HTTP", b"GET / HTTP/1.1\r\n\r\n".to_vec(), &["refused", "handshake is too long"]),
         ("too much", giant.clone(), &["refused", "handshake is too long"]),
         ("no introduction", framed(&Packet::Ready), &["refused", "sent no handshake"]),
-        ("an unknown node", unknown_node, &["refused", "node 9 is not in the cluster file"]),
+        ("an unknown node", unknown_node, &["refused", "node 9 is not in the cluster of"]),
         ("another version", newer, &["refused node 2 at 127.0.0.1", "uses protocol version"]),
         (
             "garbage later",
@@ -185,7 +185,7 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         }
     }
     for (nonce, index) in [(0, 0), (known.nonce, 0), (known.nonce, u16::MAX)] {
-        let join = framed(&Packet::Join(Join { node: claimed, nonce, index }));
+        let join = framed(&Packet::Attach(Attach { node: claimed, nonce, index }));
         all.push([join, words.concat()].concat());
     }
     let mut rng = SeededRng::new(1);

@@ -258,13 +258,17 @@ fn changed_layout_with_existing_data_is_rejected() {
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), "old"));
 }
 
-/// An existing cluster uses the replica placement in its data directories, not the placement that a
-/// new cluster would compute.
+/// A cluster whose data directories have no map yet uses the placement in their identity files, not
+/// the placement that a new cluster would compute.
 #[test]
 fn cluster_keeps_its_stored_placement() {
     let mut cluster = Cluster::start();
     write(&mut cluster.connect(1), "old");
     cluster.ids().for_each(|id| cluster.kill(id));
+    let remove_maps = |cluster: &Cluster| {
+        cluster.ids().for_each(|id| _ = fs::remove_file(cluster.data(id).join("map")));
+    };
+    remove_maps(&cluster);
     let identity = fs::read_to_string(cluster.data(1).join("identity")).expect("an identity");
     let placed = identity.lines().find_map(|line| line.strip_prefix("layout.placement: "));
     let placed = placed.expect("a placement");
@@ -276,6 +280,7 @@ fn cluster_keeps_its_stored_placement() {
     cluster.wait_log(1, &["refused"]);
     cluster.wait_log(2, &["refused"]);
     [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    remove_maps(&cluster);
     [2, 3].into_iter().for_each(|id| cluster.edit_identity(id, "layout.placement", &moved));
     cluster.start_all();
     eventually("node 2 leads partition 0", TIMEOUT, || {
@@ -285,6 +290,7 @@ fn cluster_keeps_its_stored_placement() {
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), "old"));
     // An invalid placement is rejected with an explanation.
     cluster.kill(3);
+    remove_maps(&cluster);
     cluster.edit_identity(3, "layout.placement", &moved.replacen("3", "9", 1));
     cluster.spawn(3);
     assert_eq!(cluster.process(3).wait().code(), Some(2));

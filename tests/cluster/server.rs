@@ -838,7 +838,7 @@ fn invalid_handshake_is_rejected_with_a_reason() {
         (frame(&hello(99, cluster.name(), 2)), "uses protocol version 99"),
         (frame(&hello(1, cluster.name(), 2)), "uses protocol version 1,"),
         (frame(&hello(VERSION, "elsewhere", 2)), "cluster"),
-        (frame(&hello(VERSION, cluster.name(), 9)), "node 9 is not in the cluster file"),
+        (frame(&hello(VERSION, cluster.name(), 9)), "node 9 is not in the cluster of"),
         (frame(b"\xa5Ready"), "peer sent no handshake"),
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "handshake is too long"),
     ] {

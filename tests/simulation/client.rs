@@ -211,7 +211,7 @@ impl Client {
     pub fn new(context: &Context, name: impl Into<String>) -> Client {
         let mut rng = SeededRng::new(context.rng().u64(..));
         Client {
-            node: 1 + rng.below(context.scenario.shape.nodes.into()) as u16,
+            node: 1 + rng.below(context.nodes()) as u16,
             port: CLIENT_PORT,
             rng,
             pushes: Vec::new(),
@@ -253,7 +253,7 @@ impl Client {
     /// Closes the connection. The next request goes to a random node.
     pub fn disconnect(&mut self) {
         self.connection = None;
-        self.node = 1 + self.rng.below(self.context.scenario.shape.nodes.into()) as u16;
+        self.node = 1 + self.rng.below(self.context.nodes()) as u16;
     }
 
     /// Pauses, and returns whether to send more requests. After the fault phase, waits for the
@@ -331,7 +331,7 @@ impl Client {
             }
         }
         self.connection = None;
-        if self.context.is_running() {
+        if self.context.is_running() || usize::from(self.node) > self.context.nodes() {
             self.disconnect();
         }
         Ok(false)
@@ -367,7 +367,7 @@ impl Client {
                 }
                 _ => {
                     trace!(&self.name, "no reply from node {}", self.node);
-                    let is_explained = self.context.has_had_faults();
+                    let is_explained = self.context.may_fail(self.node);
                     ensure!(is_explained, "reply in time", "{}: disconnected", self.name);
                     self.connection = None;
                     Outcome::Lost
@@ -443,7 +443,7 @@ impl Client {
             // Contention alone can abort a transaction, but must not make a wait time out.
             let is_contention =
                 matches!(reply, Value::Error(error) if error.contains("repeated lock conflicts"));
-            let has_cause = is_contention || self.context.has_had_faults();
+            let has_cause = is_contention || self.context.may_fail(self.node);
             let outcome = request.classify(reply);
             let outcome = outcome.filter(|it| has_cause || matches!(it, Outcome::Answered(_)));
             last = outcome.ok_or_else(|| Violation {

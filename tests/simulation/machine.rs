@@ -1,7 +1,7 @@
 //! A node's machine: its disk and clocks, and a supervisor that restarts its process.
 
 use crate::run::fail;
-use crate::scenario::Timing;
+use crate::scenario::{PEER_PORT, Timing, host};
 use crate::threads::Threads;
 use crate::{heap, trace};
 use fastrand::Rng;
@@ -33,6 +33,9 @@ const KILL_DELAY_MAX: Duration = Duration::from_millis(300);
 
 /// The time limit of an orderly shutdown, as in the binary.
 const STOP_MAX: Duration = Duration::from_secs(15);
+
+/// The number of times that a removed node is started.
+const REFUSALS_MAX: u32 = 3;
 
 thread_local! {
     /// The machine whose code is running.
@@ -80,6 +83,18 @@ pub struct Machine {
     /// Whether the process runs and has passed the startup barrier.
     is_serving: Cell<bool>,
     has_served: Cell<bool>,
+    is_founder: bool,
+    /// Whether the process has not finished [`node::start`], which includes joining.
+    is_joining: Cell<bool>,
+    /// Whether the operator has started the node.
+    is_installed: Cell<bool>,
+    /// The node that the next process asks to join, if it has no data.
+    join: Cell<Option<u16>>,
+    /// Whether the operator has asked to drain the node, and to remove it.
+    may_be_drained: Cell<bool>,
+    may_be_removed: Cell<bool>,
+    /// The number of processes that have exited because the node has been removed.
+    refusals: Cell<u32>,
     /// Whether the current process has a reason to exit by itself.
     may_exit: Cell<bool>,
     /// The last time at which the node could not be expected to answer its clients.
@@ -143,6 +158,7 @@ impl Machine {
         id: u16,
         address: IpAddr,
         config: Arc<Config>,
+        is_founder: bool,
         timing: Timing,
         mut rng: Rng,
     ) -> Machine {
@@ -169,6 +185,13 @@ impl Machine {
             is_stopping: watch::Sender::new(false),
             is_serving: Cell::new(false),
             has_served: Cell::new(false),
+            is_founder,
+            is_installed: Cell::new(is_founder),
+            is_joining: Cell::new(false),
+            join: Cell::new(None),
+            may_be_drained: Cell::new(false),
+            may_be_removed: Cell::new(false),
+            refusals: Cell::new(0),
             may_exit: Cell::new(false),
             disturbed: Cell::default(),
         }
@@ -185,6 +208,40 @@ impl Machine {
     /// Returns whether the node has ever passed the startup barrier.
     pub fn has_served(&self) -> bool {
         self.has_served.get()
+    }
+
+    pub fn is_installed(&self) -> bool {
+        self.is_installed.get()
+    }
+
+    /// Lets the supervisor start a node that is not a founder.
+    pub fn install(&self) {
+        self.is_installed.set(true);
+    }
+
+    /// Sets the node that the next process joins through. With `restart`, ends a process that is still
+    /// waiting for another one.
+    pub fn join_through(&self, node: u16, restart: bool) {
+        // A founder needs the option only after it has lost its disk.
+        if self.is_founder && !self.has_served() {
+            return;
+        }
+        let is_waiting = self.join.replace(Some(node)).is_some() && self.is_joining.get();
+        if restart && is_waiting {
+            self.kill(Exit::Crash);
+        }
+    }
+
+    /// Records that the node may close its connections from now on, and may exit if `is_removal`.
+    pub fn expect_retirement(&self, is_removal: bool) {
+        self.may_be_drained.set(true);
+        self.may_be_removed.update(|may| may || is_removal);
+    }
+
+    /// Returns whether the node may turn clients away without any fault.
+    pub fn may_refuse_clients(&self) -> bool {
+        let is_starting = self.is_disturbed(trace::now().saturating_sub(Duration::from_secs(1)));
+        self.may_be_drained.get() || !self.is_founder && is_starting
     }
 
     /// Returns whether the node has been paused, offline or not serving at any time since `since`.
@@ -297,10 +354,14 @@ impl Machine {
     /// Runs the node, and restarts it after each exit.
     pub async fn supervise(self: Rc<Self>) {
         self.clock.origin.set(Some(Instant::now()));
-        loop {
+        while !self.is_founder && (!self.is_installed() || self.join.get().is_none()) {
+            sleep(Duration::from_millis(20)).await;
+        }
+        while self.refusals.get() < REFUSALS_MAX {
             let mut threads = self.launch();
             threads.run().await;
             self.is_serving.set(false);
+            self.is_joining.set(false);
             // A killed process runs no destructors, so the destructors here must have no effect.
             network::with(|network| network.limit_writes(self.address, Some(0)));
             let mut is_off = self.apply_exit();
@@ -359,7 +420,10 @@ impl Machine {
             files: threads.spawn(true),
             control: threads.spawn(false),
         };
-        let (config, id, stopping) = (self.config.clone(), self.id, self.is_stopping.subscribe());
+        let mut config = Config::clone(&self.config);
+        config.join = self.join.get().map(|node| (host(node), PEER_PORT));
+        self.is_joining.set(true);
+        let (config, id, stopping) = (Arc::new(config), self.id, self.is_stopping.subscribe());
         threads.spawn(false).spawn(move || serve(config, NodeId(id), layout, stopping));
         threads
     }
@@ -385,35 +449,49 @@ async fn serve(
     };
     let (_reloader, credentials) = watch::channel(Arc::default());
     let security = NodeSecurity { declared: config.security.users().unwrap(), credentials };
-    let (shutdown, _requests) = mpsc::channel(1);
-    let has_peers = config.nodes().len() > 1;
+    let (shutdown, mut requests) = mpsc::channel(1);
     let mut node = match node::start(config, id, layout, env, security, shutdown).await {
         Ok(node) => node,
         Err(error) => return exit_fatally(&error.to_string()),
     };
+    with_running(|machine| machine.is_joining.set(false));
     let formed = node.take_formed().unwrap();
     tokio::task::spawn_local(async {
         if formed.await.is_ok() {
             with_running(|machine| {
+                if machine.refusals.get() > 0 && !machine.is_exiting() {
+                    fail("a removed node never serves again", &format!("node {}", machine.id));
+                }
                 machine.note_disturbance();
                 machine.is_serving.set(true);
                 machine.has_served.set(true);
             });
         }
     });
-    let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
-    let _ = timeout(STOP_MAX, node.stop(has_peers)).await;
+    tokio::select! {
+        biased;
+        _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
+        Some(_) = requests.recv() => {
+            if !with_running(|machine| machine.may_be_removed.get()) {
+                fail("only a decommissioned node shuts itself down", &format!("node {id}"));
+            }
+        }
+    }
+    with_running(Machine::shut_down);
+    let _ = timeout(STOP_MAX, node.stop(true)).await;
     with_running(|machine| machine.kill(Exit::Crash));
 }
 
-/// Ends the running process. Only a failing disk is a reason for a node to exit by itself.
+/// Ends the running process. A node may exit by itself only after a disk failure or its removal.
 fn exit_fatally(reason: &str) {
     with_running(|machine| {
         if machine.is_exiting() {
             return;
         }
         trace!(format!("node {}", machine.id), "exits: {reason}");
-        if !machine.may_exit.get() {
+        if machine.may_be_removed.get() && reason.contains("removed") {
+            machine.refusals.update(|count| count + 1);
+        } else if !machine.may_exit.get() {
             fail("a node exits only if its disk fails", &format!("node {}: {reason}", machine.id));
         }
         network::with(|network| network.limit_writes(machine.address, Some(0)));

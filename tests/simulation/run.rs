@@ -11,12 +11,12 @@ use crate::client::{ANSWERED, SENT, status};
 use crate::faults::{Fault, FaultKind};
 use crate::machine::{EPOCH_MS, Machine};
 use crate::scenario::{Scenario, host};
-use crate::{entropy, trace, workloads};
+use crate::{entropy, membership, trace, workloads};
 use fastrand::Rng;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use quorate_transport::socket::network;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -92,8 +92,27 @@ impl Context {
         self.machines[usize::from(node) - 1].is_disturbed(since)
     }
 
+    pub fn machines(&self) -> &[Rc<Machine>] {
+        &self.machines
+    }
+
+    /// Returns the machines of the nodes that are members at the end of the run.
+    fn final_machines(&self) -> &[Rc<Machine>] {
+        &self.machines[..self.scenario.shape.nodes.into()]
+    }
+
+    /// Returns the number of nodes that a client may connect to.
+    pub fn nodes(&self) -> usize {
+        if self.is_running() { self.machines.len() } else { self.final_machines().len() }
+    }
+
+    /// Returns whether a request to `node` may fail.
+    pub fn may_fail(&self, node: u16) -> bool {
+        self.has_had_faults() || self.machines[usize::from(node) - 1].may_refuse_clients()
+    }
+
     async fn all_serving(&self) {
-        while !self.machines.iter().all(|machine| machine.is_serving()) {
+        while !self.final_machines().iter().all(|machine| machine.is_serving()) {
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -129,12 +148,12 @@ pub fn run(scenario: Scenario) -> ExitCode {
         .tcp_capacity(1 << 24)
         .enable_random_order()
         .build();
-    let config = Arc::new(scenario.config());
     let mut machines = Vec::new();
-    for id in 1..=scenario.shape.nodes {
-        let address = sim.lookup(host(id));
+    for id in 1..=scenario.membership.machines {
+        let (address, config) = (sim.lookup(host(id)), Arc::new(scenario.config(id)));
+        let is_founder = scenario.membership.founders.contains(&id);
         let machine =
-            Rc::new(Machine::new(id, address, config.clone(), scenario.timing, rng.fork()));
+            Rc::new(Machine::new(id, address, config, is_founder, scenario.timing, rng.fork()));
         machines.push(machine.clone());
         sim.host(host(id), move || {
             let machine = machine.clone();
@@ -171,13 +190,22 @@ async fn direct(
     let context = Context { scenario: scenario.clone(), machines, begun, is_healed, rng };
     let inject = |fault| spawn_local(Fault::run(fault, context.machines.clone(), begun));
     let faults: Vec<_> = scenario.faults.iter().cloned().map(inject).collect();
-    let supervise = async {
+    let have_faults_ended = Cell::new(false);
+    let repair = async {
         join_all(faults).await;
         sleep_until(begun + scenario.duration).await;
         // A sync that has not failed yet must not fail during the checks.
         context.machines.iter().for_each(|machine| machine.cancel_sync_failure());
+        have_faults_ended.set(true);
+        Ok(())
+    };
+    let supervise = async {
+        let resize = membership::operate(&context, || have_faults_ended.get());
+        if let Err(violation) = futures::try_join!(repair, resize) {
+            return violation;
+        }
         if timeout(RECOVERY_MAX, context.all_serving()).await.is_err() {
-            let idle = context.machines.iter().filter(|machine| !machine.is_serving());
+            let idle = context.final_machines().iter().filter(|machine| !machine.is_serving());
             let idle: Vec<u16> = idle.map(|machine| machine.id).collect();
             let detail = format!("nodes {idle:?} do not serve after {RECOVERY_MAX:?}");
             return Violation { property: "all nodes serve after the faults end", detail };
@@ -189,7 +217,8 @@ async fn direct(
         Violation { property: "clients make progress after the faults end", detail }
     };
     let work = async {
-        while !context.machines.iter().all(|machine| machine.has_served()) {
+        let founders = scenario.membership.founders.iter();
+        while !founders.clone().all(|id| context.machines[usize::from(*id) - 1].has_served()) {
             sleep(Duration::from_millis(20)).await;
         }
         let start = |workload| {
@@ -211,8 +240,9 @@ async fn direct(
 /// Checks that no voter still follows a node that has been stopped for [`FAILOVER_MAX`], unless
 /// another fault interferes. The check sends no commands, so idle groups stay quiescent.
 async fn check_failovers(context: &Context) -> Result<(), Violation> {
+    // During a move, a replica that does not vote may keep following a stopped node.
     let faults = &context.scenario.faults;
-    for fault in faults {
+    for fault in faults.iter().filter(|_| !context.scenario.membership.is_resized) {
         let (checked_at, end) = (fault.start + FAILOVER_MAX, fault.start + fault.length);
         let interferes = |other: &Fault| {
             other.number != fault.number

@@ -5,6 +5,7 @@
 
 use crate::Overrides;
 use crate::faults::{self, Fault, FaultKind};
+use crate::membership::Membership;
 use crate::workloads::{self, Workload};
 use fastrand::Rng;
 use quorate_config::{Config, Durability};
@@ -25,7 +26,7 @@ pub fn host(node: u16) -> String {
     format!("node{node}")
 }
 
-/// The size of a cluster.
+/// The size of a cluster. With `--resize`, this is its size at the end of the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// The number of nodes. Their ids start at 1.
@@ -56,6 +57,7 @@ pub struct Timing {
 pub struct Scenario {
     pub seed: u64,
     pub shape: Shape,
+    pub membership: Membership,
     pub timing: Timing,
     pub workloads: Vec<Workload>,
     pub faults: Vec<Fault>,
@@ -73,7 +75,7 @@ impl Scenario {
     pub fn new(seed: u64, overrides: &Overrides) -> Scenario {
         // Each choice has its own generator, so that a change to one leaves the others as they are.
         let mut root = Rng::with_seed(seed);
-        let [mut shapes, mut loads, mut schedule] = [(); 3].map(|()| root.fork());
+        let [mut shapes, mut loads, mut schedule, mut members] = [(); 4].map(|()| root.fork());
         let rng = &mut shapes;
         let nodes = pick(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 7]);
         let nodes = overrides.nodes.unwrap_or(nodes);
@@ -96,10 +98,16 @@ impl Scenario {
             [] => workloads::choose(&mut loads, &shape),
             chosen => chosen.to_vec(),
         };
-        let yaml =
-            yaml(&shape, &workloads, rng) + &workloads::tables(&workloads, &mut loads, &shape);
+        let tables = workloads::tables(&workloads, &mut loads, &shape);
+        let membership = match overrides.resize {
+            true => Membership::random(&mut members, &shape, tables.contains("index")),
+            false => Membership::fixed(&shape),
+        };
+        // Faults strike all machines, and must spare the data of the smallest cluster.
+        let machines = Shape { nodes: membership.machines, replicas: membership.replicas, ..shape };
+        let yaml = yaml(&machines, &workloads, rng) + &tables;
         let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
-        let (mut faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
+        let (mut faults, duration) = faults::schedule(&mut schedule, &machines, &overrides.faults);
         if may_lose_acknowledged_entries(&parse(&yaml)) {
             faults.iter_mut().for_each(Fault::spare_majority);
         }
@@ -110,6 +118,7 @@ impl Scenario {
         Scenario {
             seed,
             shape,
+            membership,
             timing,
             workloads,
             faults,
@@ -124,9 +133,20 @@ impl Scenario {
         self.faults.iter().any(|fault| fault.kind == kind)
     }
 
-    /// Returns the nodes' configuration, with a log so short that a light load causes snapshots.
-    pub fn config(&self) -> Config {
-        let mut config = parse(&self.yaml);
+    /// Returns whether the operator may choose any number of replicas, including one.
+    pub fn may_set_replicas(&self) -> bool {
+        !self.has_fault(FaultKind::LostDisk) && !self.yaml.contains("index")
+    }
+
+    /// Returns a node's configuration, with a log so short that a light load causes snapshots. It
+    /// lists the founders and the node itself.
+    pub fn config(&self, node: u16) -> Config {
+        let is_listed = |line: &&str| {
+            let mut ids = self.membership.founders.iter().chain([&node]);
+            !line.contains("host:") || ids.any(|id| line.contains(&format!("id: {id},")))
+        };
+        let lines: Vec<&str> = self.yaml.lines().filter(is_listed).collect();
+        let mut config = parse(&lines.join("\n"));
         config.replication.segment = self.segment_bytes;
         config.replication.retain = self.segment_bytes / 4;
         config.replication.snapshot_after = self.segment_bytes * 2;
@@ -140,6 +160,7 @@ impl Scenario {
         trace!("scenario", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
         trace!("scenario", "{shape:?}, log segments of {segment_bytes} bytes");
         trace!("scenario", "{timing:?}, memory limit of {} bytes (0 is none)", self.memory_bytes);
+        trace!("scenario", "{:?}", self.membership);
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
     }

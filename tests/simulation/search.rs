@@ -87,7 +87,8 @@ impl Overrides {
         let nodes = self.nodes.map(|nodes| format!(" --nodes {nodes}"));
         let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}"));
         let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
-        [workloads, faults, nodes, mutant].into_iter().flatten().collect()
+        let resize = self.resize.then(|| " --resize".to_owned());
+        [workloads, faults, nodes, resize, mutant].into_iter().flatten().collect()
     }
 }
 

@@ -7,6 +7,7 @@
 //! | [`scenario`] | The configuration, workloads and faults that a seed selects |
 //! | [`faults`] | The kinds of faults, and their injection |
 //! | [`machine`], [`threads`] | A node's host, disk, clocks and process, and the process's threads |
+//! | [`membership`] | The operator who adds and removes nodes, with `--resize` |
 //! | [`workloads`], [`client`] | The clients and their checks |
 //! | [`run`] | One run of a scenario under turmoil |
 //! | [`search`] | Runs of many seeds, and the reduction of a failing seed's faults |
@@ -24,6 +25,7 @@ mod entropy;
 mod faults;
 mod heap;
 mod machine;
+mod membership;
 mod run;
 mod scenario;
 mod search;
@@ -81,6 +83,9 @@ pub struct Overrides {
     /// Run this many nodes
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: Option<u16>,
+    /// Add, drain and remove nodes, and change the number of replicas
+    #[arg(long)]
+    resize: bool,
     /// Enable a deliberate bug. Only the program that mutants.py builds contains them
     #[arg(long, hide = true)]
     mutant: Option<String>,

@@ -12,6 +12,9 @@
 //! A node that starts with no stored users may have lost them. It does not count towards a majority
 //! until it has read a replicated catalog, or has caught up with enough nodes to intersect every
 //! majority.
+//!
+//! Only the cluster map's voters count towards a majority. They change one at a time, and a response
+//! counts only if its sender knows of no later change. Two majorities therefore always overlap.
 
 use super::users::{Revision, UsersText};
 use quorate_base::ids::{Millis, NodeId, Now};
@@ -43,6 +46,8 @@ pub struct UsersGossip {
     pub response: Option<(u64, u64)>,
     /// The serialised users, included if the recipient reported an older revision.
     pub text: Option<UsersText>,
+    /// The revision of the cluster map in which the sender's voters last changed.
+    pub voters_revision: u64,
 }
 
 /// The lease deadlines that a node passes to its worker threads.
@@ -85,6 +90,11 @@ pub struct UsersLease {
     /// For each other node: its durable revision, and the send time of the latest request that it
     /// responded to.
     others: BTreeMap<NodeId, (Revision, Option<Now>)>,
+    /// The other nodes that are still joining, and so count for no majority.
+    joining: BTreeSet<NodeId>,
+    /// Whether this node is still joining.
+    is_joining: bool,
+    voters_revision: u64,
     /// The latest revision that this node enforces and has persisted.
     durable_revision: Revision,
     /// The send time of the last catalog request that renewed the lease.
@@ -122,12 +132,40 @@ impl UsersLease {
         let recovering = (durable_revision.number == 0 && !others.is_empty()).then(BTreeSet::new);
         UsersLease {
             others,
+            joining: BTreeSet::new(),
+            is_joining: false,
+            voters_revision: 0,
             durable_revision,
             catalog: None,
             recovering,
             has_read_catalog: false,
             rounds: [None; 2],
         }
+    }
+
+    /// Replaces the cluster's members. Each comes with whether it is a voter, and at least one is.
+    pub fn set_members(
+        &mut self,
+        own: NodeId,
+        members: impl Iterator<Item = (NodeId, bool)>,
+        voters_revision: u64,
+    ) {
+        let earlier = std::mem::take(&mut self.others);
+        self.joining.clear();
+        for (node, is_voter) in members {
+            if node == own {
+                self.is_joining = !is_voter;
+                continue;
+            }
+            self.others.insert(node, earlier.get(&node).copied().unwrap_or_default());
+            self.joining.extend((!is_voter).then_some(node));
+        }
+        self.voters_revision = voters_revision;
+    }
+
+    /// Returns the state of each voter other than this node.
+    fn other_voters(&self) -> impl Iterator<Item = &(Revision, Option<Now>)> {
+        self.others.iter().filter(|(node, _)| !self.joining.contains(node)).map(|(_, state)| state)
     }
 
     /// Starts a round of revision exchanges, and returns whether the catalog must be queried too:
@@ -150,7 +188,8 @@ impl UsersLease {
     /// the message requests a response.
     pub fn gossip(&self, known: Revision, request: Option<Now>) -> UsersGossip {
         let request = request.map(|now| (now.wall.0, now.mono));
-        UsersGossip { known, durable: self.durable_revision, request, response: None, text: None }
+        let (durable, voters_revision) = (self.durable_revision, self.voters_revision);
+        UsersGossip { known, durable, request, response: None, text: None, voters_revision }
     }
 
     /// Records the sender's durable revision and, if the message is a response, counts it towards
@@ -159,15 +198,22 @@ impl UsersLease {
     pub fn on_gossip(&mut self, from: NodeId, gossip: &UsersGossip, known: Revision, now: Now) {
         let Some((durable, requested_at)) = self.others.get_mut(&from) else { return };
         *durable = gossip.durable;
+        if gossip.voters_revision > self.voters_revision {
+            return;
+        }
         // Ignore a request time in the future: the request was sent before the machine rebooted.
         if let Some((wall, mono)) =
             gossip.response.filter(|(_, mono)| *mono <= now.mono && gossip.known <= known)
         {
             *requested_at = Some(Now { wall: Millis(wall), mono });
         }
-        let enough = self.others.len() + 2 - self.majority();
+        let (enough, is_voter) =
+            (self.voters() + 1 - self.majority(), !self.joining.contains(&from));
         self.recovering.take_if(|responders| {
-            gossip.known <= known && responders.insert(from) && responders.len() >= enough
+            is_voter
+                && gossip.known <= known
+                && responders.insert(from)
+                && responders.len() >= enough
         });
     }
 
@@ -202,8 +248,9 @@ impl UsersLease {
             requested_at.map_or(Now::default(), |requested_at| requested_at.plus(LEASE_MS))
         };
         let mut response: Vec<Now> =
-            self.others.values().map(|(_, requested_at)| until(*requested_at)).collect();
-        response.push(Now::default().plus(if self.counts_for_quorum() { u64::MAX } else { 0 }));
+            self.other_voters().map(|(_, requested_at)| until(*requested_at)).collect();
+        let counts = self.counts_for_quorum() && !self.is_joining;
+        response.push(Now::default().plus(if counts { u64::MAX } else { 0 }));
         response.sort_unstable_by_key(|until| until.mono);
         let by_majority = response[response.len() - self.majority()];
         let confirmed_until =
@@ -214,17 +261,21 @@ impl UsersLease {
     /// Returns whether a change may be acknowledged: all nodes enforce it and have persisted it, or
     /// a majority has done so for long enough that every older lease has expired.
     pub fn is_complete(&self, rollout: &mut Rollout, now: Now) -> bool {
-        let durable =
-            self.others.values().map(|(durable, _)| *durable).chain([self.durable_revision]);
-        let count = durable.filter(|durable| *durable >= rollout.revision).count();
-        count > self.others.len()
+        let has_change = |(durable, _): &(Revision, _)| *durable >= rollout.revision;
+        let is_durable = self.durable_revision >= rollout.revision;
+        let count = self.other_voters().filter(|state| has_change(state)).count()
+            + usize::from(is_durable && !self.is_joining);
+        is_durable && self.others.values().all(has_change)
             || count >= self.majority()
                 && now.mono
                     >= *rollout.majority_since.get_or_insert(now.mono) + LEASE_EXPIRY_WAIT_MS
     }
 
+    fn voters(&self) -> usize {
+        self.other_voters().count() + usize::from(!self.is_joining)
+    }
+
     fn majority(&self) -> usize {
-        let nodes = self.others.len() + 1;
-        nodes / 2 + 1
+        self.voters() / 2 + 1
     }
 }

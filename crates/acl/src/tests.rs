@@ -216,6 +216,21 @@ fn wiped_node_and_stale_node_do_not_form_a_quorum() {
     );
 }
 
+#[test]
+fn lease_counts_only_voters_that_know_of_no_later_change() {
+    let (now, known) = (Now::default().plus(1), Revision { number: 1, fingerprint: 0 });
+    let mut lease = UsersLease::new([2, 3].map(NodeId).into_iter(), known);
+    let members =
+        [(1, true), (2, true), (3, true), (4, false)].map(|(id, votes)| (NodeId(id), votes));
+    lease.set_members(NodeId(1), members.into_iter(), 7);
+    let response = UsersGossip { response: Some((1, 1)), ..lease.gossip(known, None) };
+    lease.on_gossip(NodeId(4), &response, known, now);
+    lease.on_gossip(NodeId(3), &UsersGossip { voters_revision: 8, ..response.clone() }, known, now);
+    assert_ne!(lease.deadlines().at(now), Freshness::Confirmed);
+    lease.on_gossip(NodeId(2), &response, known, now);
+    assert_eq!(lease.deadlines().at(now), Freshness::Confirmed);
+}
+
 /// Simulates five nodes with delayed and lost gossip. Returns whether any node held a valid lease
 /// while missing an acknowledged change. `speedup` is the factor by which a node overstates how
 /// long a change has waited.

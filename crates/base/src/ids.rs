@@ -294,6 +294,9 @@ impl Now {
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
+    /// The last incarnation of a node that has been removed from the cluster. No process has it.
+    pub const REMOVED: Incarnation = Incarnation(u64::MAX - 1);
+
     /// A sentinel for replicated state, which survives node restarts and so belongs to no
     /// incarnation.
     pub const REPLICATED: Incarnation = Incarnation(0);
@@ -433,6 +436,18 @@ impl fmt::Display for Age {
 /// a learner with the next generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId(pub u64);
+
+/// A node's announcement of its current replica of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnnouncedReplica {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The revision of the cluster map that assigned the partition to the node, or 0 if the node
+    /// has held it since the cluster was formed.
+    pub since: u64,
+    /// The replica's generation. The node's earlier generations no longer exist.
+    pub generation: u32,
+}
 
 impl ReplicaId {
     /// Returns the id of the replica on `node` with the given generation.

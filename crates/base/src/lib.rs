@@ -33,6 +33,7 @@
 //! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
 //!   corrupt file.
 //! - [`eviction`] names the eviction policies and the scopes of the memory alarm.
+//! - [`node`] describes a node's addresses.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator
 //!   detects the resulting failure.
 //! - [`size`] parses sizes such as `100mb`, `2Gi` and `80%`.
@@ -42,6 +43,7 @@
 pub mod error;
 pub mod eviction;
 pub mod ids;
+pub mod node;
 pub mod rules;
 pub mod size;
 

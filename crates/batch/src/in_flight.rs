@@ -162,6 +162,11 @@ impl InFlight {
         self.queues.len()
     }
 
+    /// Adds lanes until there are at least `queues`.
+    pub fn grow(&mut self, queues: usize) {
+        self.queues.resize_with(queues.max(self.queues.len()), DestinationQueue::default);
+    }
+
     /// Appends an operation for `queue`.
     #[inline]
     pub fn op<'b>(&mut self, queue: u16, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {

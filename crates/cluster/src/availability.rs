@@ -71,6 +71,7 @@ pub struct Availability {
     quorum: usize,
     is_formed: bool,
     is_stopping: bool,
+    is_drained: bool,
     has_withdrawn: bool,
     is_full: bool,
     hosts: HostSet,
@@ -91,6 +92,13 @@ pub enum AvailabilityEvent {
     Formed,
     /// This node has begun to shut down.
     Stopping,
+    /// The cluster map has changed.
+    Reconfigured {
+        /// The number of nodes that this node must reach, including itself.
+        quorum: usize,
+        /// Whether an operator has drained or is decommissioning this node.
+        is_drained: bool,
+    },
     /// The link to a peer is up.
     Linked(NodeId),
     /// The link to a peer is down.
@@ -120,6 +128,7 @@ impl Availability {
             quorum,
             is_formed: false,
             is_stopping: false,
+            is_drained: false,
             has_withdrawn: false,
             is_full: false,
             hosts: HostSet::default(),
@@ -133,6 +142,9 @@ impl Availability {
         match event {
             AvailabilityEvent::Formed => self.is_formed = true,
             AvailabilityEvent::Stopping => self.is_stopping = true,
+            AvailabilityEvent::Reconfigured { quorum, is_drained } => {
+                (self.quorum, self.is_drained) = (quorum, is_drained);
+            }
             AvailabilityEvent::Linked(node) => _ = self.peers.insert(node, LinkedPeer::default()),
             AvailabilityEvent::Unlinked(node) => _ = self.peers.remove(&node),
             AvailabilityEvent::Suspected(node, is_suspected) => {
@@ -175,7 +187,7 @@ impl Availability {
             return peer.map(|peer| peer.report).unwrap_or_default();
         }
         let serves = self.is_formed && !self.is_stopping && self.has_quorum();
-        let is_available = serves && !self.has_withdrawn;
+        let is_available = serves && !self.has_withdrawn && !self.is_drained;
         AvailabilityReport {
             serves,
             is_available,

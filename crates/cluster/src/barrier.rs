@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of the protocol between nodes. Nodes with different versions reject each other.
-pub const PROTOCOL_VERSION: u32 = 24;
+pub const PROTOCOL_VERSION: u32 = 25;
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +34,7 @@ pub struct Hello {
     pub node: NodeId,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// A digest of the settings that must be equal on all nodes: ids, hosts, ports, partitions and
-    /// tables.
+    /// A digest of the settings that must be equal on all nodes, such as partitions and tables.
     pub digest: u64,
     /// Whether the sender is part of a formed cluster.
     pub formed: bool,
@@ -54,7 +53,7 @@ pub struct Hello {
     /// address ([`crate::link`]). It is 0 in the response to a dial.
     #[serde(default)]
     pub nonce: u64,
-    /// The field names and values behind `digest`, to explain a mismatch in the receiver's log.
+    /// The field names and values behind both digests, to explain a mismatch in the receiver's log.
     /// They are sent only to a peer's configured address, never in the answer to a dial.
     #[serde(default)]
     pub settings: Vec<(String, String)>,
@@ -64,6 +63,9 @@ pub struct Hello {
     /// The number of the sender's worker threads, which determines the number of data connections.
     #[serde(default)]
     pub workers: u16,
+    /// A digest of the first cluster map. It is compared only if neither node is formed.
+    #[serde(default)]
+    pub founding_digest: u64,
 }
 
 impl Hello {
@@ -105,7 +107,10 @@ impl Hello {
         if other.node == self.node {
             return Err(format!("two processes claim to be node {}", self.node));
         }
-        if other.digest != self.digest {
+        let is_founding = !self.formed && !other.formed;
+        if other.digest != self.digest
+            || is_founding && other.founding_digest != self.founding_digest
+        {
             return Err(self.describe_mismatch(other));
         }
         Ok(())
@@ -132,7 +137,7 @@ impl Hello {
 }
 
 /// Escapes and truncates text from another process, so that it cannot forge or flood log lines.
-fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     const CHARS_MAX: usize = 256;
     text.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect()
 }
@@ -214,6 +219,15 @@ impl Barrier {
         &self.own
     }
 
+    /// Replaces the other nodes, after a change of the cluster map.
+    pub fn set_others(&mut self, others: BTreeSet<NodeId>, effects: &mut Vec<BarrierEffect>) {
+        self.met.retain(|node, _| others.contains(node));
+        self.ready.retain(|node, _| others.contains(node));
+        self.survey.set_others(&others);
+        self.others = others;
+        self.advance(effects);
+    }
+
     /// Returns whether all other nodes are connected.
     pub fn is_connected_to_all(&self) -> bool {
         self.met.len() == self.others.len()
@@ -281,8 +295,8 @@ impl Barrier {
     /// Records that the link to a node is up, and that [`Hello::check_compatible`] accepted its
     /// handshake.
     pub fn met(&mut self, hello: &Hello, effects: &mut Vec<BarrierEffect>) {
-        if hello.cluster_id.id() != self.own.cluster_id.id() {
-            // The link was made under an earlier id, and is about to close.
+        if hello.cluster_id.id() != self.own.cluster_id.id() || !self.others.contains(&hello.node) {
+            // The link was made under an earlier id or map, and is about to close.
             return;
         }
         self.met.insert(hello.node, hello.incarnation);

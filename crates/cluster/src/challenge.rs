@@ -12,6 +12,8 @@
 //! dials receives only random bytes and cannot guess the secret offline. The nonces prevent replay,
 //! the first byte prevents reflection, and the id prevents forwarding a proof to another node.
 //!
+//! A joining node does not know the listener's id, and uses [`ANY_NODE`] instead.
+//!
 //! Later traffic is not protected against an attacker on the network path. That requires TLS.
 
 use aws_lc_rs::hmac;
@@ -20,6 +22,9 @@ use quorate_base::ids::NodeId;
 /// The first bytes of a challenge. Read as a frame header, they exceed the size limit of a
 /// handshake, so a node without a secret rejects them immediately.
 const MAGIC: [u8; 8] = *b"\xffSECRET1";
+
+/// The listener's id in the proofs of a node that dials an address to join the cluster.
+pub const ANY_NODE: NodeId = NodeId(0);
 
 /// The size of a nonce or a proof, in bytes.
 const NONCE_BYTES: usize = 32;
@@ -103,7 +108,13 @@ impl Challenge<'_> {
                 self.nonces = Some([self.own, nonce(received)?]);
                 Ok(self.proof())
             }
-            (Listener, Some(_)) => self.verify(Dialler, received).map(|()| self.proof()),
+            (Listener, Some(_)) => {
+                if self.verify(Dialler, received).is_err() {
+                    self.listener = ANY_NODE;
+                    self.verify(Dialler, received)?;
+                }
+                Ok(self.proof())
+            }
             (Dialler, Some(_)) => self.verify(Listener, received).map(|()| Vec::new()),
         }
     }

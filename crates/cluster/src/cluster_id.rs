@@ -29,7 +29,7 @@
 //! only a peer that has seen one of its incarnations, which a foreign directory cannot show.
 
 use quorate_base::ids::{ClusterId, ClusterIdState, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster id in a peer's handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +81,11 @@ impl IdSurvey {
     ) -> IdSurvey {
         let probes = others.into_iter().map(|other| (other, DialProbe::Pending)).collect();
         IdSurvey { node, candidate, probes }
+    }
+
+    pub(crate) fn set_others(&mut self, others: &BTreeSet<NodeId>) {
+        let probe = |node| self.probes.get(node).copied().unwrap_or(DialProbe::Pending);
+        self.probes = others.iter().map(|node| (*node, probe(node))).collect();
     }
 
     pub(crate) fn record(&mut self, node: NodeId, probe: DialProbe) {

@@ -41,6 +41,8 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`slots`] | Maps keys to slots, and slots to partitions. |
+//! | [`placement`] | Lists the replicas of each partition, and the moves in progress. |
+//! | [`map`] | Describes the members, and decides how the cluster changes. |
 //! | [`topology`] | Tracks the replicas and the leader of each partition. |
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
 //! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
@@ -57,6 +59,8 @@ pub mod barrier;
 pub mod challenge;
 pub mod cluster_id;
 pub mod link;
+pub mod map;
+pub mod placement;
 pub mod slots;
 pub mod topology;
 pub mod unverified;

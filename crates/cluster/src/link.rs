@@ -217,6 +217,8 @@ pub enum DialFailure {
     Unreachable(String),
     /// The peer rejected this node's handshake, without giving a reason.
     Refused,
+    /// The peer has removed this node from the cluster with this id.
+    Removed(ClusterIdState),
     /// The process at this address does not speak the protocol. Holds the address and the error.
     Garbled(String, String),
 }
@@ -370,9 +372,32 @@ impl Link {
         self.go_down("this node started a new incarnation", now_ms, effects);
     }
 
+    /// Closes the link for good, because the peer has been removed from the cluster. The caller
+    /// must ignore further dials, and keep ticking until the link [is final](Link::is_final).
+    pub fn close(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        effects.extend(self.pending.drain(..).map(|held| LinkEffect::Close(held.stream)));
+        if matches!(
+            std::mem::replace(&mut self.dialling, Dialling::Idle),
+            Dialling::InProgress { .. }
+        ) {
+            effects.push(LinkEffect::CancelDial);
+        }
+        self.go_down("it has been removed from the cluster", now_ms, effects);
+    }
+
+    /// Returns whether the peer can execute none of this node's requests any more.
+    pub fn is_final(&self) -> bool {
+        !self.is_up() && self.lost_link_pong_ms.is_none()
+    }
+
     /// Returns this node's handshake for modification.
     pub fn own_mut(&mut self) -> &mut Hello {
         &mut self.own
+    }
+
+    /// Returns the peer's id.
+    pub fn other(&self) -> NodeId {
+        self.other
     }
 
     /// Returns whether the link is up.
@@ -635,7 +660,7 @@ impl Link {
                     effects,
                 );
             }
-            DialFailure::Refused => {
+            DialFailure::Refused | DialFailure::Removed(_) => {
                 let warning = format!("node {other} refused this node: see its log for the reason");
                 self.warn(warning, now_ms, effects);
             }

@@ -1,8 +1,7 @@
 //! A node's single source of truth for the replicas and the leader of each partition.
 //!
-//! The **placement** lists the nodes that hold each partition, and its preferred leader. It is
-//! computed once, when the cluster is formed, and stored in the data directory. It is never
-//! recomputed, so an existing cluster's placement may differ from that of a new one.
+//! The [placement](crate::placement) lists the nodes that hold each partition, and its preferred
+//! leader. It is replaced whenever the node adopts a new cluster map.
 //!
 //! The **topology** adds the current leaders, as far as this node knows them. Leader announcements
 //! can be late, duplicated or reordered, so only one with a later term has an effect. Every change
@@ -18,142 +17,11 @@
 //! *view*, which receives the same announcements as messages. The view therefore never changes
 //! while the core handles a message.
 
+use crate::placement::Placement;
+use arc_swap::{ArcSwap, Guard};
 use quorate_base::ids::{NodeId, PartitionId, Term};
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// The nodes that hold a replica of each partition, with the preferred leader first.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placement {
-    replicas: Vec<Vec<NodeId>>,
-}
-
-impl Placement {
-    /// Creates a placement from each partition's nodes, indexed by partition id.
-    ///
-    /// # Panics
-    /// Panics if a partition has no node, or lists a node twice.
-    pub fn new(replicas: Vec<Vec<NodeId>>) -> Placement {
-        assert!(
-            replicas.iter().all(|nodes| is_valid_replica_list(nodes)),
-            "a partition's nodes must be non-empty and distinct"
-        );
-        Placement { replicas }
-    }
-
-    /// Returns the number of partitions.
-    pub fn len(&self) -> usize {
-        self.replicas.len()
-    }
-
-    /// Returns whether there are no partitions.
-    pub fn is_empty(&self) -> bool {
-        self.replicas.is_empty()
-    }
-
-    /// Returns the nodes that hold a partition, or an empty slice if it does not exist.
-    #[inline]
-    pub fn replicas(&self, partition: PartitionId) -> &[NodeId] {
-        self.replicas.get(partition.index()).map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns a partition's preferred leader.
-    pub fn preferred(&self, partition: PartitionId) -> Option<NodeId> {
-        self.replicas(partition).first().copied()
-    }
-
-    /// Returns whether a partition has several replicas, so that a lost leader can be replaced.
-    pub fn is_replicated(&self, partition: PartitionId) -> bool {
-        self.replicas(partition).len() > 1
-    }
-
-    /// Returns all partition ids in order.
-    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        (0..self.replicas.len() as u16).map(PartitionId)
-    }
-
-    /// Returns the partitions of which a node holds a replica.
-    pub fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
-        self.partitions().filter(move |id| self.replicas(*id).contains(&node))
-    }
-
-    /// Returns the index of the node's Bucket for each partition, or `None` where the node has no
-    /// replica.
-    ///
-    /// The partitions are dealt out in the order of their preferred leaders, which spreads each
-    /// node's leaders evenly. Nodes with equally many Buckets assign a partition to the same index,
-    /// so its raft messages arrive on the thread that handles them.
-    pub fn assign_to_buckets(&self, node: NodeId, buckets: usize) -> Vec<Option<usize>> {
-        let mut order: Vec<PartitionId> = self.partitions().collect();
-        order.sort_by_key(|id| self.preferred(*id));
-        let mut placed = vec![None; self.len()];
-        for (turn, id) in order.into_iter().enumerate() {
-            placed[id.index()] = self.replicas(id).contains(&node).then_some(turn % buckets);
-        }
-        placed
-    }
-
-    /// Checks that this placement has the same partition count and replica counts as `expected`,
-    /// and names only existing nodes.
-    ///
-    /// # Errors
-    /// Returns a short description of the first mismatch.
-    pub fn check(
-        &self,
-        expected: &Placement,
-        is_node: impl Fn(NodeId) -> bool,
-    ) -> Result<(), String> {
-        if self.len() != expected.len() {
-            return Err(format!("found {} partitions, expected {}", self.len(), expected.len()));
-        }
-        for id in self.partitions() {
-            let (nodes, replicas) = (self.replicas(id), expected.replicas(id).len());
-            if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
-                return Err(format!("node {node} is not in cluster.yaml"));
-            }
-            if nodes.len() != replicas {
-                let found = nodes.len();
-                return Err(format!("partition {id} has {found} replicas, expected {replicas}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Parses the text that [`Placement`]'s `Display` implementation produces.
-    ///
-    /// # Errors
-    /// Returns a short description if the text is malformed.
-    pub fn parse(text: &str) -> Result<Placement, String> {
-        let node =
-            |word: &str| word.parse().map(NodeId).map_err(|_| format!("invalid node id {word:?}"));
-        let mut replicas = Vec::new();
-        for (partition, nodes) in text.split_whitespace().enumerate() {
-            let nodes: Vec<NodeId> = nodes.split(',').map(node).collect::<Result<_, _>>()?;
-            if !is_valid_replica_list(&nodes) {
-                return Err(format!("partition {partition} has two replicas on one node"));
-            }
-            replicas.push(nodes);
-        }
-        Ok(Placement { replicas })
-    }
-}
-
-fn is_valid_replica_list(nodes: &[NodeId]) -> bool {
-    !nodes.is_empty() && (1..nodes.len()).all(|at| !nodes[..at].contains(&nodes[at]))
-}
-
-/// Formats each partition's nodes as they are stored in the data directory: `1,2,3 2,3,1 3,1,2`.
-impl fmt::Display for Placement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, nodes) in self.replicas.iter().enumerate() {
-            let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-            let space = if index == 0 { "" } else { " " };
-            write!(f, "{space}{}", nodes.join(","))?;
-        }
-        Ok(())
-    }
-}
 
 /// A leader and its term, packed into one number that is greater for later terms, so that an atomic
 /// maximum keeps the newest leader.
@@ -177,7 +45,7 @@ impl Leadership {
 /// The replicas and the last known leader of each partition.
 #[derive(Debug)]
 pub struct Topology {
-    placement: Arc<Placement>,
+    placement: ArcSwap<Placement>,
     /// The packed [`Leadership`] of each partition.
     leaders: Vec<AtomicU64>,
     /// A counter that increases whenever cached routes become invalid.
@@ -190,7 +58,7 @@ impl Topology {
     pub fn new(placement: Arc<Placement>) -> Topology {
         let first = |id| placement.preferred(id).map_or(0, |node| Leadership::new(node, Term(0)).0);
         let leaders = placement.partitions().map(|id| AtomicU64::new(first(id))).collect();
-        Topology { placement, leaders, epoch: AtomicU64::new(0) }
+        Topology { placement: placement.into(), leaders, epoch: AtomicU64::new(0) }
     }
 
     /// Creates a topology for tests, with one unreplicated partition on each of the given nodes.
@@ -204,16 +72,35 @@ impl Topology {
     pub fn view(&self) -> Topology {
         let copy = |one: &AtomicU64| AtomicU64::new(one.load(Ordering::Acquire));
         Topology {
-            placement: self.placement.clone(),
+            placement: self.placement.load_full().into(),
             leaders: self.leaders.iter().map(copy).collect(),
             epoch: copy(&self.epoch),
         }
     }
 
-    /// Returns the assignment of replicas to nodes.
+    /// Returns the current assignment of replicas to nodes.
     #[inline]
-    pub fn placement(&self) -> &Arc<Placement> {
-        &self.placement
+    pub fn placement(&self) -> Guard<Arc<Placement>> {
+        self.placement.load()
+    }
+
+    /// Replaces the placement, which must have as many partitions. A partition without an announced
+    /// leader is assumed to be led by its new preferred leader.
+    pub fn set_placement(&self, placement: Arc<Placement>) {
+        for (id, leader) in placement.partitions().zip(&self.leaders) {
+            let Some(preferred) = placement.preferred(id) else { continue };
+            let assumed = Leadership::new(preferred, Term(0)).0;
+            let update = |known| (Leadership(known).term() == Term(0)).then_some(assumed);
+            let _ = leader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        }
+        self.placement.store(placement);
+        self.bump_epoch();
+    }
+
+    /// Returns the number of partitions, which never changes.
+    #[inline]
+    pub fn partition_count(&self) -> usize {
+        self.leaders.len()
     }
 
     /// Returns the epoch, which increases with every leader change and every other event that
@@ -278,48 +165,6 @@ mod tests {
 
     fn placement() -> Placement {
         Placement::parse("1,2,3 2,3,1 3").unwrap()
-    }
-
-    #[test]
-    fn placement_parses_and_formats() {
-        let placement = placement();
-        assert_eq!(placement.to_string(), "1,2,3 2,3,1 3");
-        assert_eq!(placement.replicas(P), [NodeId(2), NodeId(3), NodeId(1)]);
-        assert_eq!(placement.preferred(P), Some(NodeId(2)));
-        assert!(placement.is_replicated(P) && !placement.is_replicated(PartitionId(2)));
-        let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
-        assert_eq!(held, [0, 1]);
-        assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
-        for (text, reason) in [
-            ("1,x", "invalid node id \"x\""),
-            ("1 2,2", "partition 1 has two replicas on one node"),
-        ] {
-            assert_eq!(Placement::parse(text), Err(reason.to_owned()));
-        }
-    }
-
-    #[test]
-    fn replicas_share_a_bucket_index_and_leaders_are_spread() {
-        let placement = Placement::parse("1,2 2,3 3,1 1,2 2,3 3,1").unwrap();
-        let on = |node| placement.assign_to_buckets(NodeId(node), 2);
-        assert_eq!(on(1), [Some(0), None, Some(0), Some(1), None, Some(1)]);
-        assert_eq!(on(2), [Some(0), Some(0), None, Some(1), Some(1), None]);
-    }
-
-    #[test]
-    fn check_rejects_mismatched_placement() {
-        let check = |text: &str| {
-            Placement::parse(text).unwrap().check(&placement(), |node| (1..=4).contains(&node.0))
-        };
-        assert_eq!(check("4,2,1 3,2,1 2"), Ok(()), "moved");
-        for (text, reason) in [
-            ("1,2,3 2,3,1", "found 2 partitions, expected 3"),
-            ("1,2,3 2,3,1 5", "node 5 is not in cluster.yaml"),
-            ("1,2,3 2,3 3", "partition 1 has 2 replicas, expected 3"),
-            ("1,2,3 2,3,1 3,1", "partition 2 has 2 replicas, expected 1"),
-        ] {
-            assert_eq!(check(text), Err(reason.to_owned()));
-        }
     }
 
     #[test]

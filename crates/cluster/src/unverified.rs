@@ -46,6 +46,12 @@ impl UnverifiedReplicas {
         UnverifiedReplicas { undecided: open.into_iter().collect(), known: BTreeMap::new() }
     }
 
+    /// Updates the other nodes of the undecided partitions. `others` returns `None` for a partition
+    /// that this node no longer holds.
+    pub fn set_others(&mut self, others: impl Fn(PartitionId) -> Option<Vec<NodeId>>) {
+        self.undecided = self.undecided.keys().filter_map(|id| Some((*id, others(*id)?))).collect();
+    }
+
     /// Records that a node is reachable and which of its replicas are unverified. `None` means all
     /// of them, because the node started without data.
     pub fn on_connected(&mut self, node: NodeId, unverified: Option<&[PartitionId]>) {

@@ -1,4 +1,4 @@
-//! The catalog, which stores the cluster's scripts, function libraries and users.
+//! The catalog, which stores the cluster's scripts, function libraries, users and map.
 //!
 //! The catalog is a table that clients cannot select. It lives in one partition of the most durable
 //! storage class, so it is logged, replicated and snapshotted like any other table.
@@ -41,6 +41,9 @@ const VERSION: &[u8] = b"version";
 /// The keys of all users in text form, and of their revision number.
 const USERS: &[u8] = b"users";
 const REVISION: &[u8] = b"revision";
+/// The keys of the cluster map in text form, and of its revision number.
+const MAP: &[u8] = b"map";
+const MAP_REVISION: &[u8] = b"map revision";
 
 /// A request to the catalog. Each variant describes the `content` of its reply.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +72,11 @@ pub enum CatalogQuery<'a> {
     /// Stores the users if this revision is newer than the stored one. Returns the users that are
     /// stored afterwards.
     PutUsers(u64, &'a [u8]),
+    /// Returns the cluster map if the stored revision is newer than this one.
+    Map(u64),
+    /// Stores the cluster map if this revision is newer than the stored one. Returns the map that is
+    /// stored afterwards.
+    PutMap(u64, &'a [u8]),
 }
 
 /// The catalog's reply, which reflects the state after the request.
@@ -114,6 +122,10 @@ impl CatalogQuery<'_> {
             CatalogQuery::PutUsers(revision, text) => {
                 (codes::CHANGE_CATALOG, USERS, padded(revision), text)
             }
+            CatalogQuery::Map(revision) => (codes::READ_CATALOG, MAP, padded(revision), b""),
+            CatalogQuery::PutMap(revision, text) => {
+                (codes::CHANGE_CATALOG, MAP, padded(revision), text)
+            }
         };
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(code, partition), [verb, &digest.0, content]);
@@ -141,7 +153,9 @@ fn read(call: &mut Call<'_>) -> CommandResult {
     let content = match call.args.get(0) {
         b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
         b"source" if catalog.has(digest) => Some(catalog.get(digest).to_vec()),
-        USERS if catalog.number(REVISION) > revision(digest) => Some(catalog.get(USERS).to_vec()),
+        key @ (USERS | MAP) if catalog.number(revision_key(key)) > revision(digest) => {
+            Some(catalog.get(key).to_vec())
+        }
         b"exists" => {
             let digests = call.args.get(2).chunks(DIGEST_BYTES);
             Some(digests.map(|digest| u8::from(catalog.has(digest))).collect())
@@ -163,12 +177,12 @@ fn change(call: &mut Call<'_>) -> CommandResult {
             catalog.put(LIBRARIES, content);
             catalog.put(VERSION, &Sha::of(content).0);
         }
-        USERS => {
-            if revision(digest) > catalog.number(REVISION) {
-                catalog.put(USERS, content);
-                catalog.put(REVISION, &revision(digest).to_le_bytes());
+        key @ (USERS | MAP) => {
+            if revision(digest) > catalog.number(revision_key(key)) {
+                catalog.put(key, content);
+                catalog.put(revision_key(key), &revision(digest).to_le_bytes());
             }
-            let stored = catalog.get(USERS).to_vec();
+            let stored = catalog.get(key).to_vec();
             write_reply(call, Some(&stored));
             return Ok(());
         }
@@ -176,6 +190,11 @@ fn change(call: &mut Call<'_>) -> CommandResult {
     }
     write_reply(call, is_done.then_some(b""));
     Ok(())
+}
+
+/// Returns the key of the revision number that belongs to the users or the map.
+fn revision_key(key: &[u8]) -> &'static [u8] {
+    if key == MAP { MAP_REVISION } else { REVISION }
 }
 
 fn revision(padded: &[u8]) -> u64 {

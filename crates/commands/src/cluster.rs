@@ -86,6 +86,8 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Returns this node's ID.", "") },
     Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(nodes)),
         doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
+    Spec { name: "reconfigure", arity: -3, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(reconfigure),
+        doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]") },
     Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
         doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
@@ -217,6 +219,14 @@ fn release_backup(call: &mut Call<'_>) -> CommandResult {
     call.tables.backups.release(&mut call.tables.keyspace, name);
     call.reply.ok();
     Ok(())
+}
+
+fn reconfigure(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let is_dry_run = call.argv.len() == 4 && call.argv.get(3).eq_ignore_ascii_case(b"dryrun");
+    if call.argv.len() > 3 && !is_dry_run {
+        return Err("ERR syntax error".into());
+    }
+    Ok(Some(NodeQuery::EditMap { edits: call.argv.get(2).to_vec(), is_dry_run }))
 }
 
 fn transfer(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {

@@ -78,7 +78,8 @@ impl NodeShare {
     /// Returns the share of `node` under the current leaders.
     pub fn new(node: NodeId, topology: &Topology, ranges: SlotRanges) -> NodeShare {
         let ids = || (0..ranges.partitions()).map(PartitionId);
-        let replicas = |id| topology.placement().replicas(id).iter().copied();
+        let placement = topology.placement();
+        let replicas = |id| placement.replicas(id).iter().copied();
         let masters: BTreeSet<NodeId> = ids().filter_map(|id| topology.leader(id)).collect();
         let covers = ids().map(|id| replicas(id).find(|one| masters.contains(one)) == Some(node));
         // Each node has a different weight, so the sum changes if one node leaves, joins or
@@ -122,8 +123,8 @@ pub(super) mod tests {
     use crate::argv::ArgvBuf;
     use crate::spec;
     use quorate_base::ids::{TableIndex, Term};
+    use quorate_cluster::placement::Placement;
     use quorate_cluster::slots::SlotMap;
-    use quorate_cluster::topology::Placement;
     use quorate_store::tables::KeyHasher;
     use std::sync::Arc;
 

@@ -25,13 +25,14 @@
 //!
 //! | Settings | Rule | Checked with |
 //! | --- | --- | --- |
-//! | Node IDs, addresses, partitions, table classes, election timeout | Equal on all nodes | [`Config::digest`] |
-//! | Node IDs, partitions, placement of tables | Fixed while data exists | [`Config::layout`] |
+//! | Partitions, table classes, election timeout | Equal on all nodes | [`Config::shared_settings`] |
+//! | Nodes, replica counts of strong tables | Equal until the cluster is formed | [`Config::founding_settings`] |
+//! | Partitions, grouping of tables | Fixed while data exists | [`Config::layout`] |
 //! | Data directory, limits, logging, worker threads, bind address | May differ per node | |
 //!
 //! Nodes that disagreed on the first group would place keys differently or violate each other's
-//! leases, so they compare digests when they connect. The second group is smaller, so that a node
-//! can move to another host.
+//! leases, so they compare digests when they connect. The second group creates the first cluster map.
+//! From then on, the map overrides the file ([`Config::with_map`]).
 //!
 //! # Modules
 //!
@@ -57,10 +58,11 @@ mod yaml;
 
 pub use environment::Environment;
 pub use limits::Limits;
+pub use quorate_base::node::{Advertise, NODES_MAX, Node, Service, host_and_port};
 pub use quorate_base::size::Size;
 pub use reload::ReloadEffect;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
-pub use replication::Replication;
+pub use replication::{Moves, Replication};
 pub use security::{Encryption, Secret, Security, Tls};
 pub use table::{Class, Conflict, Durability, Mode, Table};
 pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
@@ -69,8 +71,8 @@ use log::LevelFilter;
 use placement::Classes;
 use quorate_base::error::{Error, Result};
 use quorate_base::eviction::EvictionPolicy;
-use quorate_base::ids::{NodeId, TABLES, TableIndex};
-use std::fmt::{self, Write as _};
+use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
+use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -86,8 +88,6 @@ pub(crate) const PARTITIONS_MAX: u16 = 4096;
 
 /// The maximum size of a configuration file. Even the largest cluster needs only a fraction of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The maximum number of nodes in a cluster.
-pub const NODES_MAX: usize = 64;
 /// The maximum number of worker threads per node.
 pub const WORKER_THREADS_MAX: usize = 256;
 
@@ -107,6 +107,15 @@ pub struct Config {
     /// All [`TABLES`] tables, by index.
     tables: Vec<Table>,
     classes: Classes,
+    /// The partition of the catalog, once a cluster map has fixed it.
+    catalog: Option<PartitionId>,
+    /// The policy for moving replicas, which a new cluster and `admin apply` copy into the map.
+    pub moves: Moves,
+    /// The host and peer port of a node that an empty node contacts to join the cluster. Only the
+    /// command line sets this.
+    pub join: Option<(String, u16)>,
+    /// Whether the process runs all nodes of the cluster.
+    pub is_local: bool,
     /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
     /// The eviction policy of the strong tables that have none of their own.
@@ -160,105 +169,6 @@ impl UnixSocket {
     /// Returns the path of a node's socket, in which the node's ID has replaced `{id}`.
     pub fn path(&self, node: NodeId) -> String {
         self.path.replace("{id}", &node.to_string())
-    }
-}
-
-/// One node's entry in the configuration. In a cluster of one node, a port may be 0, and is then
-/// not opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
-    /// The node's ID.
-    pub id: NodeId,
-    /// The host name or IP address at which peers, and by default clients, reach the node.
-    pub host: String,
-    /// The port for Redis clients.
-    pub client: u16,
-    /// An additional client port that uses TLS. If it is set, `client` is plaintext.
-    pub tls_client: Option<u16>,
-    /// The port for connections from other nodes.
-    pub peer: u16,
-    /// The HTTP port.
-    pub http: u16,
-    /// The port on which the node emulates Redis Sentinel.
-    pub sentinel: Option<u16>,
-    /// The port for cluster-mode clients. Either all nodes have one, or none.
-    pub cluster_client: Option<u16>,
-    /// The addresses that clients are given instead of `host` and the ports above.
-    pub advertise: Advertise,
-}
-
-/// The addresses at which clients reach a node through NAT or a container's published ports. Peers
-/// never use them. [`Node::advertised`] applies the mapping.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Advertise {
-    /// The host that replaces the node's `host`.
-    pub host: Option<String>,
-    /// Pairs of a port that the node listens on and the port that replaces it.
-    pub ports: Vec<(u16, u16)>,
-}
-
-/// One of a node's listeners.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Service {
-    /// The listener for Redis clients.
-    Client,
-    /// The listener for other nodes.
-    Peer,
-    /// The HTTP listener for health, status and metrics.
-    Http,
-}
-
-impl Service {
-    /// Returns the service's name in `cluster.yaml`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Service::Client => "client",
-            Service::Peer => "peer",
-            Service::Http => "http",
-        }
-    }
-
-    /// All services.
-    pub const ALL: [Service; 3] = [Service::Client, Service::Peer, Service::Http];
-}
-
-impl Node {
-    /// Returns the port of one of the node's listeners.
-    pub fn port(&self, service: Service) -> u16 {
-        match service {
-            Service::Client => self.client,
-            Service::Peer => self.peer,
-            Service::Http => self.http,
-        }
-    }
-
-    /// Returns the address of one of the node's listeners within the cluster, as `host:port`.
-    pub fn address(&self, service: Service) -> String {
-        host_and_port(&self.host, self.port(service))
-    }
-
-    /// Returns the host and port at which clients reach the node's listener on `port`. Every reply
-    /// that directs a client to a node must use this address.
-    pub fn advertised(&self, port: u16) -> (&str, u16) {
-        let mapped = self.advertise.ports.iter().find(|(own, _)| *own == port);
-        let host = self.advertise.host.as_deref().unwrap_or(&self.host);
-        (host, mapped.map_or(port, |(_, public)| *public))
-    }
-
-    /// Returns the ports that speak the Redis protocol, by their names in `cluster.yaml`. Each can
-    /// be mapped in `advertise`.
-    fn client_ports(&self) -> Vec<(&'static str, Option<u16>)> {
-        vec![
-            ("client", Some(self.client)),
-            ("tls_client", self.tls_client),
-            ("sentinel", self.sentinel),
-            ("cluster_client", self.cluster_client),
-        ]
-    }
-
-    /// Returns all ports that the node listens on.
-    fn ports(&self) -> impl Iterator<Item = u16> {
-        self.client_ports().into_iter().filter_map(|(_, port)| port).chain([self.peer, self.http])
     }
 }
 
@@ -411,6 +321,30 @@ impl Config {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
 
+    /// Returns the configuration with a node added, or with its entry replaced.
+    pub fn with_node(mut self, node: Node) -> Config {
+        self.nodes.retain(|other| other.id != node.id);
+        self.nodes.push(node);
+        self.nodes.sort_by_key(|node| node.id);
+        self
+    }
+
+    /// Returns the configuration with the values of a cluster map: its nodes, sorted by ID, the
+    /// partition of its catalog, and the replica count of each [movable](Class::is_movable) class.
+    pub fn with_map(
+        mut self,
+        nodes: Vec<Node>,
+        catalog: PartitionId,
+        replicas_of_class: impl Fn(usize) -> u8,
+    ) -> Config {
+        (self.nodes, self.catalog) = (nodes, Some(catalog));
+        self.classes.set_replicas(replicas_of_class);
+        for index in TableIndex::all() {
+            self.tables[index.index()].class = self.classes()[self.class_of_table(index)];
+        }
+        self
+    }
+
     /// Returns the settings that all nodes must agree on, as pairs of field name and value.
     ///
     /// The text is part of the peer protocol.
@@ -420,45 +354,49 @@ impl Config {
             settings.push((field.to_owned(), value.to_string()));
         };
         add("partitions", &self.partitions);
-        let ids: Vec<String> = self.nodes.iter().map(|node| node.id.to_string()).collect();
-        add("node ids", &ids.join(", "));
-        for node in &self.nodes {
-            add(&format!("host of node {}", node.id), &node.host);
-            for service in Service::ALL {
-                add(&format!("{} port of node {}", service.name(), node.id), &node.port(service));
-            }
-        }
         for Table { index, class, conflict, read, write, .. } in &self.tables {
             add(&format!("mode of table {index}"), &class.mode.name());
-            add(&format!("replicas of table {index}"), &class.replicas);
             add(&format!("durability of table {index}"), &class.durability.name());
             if class.is_eventual() {
+                add(&format!("replicas of table {index}"), &class.replicas);
                 add(&format!("conflict of table {index}"), &conflict.name());
                 add(&format!("read of table {index}"), read);
                 add(&format!("write of table {index}"), write);
             }
+            add(&format!("storage class of table {index}"), &self.class_of_table(*index));
         }
+        add("partition of users and scripts", &self.catalog());
         let timeout = self.replication.election_timeout.as_millis();
         add("replication.election_timeout", &format!("{timeout}ms"));
         settings
     }
 
-    /// Returns a hash of [`Config::shared_settings`] and of `placement`, the text that lists each
-    /// partition's nodes. Nodes compare it when they connect, to detect mismatched configurations.
-    pub fn digest(&self, placement: &str) -> u64 {
-        let mut text = format!("placement={placement}\n");
-        for (field, value) in self.shared_settings() {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "{field}={value}");
+    /// Returns the further settings that the nodes of a new cluster must agree on, in the form of
+    /// [`Config::shared_settings`].
+    pub fn founding_settings(&self) -> Vec<(String, String)> {
+        let ids: Vec<String> = self.nodes.iter().map(|node| node.id.to_string()).collect();
+        let mut settings = vec![("node ids".to_owned(), ids.join(", "))];
+        for node in &self.nodes {
+            let mut add = |field: &str, value: String| {
+                settings.push((format!("{field} of node {}", node.id), value));
+            };
+            add("host", node.host.clone());
+            for service in Service::ALL {
+                add(&format!("{} port", service.name()), node.port(service).to_string());
+            }
+            add("zone", node.zone.clone().unwrap_or_default());
         }
-        fnv1a(text.as_bytes())
+        for Table { index, class, .. } in self.tables.iter().filter(|one| one.class.is_movable()) {
+            settings.push((format!("replicas of table {index}"), class.replicas.to_string()));
+        }
+        settings
     }
 
     /// Returns the settings that must not change while data exists, as name and value pairs. They
-    /// determine which partition holds each key, and which nodes hold each partition.
+    /// determine which partition holds each key.
     ///
-    /// Hosts and ports may change. So may the durability of a whole class, except to or from
-    /// `none`. The result is empty if no class is stored on disk.
+    /// The durability of a whole class may change, except to or from `none`. So may the replica
+    /// count of a strong class, which the comparison ignores. The result is empty if no class is stored on disk.
     ///
     /// The text is part of the on-disk format, so it is spelled out here.
     pub fn layout(&self) -> Vec<(&'static str, String)> {
@@ -466,7 +404,6 @@ impl Config {
         if !self.classes().iter().any(is_durable) {
             return Vec::new();
         }
-        let nodes = self.nodes.iter().map(|node| node.id.to_string());
         let classes = self.classes().iter().map(|class| {
             let place = if is_durable(class) { "disk" } else { "memory" };
             format!("{},{},{place}", class.mode.name(), class.replicas)
@@ -480,7 +417,6 @@ impl Config {
         let words = |words: Vec<String>| words.join(" ");
         vec![
             ("partitions", self.partitions.to_string()),
-            ("nodes", words(nodes.collect())),
             ("classes", words(classes.collect())),
             ("tables", words(tables.collect())),
         ]
@@ -522,12 +458,10 @@ fn tables_of(class: Class) -> Vec<Table> {
         .collect()
 }
 
-/// Formats an address as `host:port`, with brackets around an IPv6 host.
-pub fn host_and_port(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    }
+/// Returns a hash of settings, which nodes compare when they connect.
+pub fn digest(settings: &[(String, String)]) -> u64 {
+    let lines = settings.iter().map(|(field, value)| format!("{field}={value}\n"));
+    fnv1a(lines.collect::<String>().as_bytes())
 }
 
 /// Computes the 64-bit FNV-1a hash. Its output is stable, whereas library hashers may change

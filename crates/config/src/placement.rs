@@ -36,6 +36,15 @@ impl Classes {
         Classes { list, of_table }
     }
 
+    /// Sets the replica count of each movable class, given its index.
+    pub(super) fn set_replicas(&mut self, replicas_of_class: impl Fn(usize) -> u8) {
+        for (index, class) in self.list.iter_mut().enumerate() {
+            if class.is_movable() {
+                class.replicas = replicas_of_class(index);
+            }
+        }
+    }
+
     /// Returns the number of partition ID ranges: one per class, plus one virtual range per
     /// eventual class. See [`Config::first_virtual_partition`].
     pub(super) fn count(&self) -> usize {
@@ -101,8 +110,8 @@ impl Config {
         self.classes.list[usize::from(partition.0 / self.partitions)]
     }
 
-    /// Returns the nodes that hold a partition, with the preferred leader first. A partition of an
-    /// eventual table is on exactly one node.
+    /// Returns the nodes on which a new cluster places a partition before balancing, with the
+    /// preferred leader first. A partition of an eventual table is on exactly one node.
     pub fn replicas_of(&self, partition: PartitionId) -> Vec<NodeId> {
         let (nodes, partitions) = (self.nodes.len(), usize::from(self.partitions));
         let (class, place) = (partition.index() / partitions, partition.index() % partitions);
@@ -126,8 +135,12 @@ impl Config {
     /// Returns the partition that stores scripts, functions and users.
     ///
     /// It is the first partition of the first class that ranks highest by being strong, then having
-    /// a log, then replica count. None of these can change while data exists.
+    /// a log, then replica count. The cluster map records the choice, because replica counts can
+    /// change.
     pub fn catalog(&self) -> PartitionId {
+        if let Some(catalog) = self.catalog {
+            return catalog;
+        }
         let durability_rank = |id: &PartitionId| {
             let class = self.class_of(*id);
             (

@@ -4,7 +4,7 @@ use super::placement::Classes;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
-    HEARTBEATS_PER_ELECTION, Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
+    HEARTBEATS_PER_ELECTION, Limits, Mode, Moves, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
     Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
 };
 use crate::{Environment, Size, UnixSocket};
@@ -54,6 +54,7 @@ pub(super) fn config(
             "http_table",
             "sentinel_master",
             "replication",
+            "moves",
             "limits",
             "process_memory",
             "threads",
@@ -149,6 +150,10 @@ pub(super) fn config(
         nodes,
         partitions,
         classes,
+        catalog: None,
+        moves: root.get("moves").map_or(Ok(Moves::default()), moves)?,
+        join: None,
+        is_local: sharing > 1,
         tables,
         http_table,
         eviction: default_eviction.unwrap_or_default(),
@@ -211,6 +216,7 @@ fn nodes(list: &Field<'_>, has_unix_socket: bool) -> Result<Vec<Node>, YamlError
             "sentinel",
             "cluster_client",
             "advertise",
+            "zone",
         ])?;
         let node = node(&section, &nodes, is_alone)?;
         if let Some(field) = section.get("client").filter(|_| node.client == 0 && !has_unix_socket)
@@ -273,8 +279,19 @@ fn node(section: &Section<'_>, earlier: &[Node], is_alone: bool) -> Result<Node,
         return Err(field.error("a Sentinel needs a port to offer; set `client`, or remove this"));
     }
     let advertise = Advertise::default();
-    let mut node =
-        Node { id, host, client, tls_client, peer, http, sentinel, cluster_client, advertise };
+    let zone = section.get("zone").as_ref().map(name).transpose()?;
+    let mut node = Node {
+        id,
+        host,
+        client,
+        tls_client,
+        peer,
+        http,
+        sentinel,
+        cluster_client,
+        advertise,
+        zone,
+    };
     let field = section.get("advertise");
     if let Some(field) = &field {
         node.advertise = self::advertise(field.clone(), &node)?;
@@ -549,6 +566,19 @@ fn replication(field: Field<'_>) -> Result<Replication, YamlError> {
         )));
     }
     Ok(replication)
+}
+
+fn moves(field: Field<'_>) -> Result<Moves, YamlError> {
+    let section = field.section(&["rate", "rebuild_after"])?;
+    let mut moves = Moves::default();
+    if let Some(field) = section.get("rate") {
+        moves.rate = field.bytes(64 << 10..=1 << 40)?;
+    }
+    if let Some(field) = section.get("rebuild_after") {
+        let range = Duration::from_secs(1)..=Duration::from_secs(TIMEOUT_SECONDS_MAX);
+        moves.rebuild_after = field.duration(range)?;
+    }
+    Ok(moves)
 }
 
 /// Reads the limits of a node that has `memory` bytes available.

@@ -10,6 +10,8 @@ pub enum ReloadEffect {
     Applied(Option<String>),
     /// The field declares users, which `ACL LOAD` or a restart applies.
     NeedsAclLoad,
+    /// The field belongs to the cluster map, which `admin apply` changes.
+    NeedsApply,
     /// The field applies after a restart.
     NeedsRestart,
 }
@@ -20,7 +22,7 @@ impl Config {
     ///
     /// A field that needs a restart keeps its value, so every later reload reports it again.
     pub fn reload(&mut self, new: &Config) -> Vec<(String, ReloadEffect)> {
-        use ReloadEffect::{Applied, NeedsAclLoad, NeedsRestart};
+        use ReloadEffect::{Applied, NeedsAclLoad, NeedsApply, NeedsRestart};
         let mut changes = Vec::new();
         // The old configuration, with the new value of each field that was compared.
         let mut compared = self.clone();
@@ -29,7 +31,7 @@ impl Config {
                 if compared.$($path)+ != new.$($path)+ {
                     compared.$($path)+.clone_from(&new.$($path)+);
                     let effect = $effect;
-                    if effect != NeedsRestart {
+                    if !matches!(effect, NeedsRestart | NeedsApply) {
                         self.$($path)+.clone_from(&new.$($path)+);
                     }
                     changes.push(($name.to_string(), effect));
@@ -64,7 +66,8 @@ impl Config {
         compare!("users or requirepass", NeedsAclLoad, security.users);
 
         compare!("cluster", NeedsRestart, cluster);
-        compare!("nodes", NeedsRestart, nodes);
+        compare!("nodes", NeedsApply, nodes);
+        compare!("moves", NeedsApply, moves);
         compare!("bind", NeedsRestart, bind);
         compare!("unixsocket or unixsocketperm", NeedsRestart, unix_socket);
         compare!("process_memory", NeedsRestart, process_memory);
@@ -84,7 +87,7 @@ impl Config {
             compare!(of("memory"), setting(&format!("maxmemory.{at}")), tables[at].memory);
             compare!(of("name"), NeedsRestart, tables[at].name);
             compare!(of("mode"), NeedsRestart, tables[at].class.mode);
-            compare!(of("replicas"), NeedsRestart, tables[at].class.replicas);
+            compare!(of("replicas"), NeedsApply, tables[at].class.replicas);
             compare!(of("durability"), NeedsRestart, tables[at].class.durability);
             compare!(of("conflict"), NeedsRestart, tables[at].conflict);
             compare!(of("read"), NeedsRestart, tables[at].read);

@@ -195,6 +195,11 @@ impl Class {
         matches!(self.mode, Mode::Eventual { .. })
     }
 
+    /// Returns whether the class's replicas can move to other nodes, which takes a Raft log.
+    pub fn is_movable(self) -> bool {
+        !self.is_eventual() && self.durability != Durability::None
+    }
+
     /// Returns the class that describes the keys themselves, which clients and operators see.
     pub fn of_keys(self) -> Class {
         if self.mode == Mode::LeaderOnly { Class::IN_MEMORY } else { self }

@@ -112,10 +112,13 @@ fn classes_are_ordered_by_durability() {
 }
 
 #[test]
-fn digest_covers_only_shared_settings() {
-    let digest = local(3).digest("1 2 3");
-    // Nodes running different builds compare this digest, so it may change only with the protocol.
-    assert_eq!(digest, 14_699_880_361_929_205_772);
+fn digests_cover_only_shared_settings() {
+    let digests = |config: &Config| {
+        [config.shared_settings(), config.founding_settings()].map(|of| digest(&of))
+    };
+    let [shared, founding] = digests(&local(3));
+    // Nodes running different builds compare the digests, so they may change only with the protocol.
+    assert_eq!([shared, founding], [0, 0]);
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),
@@ -126,29 +129,29 @@ fn digest_covers_only_shared_settings() {
         replication: Replication { segment: 1, ..Replication::default() },
         ..local(3)
     };
-    assert_eq!(same.digest("1 2 3"), digest);
+    assert_eq!(digests(&same), [shared, founding]);
 
-    assert_ne!(local(3).digest("1 2 1"), digest, "different placement");
-    assert_ne!(local(2).digest("1 2 3"), digest);
-    assert_ne!(Config { partitions: 13, ..local(3) }.digest("1 2 3"), digest);
+    // The nodes matter only while the cluster forms.
     for change in [
         |node: &mut Node| node.id = NodeId(9),
         |node: &mut Node| node.host = "b".to_owned(),
         |node: &mut Node| node.client = 1,
         |node: &mut Node| node.peer = 1,
         |node: &mut Node| node.http = 1,
+        |node: &mut Node| node.zone = Some("east".to_owned()),
     ] {
         let mut other = local(3);
         change(&mut other.nodes[2]);
-        assert_ne!(other.digest("1 2 3"), digest);
+        assert!(digests(&other)[0] == shared && digests(&other)[1] != founding);
     }
+    assert_ne!(digests(&Config { partitions: 13, ..local(3) })[0], shared);
     let interval = Class { durability: Durability::Interval, ..local(3).classes()[0] };
     for class in [interval, Class { replicas: 1, ..interval }] {
-        assert_ne!(with_table(3, class).digest("1 2 3"), digest);
+        assert_ne!(digests(&with_table(3, class))[0], shared);
     }
     let mut slower = local(3);
     slower.replication.election_timeout *= 2;
-    assert_ne!(slower.digest("1 2 3"), digest);
+    assert_ne!(digests(&slower)[0], shared);
 }
 
 /// Returns the local three-node cluster with one table changed to `class`.

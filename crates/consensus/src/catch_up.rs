@@ -9,6 +9,10 @@
 //! Only applied entries are evicted, so fetched entries are committed. The exception is on-disk
 //! entries at or below a snapshot that this replica started from or installed. They may be left
 //! over from a diverged log, and are never fetched.
+//!
+//! The log records only changes to the initial configuration, so a replica that does not know that
+//! configuration must start from a snapshot. It ignores the first entry, and sets `request_snapshot`
+//! in its responses. The leader then gives up its own first entry.
 
 use super::log::read_entry;
 use super::{Fetch, Group, ReplicaId};
@@ -41,6 +45,17 @@ struct LatestFetch {
 }
 
 impl Group {
+    /// Returns whether this replica knows no configuration, and so cannot start from the log.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.latest_members().voters.is_empty()
+    }
+
+    /// Makes the first entry unavailable, so that an empty follower receives a snapshot.
+    pub(super) fn forget_first_entry(&mut self) {
+        self.evict_up_to(self.applied_index().min(1), 0);
+        self.raw.mut_store().raise_floor(1);
+    }
+
     /// Issues a fetch or a snapshot for a follower that has responded, if its next entry is not in
     /// memory.
     ///

@@ -5,7 +5,7 @@ use super::log::entry_size;
 use super::rules::{GroupRule, enabled};
 use super::{Group, ReplicaId};
 use quorate_base::ids::NodeId;
-use raft::StateRole;
+use raft::{ProgressState, StateRole};
 
 /// How long a leader waits for its followers to acknowledge an entry, in ms beyond an election
 /// timeout. A node waits equally long for its own disk before it exits.
@@ -110,8 +110,12 @@ impl Group {
     /// term.
     pub fn transfer(&mut self, to: ReplicaId) -> bool {
         let leads = self.raw.raft.state == StateRole::Leader;
-        // Outgoing voters of a joint configuration are excluded, because they no longer exist.
+        // Outgoing voters of a joint configuration are excluded, because they are about to leave.
         if !leads || to == self.id || !self.latest_members().voters.contains(&to) {
+            return false;
+        }
+        // Writes would be suspended while the snapshot is sent.
+        if self.raw.raft.prs().get(to.0).is_some_and(|one| one.state == ProgressState::Snapshot) {
             return false;
         }
         if enabled(GroupRule::TransferEndsLease) {

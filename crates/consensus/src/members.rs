@@ -187,14 +187,6 @@ impl MemberChange {
             }
         }
     }
-
-    /// Returns the replica that the change removes, if any.
-    pub(super) fn leaving(self) -> Option<ReplicaId> {
-        match self {
-            MemberChange::Remove(id) | MemberChange::Replace { old: id, .. } => Some(id),
-            MemberChange::AddLearner(_) | MemberChange::Promote(_) => None,
-        }
-    }
 }
 
 impl From<MemberChange> for ConfChangeV2 {

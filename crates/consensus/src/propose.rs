@@ -60,10 +60,12 @@ impl Group {
     }
 
     /// Proposes a membership change. Returns `None` unless this replica is a serving leader, the
-    /// change is valid and no other change is pending. A leader cannot remove itself; it must
-    /// transfer leadership first.
+    /// change is valid and no other change is pending.
+    ///
+    /// A leader cannot remove itself; it must transfer leadership first. It can replace itself, but
+    /// the group then stays in the joint configuration until one of the new voters leads.
     pub fn change(&mut self, change: MemberChange) -> Option<Position> {
-        let itself = change.leaving() == Some(self.id);
+        let itself = change == MemberChange::Remove(self.id);
         if itself || !self.may_change() || !change.is_valid_for(self.latest_members()) {
             return None;
         }
@@ -80,12 +82,25 @@ impl Group {
         let is_joint = self.latest_members().is_joint();
         let concludes =
             is_joint || self.needs_noop_change && enabled(GroupRule::NoopFollowsVoterChange);
-        if !concludes || !self.may_change() {
+        // An outgoing leader would step down before the new voters learn that they are alone.
+        if !concludes || !self.may_change() || !self.latest_members().voters.contains(&self.id) {
             return false;
         }
         let change = if is_joint { ConfChangeV2::default() } else { members::noop_change() };
         let data = change.write_to_bytes().map(Bytes::from);
         data.is_ok_and(|data| self.append_change(data).is_some())
+    }
+
+    /// Returns whether this replica is a serving leader, and the last membership change is complete.
+    pub fn has_stable_members(&self) -> bool {
+        self.may_change() && !self.latest_members().is_joint() && !self.needs_noop_change
+    }
+
+    /// Returns whether a follower knows that the last membership change is committed. Until then, a
+    /// new voter would ignore a transfer of leadership.
+    pub fn knows_members(&self, follower: ReplicaId) -> bool {
+        let raft = &self.raw.raft;
+        raft.prs().get(follower.0).is_some_and(|one| one.committed_index >= raft.pending_conf_index)
     }
 
     pub(super) fn may_change(&self) -> bool {

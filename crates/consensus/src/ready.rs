@@ -285,6 +285,8 @@ impl Group {
                 }
                 _ => {}
             }
+            message.request_snapshot =
+                (wire::is_response(&message) && self.needs_snapshot()).into();
             let hands_over = message.msg_type == MessageType::MsgTimeoutNow;
             if hands_over && enabled(GroupRule::TransferEndsLease) {
                 self.lease.hand_over();

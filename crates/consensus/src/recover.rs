@@ -45,7 +45,7 @@ impl Group {
         let applied = recovered.applied();
         let changes = changes_of_members(&log, applied);
         let committed = if all_committed { log.last() } else { changes.known_committed };
-        log.set_state(read_state(&recovered, &log, committed.max(applied))?);
+        log.set_state(read_state(&recovered, &log, committed.max(applied), setup.first_term)?);
         log.compact(applied, setup.retain_bytes);
         // Entries that were not replayed may be overwritten, so the first write withdraws their
         // checkpoint.
@@ -165,8 +165,13 @@ pub(super) fn decode_state(bytes: &[u8]) -> Option<HardState> {
 }
 
 /// Decodes the persisted term and vote, and sets the commit index to `commit`. The term is raised
-/// to that of the last entry if necessary.
-fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState, String> {
+/// to `first_term` and to that of the last entry if necessary.
+fn read_state(
+    recovered: &Recovered,
+    log: &Log,
+    commit: u64,
+    first_term: u64,
+) -> Result<HardState, String> {
     let mut state = match &recovered.state {
         Some(bytes) => decode_state(bytes)
             .ok_or_else(|| format!("invalid hard state of {} bytes", bytes.len()))?,
@@ -174,7 +179,7 @@ fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState
     };
     // Entries can reach the disk before the hard state written with them. In that case no vote in
     // their term was ever sent, because a vote waits for the sync.
-    let shown = log.term_at(log.last()).unwrap_or_default();
+    let shown = log.term_at(log.last()).unwrap_or_default().max(first_term);
     if state.term < shown {
         state.term = shown;
         state.vote = 0;

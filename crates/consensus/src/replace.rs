@@ -66,7 +66,8 @@ impl Group {
         }
     }
 
-    fn has_caught_up(&self, learner: ReplicaId) -> bool {
+    /// Returns whether a replica responds to this leader, and lacks few enough entries to vote.
+    pub fn has_caught_up(&self, learner: ReplicaId) -> bool {
         let known = self.progress().into_iter().find(|progress| progress.id == learner);
         known.is_some_and(|known| {
             let behind = self.last_index().saturating_sub(known.matched);

@@ -18,7 +18,12 @@ pub struct GroupConfig {
     pub id: ReplicaId,
     /// The voters of the group's initial configuration. The list is the same on every replica and
     /// never changes. Later configurations are stored in the log and in snapshots.
+    ///
+    /// A replica that is added later may leave the list empty. It then starts from a snapshot.
     pub voters: Vec<ReplicaId>,
+    /// The lowest term. A group that replaces a lost one must start above that group's terms, which
+    /// other nodes remember.
+    pub first_term: u64,
     /// The seed for randomised election timeouts.
     pub seed: u64,
     /// The tick interval, in ms.
@@ -52,6 +57,7 @@ impl GroupConfig {
             partition: PartitionId(0),
             id,
             voters,
+            first_term: 0,
             seed,
             tick_ms: 50,
             election_ticks: 10,

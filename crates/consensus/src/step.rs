@@ -23,6 +23,13 @@ impl Group {
         };
         let Some(mut message) = wire::read(message, &receiver)? else { return Ok(()) };
         self.wake_for(&message);
+        if message.msg_type == MessageType::MsgAppend && message.index == 0 && self.needs_snapshot()
+        {
+            return Ok(());
+        }
+        if std::mem::take(&mut message.request_snapshot) != 0 {
+            self.forget_first_entry();
+        }
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && self.unsynced_bytes > self.unsynced_bytes_max

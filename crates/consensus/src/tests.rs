@@ -1,6 +1,8 @@
 //! Staged scenarios with instant, in-order message delivery, for cases that are easier to construct
 //! than to find by simulation.
 
+mod moves;
+
 use super::rules::broken;
 use super::*;
 use protobuf::Message as _;

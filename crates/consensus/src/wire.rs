@@ -152,8 +152,8 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
     if numbers.iter().any(|number| *number >= NUMBER_MAX) {
         return Err("has a term or index out of range".into());
     }
-    if message.request_snapshot != 0 {
-        return Err("requests a snapshot, which replicas never do".into());
+    if message.request_snapshot != 0 && !is_response(message) {
+        return Err("requests a snapshot, which only a response may do".into());
     }
     match message.msg_type {
         MessageType::MsgAppend => check_append(message),
@@ -169,6 +169,11 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
         // Proposals and reads are never forwarded, and the remaining types are local to a replica.
         _ => Err("is a local message type".into()),
     }
+}
+
+/// Returns whether the message is a follower's response to an append or a heartbeat.
+pub(crate) fn is_response(message: &Message) -> bool {
+    matches!(message.msg_type, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
 }
 
 fn check_append(message: &Message) -> Result<(), String> {

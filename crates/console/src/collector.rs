@@ -110,6 +110,13 @@ struct CollectionRound {
 }
 
 impl Collector {
+    /// Adds the nodes that are new in `nodes`, and forgets the ones that are missing from it.
+    pub fn set_nodes(&mut self, nodes: &BTreeSet<u16>) {
+        self.nodes.retain(|node, _| nodes.contains(node));
+        nodes.iter().for_each(|node| _ = self.nodes.entry(*node).or_default());
+        self.round.iter_mut().for_each(|round| round.awaited.retain(|node| nodes.contains(node)));
+    }
+
     /// Creates the collector of node `own`, which is one of `nodes`.
     pub fn new(own: u16, nodes: impl IntoIterator<Item = u16>) -> Collector {
         let history = |id| {

@@ -16,12 +16,12 @@ mod eviction;
 mod failback;
 mod in_place;
 mod leadership;
+mod membership;
 pub mod memory;
 mod nodes;
 mod parking;
 pub mod quorum;
 mod recovery;
-mod replace;
 pub mod replication;
 mod tombstones;
 
@@ -36,9 +36,9 @@ use self::admission::{
 use self::dormancy::ActiveSet;
 use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
+use self::membership::Announcements;
 use self::memory::MemoryBudget;
 use self::parking::{ParkedBatch, Parking};
-use self::replace::replace_members;
 use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter};
 use crate::partition::ReadyOutput;
@@ -205,8 +205,7 @@ pub struct Bucket<M> {
     snapshot_after: u64,
     backup_bytes_max: usize,
     snapshot_requests: Vec<ToSnapshotStore>,
-    /// The latest replica generation that each other node has announced for each partition.
-    generations: BTreeMap<(PartitionId, NodeId), u32>,
+    announcements: Announcements,
     /// Partitions that do not participate in raft, because their local replica may have lost data.
     suspects: BTreeSet<PartitionId>,
     /// Partitions whose local replica may have lost data or is not a voter yet.
@@ -232,12 +231,13 @@ impl<M: StateMachine> Bucket<M> {
         for &id in owned {
             partitions[id.index()] = Some(Partition::new(id, node, incarnation, hasher));
         }
+        let balancer = LeaderBalancer::new(topology.placement().clone());
         Bucket {
             incarnation,
             is_dirty: vec![false; partitions.len()],
             active: ActiveSet::new(partitions.len()),
             partitions,
-            balancer: LeaderBalancer::new(topology.placement().clone()),
+            balancer,
             liveness: Liveness::new(topology),
             parking: Parking::default(),
             tickets: BTreeMap::new(),
@@ -258,7 +258,7 @@ impl<M: StateMachine> Bucket<M> {
             snapshot_after: u64::MAX,
             backup_bytes_max: usize::MAX,
             snapshot_requests: Vec::new(),
-            generations: BTreeMap::new(),
+            announcements: Announcements::default(),
             suspects: BTreeSet::new(),
             unverified: BTreeSet::new(),
             paused_messages: None,
@@ -726,9 +726,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Moves the output of a ready cycle to the outbox, and delivers the results of completed
     /// operations.
     fn finish(&mut self, id: PartitionId, turn: &mut ReadyOutput, out: &mut Outbox) {
-        turn.messages.retain(|message| self.is_current_replica(id, message.to));
+        turn.messages.retain(|message| self.announcements.is_current(id, message.to));
         turn.snapshot_requests.retain(|order| match order {
-            ToSnapshotStore::Send(outgoing) => self.is_current_replica(id, outgoing.to),
+            ToSnapshotStore::Send(outgoing) => self.announcements.is_current(id, outgoing.to),
             _ => true,
         });
         out.raft
@@ -837,15 +837,6 @@ impl<M: StateMachine> Bucket<M> {
                 partition.local.discard_keys();
             }
             let id = partition.id();
-            let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
-            let generations = self.generations.range(of_it);
-            if let Some(pipeline) = partition.pipeline_mut() {
-                replace_members(
-                    id,
-                    pipeline,
-                    generations.map(|((_, node), number)| (*node, *number)),
-                );
-            }
             if partition.snapshots.is_due(&partition.local, self.snapshot_after, now.mono, is_full)
             {
                 partition.snapshots.request(&partition.local, &mut self.snapshot_requests);
@@ -853,6 +844,7 @@ impl<M: StateMachine> Bucket<M> {
                 out.snapshot_requests.extend(orders.map(|order| (id, order)));
             }
         }
+        self.change_members();
         self.check_backups(now);
         self.verify(out);
         self.transfer_to_preferred(now);

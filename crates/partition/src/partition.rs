@@ -172,6 +172,13 @@ impl<M: StateMachine> Partition<M> {
             && self.pipeline().is_none_or(ProposalPipeline::is_idle)
     }
 
+    /// Returns whether this replica leads, or must still answer requests that it has accepted.
+    pub(crate) fn has_waiting_requests(&self) -> bool {
+        self.is_led_here()
+            || !self.follower_reads.is_empty()
+            || self.pipeline().is_some_and(|pipeline| !pipeline.is_idle())
+    }
+
     /// Returns whether the raft group is quiescent, and neither a timeout nor active expiry needs
     /// [`Partition::tick`]. It is never true of an in-memory partition, whose writes are not tracked.
     pub(crate) fn may_be_dormant(&self) -> bool {

@@ -10,7 +10,8 @@ use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
-use quorate_cluster::topology::{Placement, Topology};
+use quorate_cluster::placement::Placement;
+use quorate_cluster::topology::Topology;
 use quorate_consensus::{Group, GroupConfig, ReplicaId};
 use quorate_partition::bucket::{Bucket, Executed, Outbox, Parked};
 use quorate_partition::replica::Replica;
@@ -166,7 +167,13 @@ impl World {
             placed,
             buckets_per_node,
             placement: (0..NODES)
-                .map(|node| placement(kind).assign_to_buckets(node_id(node), buckets_per_node))
+                .map(|node| {
+                    let placement = placement(kind);
+                    let bucket = |id: PartitionId| {
+                        placement.holds(id, node_id(node)).then_some(id.index() % buckets_per_node)
+                    };
+                    placement.partitions().map(bucket).collect()
+                })
                 .collect(),
             buckets: Vec::new(),
             locks: Vec::new(),

@@ -1,7 +1,7 @@
 //! `--role admin`: cluster status and operator actions.
 //!
 //! The tool reads status over HTTP (`/status`). It makes changes by sending commands to the client
-//! port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`).
+//! port (`CLUSTER TRANSFER`, `CLUSTER RECONFIGURE`, `CLUSTER BACKUP`).
 
 mod availability;
 mod backup;
@@ -17,6 +17,7 @@ mod image;
 mod import;
 mod load;
 mod manifest;
+mod membership;
 pub mod progress;
 mod replicas;
 mod report;
@@ -64,7 +65,7 @@ const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of HTTP ports probed to find a local cluster.
 const LOCAL_NODES: u16 = 9;
 
-/// Show cluster status, transfer leadership, and back up or restore data
+/// Show cluster status, add or remove nodes, and back up or restore data
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role admin", disable_version_flag = true)]
 struct Admin {
@@ -107,6 +108,44 @@ enum AdminCommand {
         partition: u16,
         /// ID of the new leader, which must have a replica of the partition
         node: u16,
+    },
+    /// Make the cluster's nodes, zones and replica counts match a configuration file
+    Apply {
+        /// The configuration file; by default the one of --config
+        file: Option<PathBuf>,
+        /// Only print the plan
+        #[arg(long)]
+        dry_run: bool,
+        /// Apply the file even if it lowers the number of replicas
+        #[arg(long)]
+        force: bool,
+    },
+    /// Move everything off nodes, and remove them from the cluster
+    Decommission {
+        /// IDs of the nodes; they may be dead
+        #[arg(required = true)]
+        nodes: Vec<u16>,
+        /// Return once the cluster has accepted the request
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Move leaders and clients off a node, before maintenance
+    Drain {
+        /// ID of the node
+        node: u16,
+        /// Drain the node even if stopping it would make partitions unavailable
+        #[arg(long)]
+        force: bool,
+    },
+    /// Return a drained node to service, or cancel its decommission
+    Undrain {
+        /// ID of the node
+        node: u16,
+    },
+    /// Pause, resume, cancel, limit or wait for the moves of replicas between nodes
+    Moves {
+        #[command(subcommand)]
+        command: membership::MovesCommand,
     },
     /// Snapshot all partitions on all nodes, so that older log entries can be discarded
     Snapshot,
@@ -170,6 +209,16 @@ enum AdminCommand {
     Copy(copy::CopyArgs),
 }
 
+impl Admin {
+    /// Returns the path of the configuration file.
+    fn file(&self) -> &Path {
+        match &self.verb {
+            AdminCommand::Apply { file: Some(file), .. } => file,
+            _ => &self.config,
+        }
+    }
+}
+
 /// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
     Admin::command()
@@ -227,6 +276,16 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
         AdminCommand::Status { json, partitions, .. } => show::status(cluster, *json, *partitions),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
+        AdminCommand::Apply { dry_run, force, .. } => {
+            let config = Config::load(admin.file()).map_err(|error| error.to_string())?;
+            membership::apply(&cluster, &config, *dry_run, *force)
+        }
+        AdminCommand::Decommission { nodes, no_wait } => {
+            membership::decommission(cluster, nodes, !no_wait)
+        }
+        AdminCommand::Drain { node, force } => membership::drain(cluster, *node, *force),
+        AdminCommand::Undrain { node } => membership::undrain(&cluster, *node),
+        AdminCommand::Moves { command } => membership::moves(cluster, command),
         AdminCommand::Snapshot => snapshot(&cluster),
         AdminCommand::Follow(options) => follow::run(cluster, options),
         AdminCommand::Cutover(options) => follow::cutover::run(&cluster, options),
@@ -319,7 +378,11 @@ impl Node {
 struct Cluster {
     name: String,
     nodes: Vec<Node>,
+    /// The function that gives a member of the cluster map its credentials.
+    connect: Option<Connect>,
 }
+
+type Connect = Box<dyn Fn(&quorate_config::Node) -> Node + Send + Sync>;
 
 impl Cluster {
     fn find(admin: &Admin) -> Result<Cluster, String> {
@@ -330,7 +393,8 @@ impl Cluster {
             None => Cluster::from_config(admin)?,
         };
         cluster.refresh_statuses();
-        cluster.exclude_foreign_nodes()?;
+        cluster.exclude_foreign_nodes(matches!(admin.verb, AdminCommand::Apply { .. }))?;
+        cluster.follow_map();
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
             true => {
                 cluster
@@ -341,7 +405,7 @@ impl Cluster {
                 Ok(cluster)
             }
             false => {
-                let Cluster { name, nodes } = &cluster;
+                let Cluster { name, nodes, .. } = &cluster;
                 Err(nodes.iter().find_map(|node| node.refusal.clone()).unwrap_or_else(|| {
                     let failures: Vec<_> =
                         nodes.iter().filter_map(|node| node.failure.as_deref()).collect();
@@ -356,8 +420,9 @@ impl Cluster {
 
     /// Treats the nodes that fail [`Cluster::check_identity`] as down. Fails unless they are a
     /// minority of the responding nodes, because the file then describes another cluster.
-    fn exclude_foreign_nodes(&mut self) -> Result<(), String> {
-        let checks: Vec<_> = self.nodes.iter().map(|node| self.check_identity(node)).collect();
+    fn exclude_foreign_nodes(&mut self, is_applying: bool) -> Result<(), String> {
+        let checks: Vec<_> =
+            self.nodes.iter().map(|node| self.check_identity(node, is_applying)).collect();
         let responding = self.nodes.iter().filter(|node| node.status.is_some()).count();
         let is_minority = 2 * checks.iter().filter(|check| check.is_err()).count() < responding;
         for (node, check) in self.nodes.iter_mut().zip(checks) {
@@ -373,8 +438,9 @@ impl Cluster {
     }
 
     /// Checks that the responding process is the expected node, and has the same list of nodes.
-    /// Otherwise a command could describe or overwrite another cluster.
-    fn check_identity(&self, node: &Node) -> Result<(), String> {
+    /// Otherwise a command could describe or overwrite another cluster. The lists may differ if the
+    /// file is being applied, or the cluster has changed since it was formed.
+    fn check_identity(&self, node: &Node, is_applying: bool) -> Result<(), String> {
         let Some(status) = &node.status else { return Ok(()) };
         let describe = |id: u16, name: &str, members: BTreeSet<u16>| {
             format!("node {id} of cluster '{name}' with {}", numbered("node", members))
@@ -384,11 +450,40 @@ impl Cluster {
         let members = status["nodes"].as_array().into_iter().flatten().map(|one| id(&one["id"]));
         let name = status["cluster"].as_str().unwrap_or_default();
         let found = describe(id(&status["node"]), name, members.collect());
-        if found == expected {
+        let may_differ = is_applying || status["map"]["revision"].as_u64() > Some(1);
+        if found == expected || may_differ && (id(&status["node"]), name) == (node.id, &self.name) {
             return Ok(());
         }
         let Node { host, http, .. } = node;
         Err(format!("{host}:{http} is {found}, not {expected}: check the configuration file"))
+    }
+
+    /// Makes the list of nodes match the cluster map, which may be newer than the file. A node that
+    /// has not responded is queried again if the map has another address for it.
+    fn follow_map(&mut self) {
+        let (Some(map), Some(connect)) = (self.map(), &self.connect) else { return };
+        let mut listed = std::mem::take(&mut self.nodes);
+        std::thread::scope(|scope| {
+            let mut start = |member: &quorate_config::Node| {
+                let known = listed.extract_if(.., |node| node.id == member.id.0).next();
+                let mut node = connect(member);
+                // A foreign process was excluded by clearing its ports.
+                let is_final = |known: &Node| {
+                    known.status.is_some()
+                        || known.http == 0
+                        || (&known.host, known.http) == (&node.host, node.http)
+                };
+                let known = known.filter(is_final);
+                scope.spawn(move || {
+                    known.unwrap_or_else(|| {
+                        node.refresh_status();
+                        node
+                    })
+                })
+            };
+            let threads: Vec<_> = map.members.values().map(|member| start(&member.node)).collect();
+            self.nodes = threads.into_iter().filter_map(|thread| thread.join().ok()).collect();
+        });
     }
 
     /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
@@ -413,7 +508,11 @@ impl Cluster {
             // This also rules out a Redis server, which may be the source of the data.
             let is_alone = String::from_utf8_lossy(&info).contains("quorate_nodes:1\r");
             let status = Some(is_alone.then(|| tables::probe(&mut link))?.ok()?);
-            Some(Cluster { name: "standalone".into(), nodes: vec![Node { status, ..node }] })
+            Some(Cluster {
+                name: "standalone".into(),
+                nodes: vec![Node { status, ..node }],
+                connect: None,
+            })
         };
         match admin.port.and_then(standalone) {
             Some(cluster) => Ok(cluster),
@@ -422,11 +521,13 @@ impl Cluster {
     }
 
     fn from_config(admin: &Admin) -> Result<Cluster, String> {
-        let config = Config::load(&admin.config).map_err(|error| {
+        let config = Config::load(admin.file()).map_err(|error| {
             format!("{error}; pass --config FILE, or --port BASE for a local cluster")
         })?;
         let any = Node::with_credentials(admin, &admin.login.with_cluster_ca(&config))?;
-        let node = |node: &quorate_config::Node| {
+        let (name, listed, wants_tls) =
+            (config.cluster().to_owned(), config.nodes().to_vec(), admin.login.wants_tls());
+        let node = move |node: &quorate_config::Node| {
             let (client, speaks_tls) = client_port(&config, node);
             let mut node = Node {
                 id: node.id.0,
@@ -436,14 +537,17 @@ impl Cluster {
                 ..any.clone()
             };
             // With --tls, never use plaintext, regardless of the configuration file.
-            if let Some(tls) = config.security.tls.as_ref().filter(|_| !admin.login.wants_tls()) {
+            if let Some(tls) = config.security.tls.as_ref().filter(|_| !wants_tls) {
                 node.dialler.tls.take_if(|_| !speaks_tls);
                 node.http_dialler.tls.take_if(|_| !tls.http);
             }
             node
         };
-        let nodes = config.nodes().iter().map(node).collect();
-        Ok(Cluster { name: config.cluster().to_owned(), nodes })
+        Ok(Cluster {
+            name,
+            nodes: listed.iter().map(&node).collect(),
+            connect: Some(Box::new(node)),
+        })
     }
 
     /// Finds a local cluster by probing HTTP ports. The first node that responds supplies the list
@@ -468,23 +572,19 @@ impl Cluster {
                 ),
             });
         };
-        let port = |node: &Json, name: &str| node[name].as_u64().unwrap_or_default() as u16;
-        let nodes = status["nodes"].as_array().into_iter().flatten().map(|node| Node {
-            id: port(node, "id"),
-            host: node["host"].as_str().unwrap_or(host).to_owned(),
-            client: port(
-                node,
-                if any.dialler.tls.is_some() && node["tls_client"].is_u64() {
-                    "tls_client"
-                } else {
-                    "client"
-                },
-            ),
-            http: port(node, "http"),
+        let map =
+            membership::map_of(&status).ok_or("the node reports no cluster map: upgrade it")?;
+        let any = any.clone();
+        let node = move |node: &quorate_config::Node| Node {
+            id: node.id.0,
+            host: node.host.clone(),
+            client: node.tls_client.filter(|_| any.dialler.tls.is_some()).unwrap_or(node.client),
+            http: node.http,
             ..any.clone()
-        });
+        };
         let name = status["cluster"].as_str().unwrap_or_default().to_owned();
-        Ok(Cluster { name, nodes: nodes.collect() })
+        let nodes = map.members.values().map(|member| node(&member.node)).collect();
+        Ok(Cluster { name, nodes, connect: Some(Box::new(node)) })
     }
 
     /// Sends a command to each node that has returned a status, and returns each node's ID with its
@@ -581,7 +681,7 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
     let Some(new) = cluster.nodes.iter().find(|one| one.id == node) else {
         return Err(format!("unknown node {node}"));
     };
-    let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()] };
+    let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()], connect: None };
     for _ in 0..TRANSFER_POLLS_MAX {
         after.nodes.iter_mut().for_each(Node::refresh_status);
         if after.leader(partition) == Some(node) {
@@ -640,8 +740,8 @@ mod tests {
                 Node { id, client: 7000 + id, status, ..Node::default() }
             };
             let nodes = (1..).zip(names).map(node).collect();
-            let mut cluster = Cluster { name: "shop".into(), nodes };
-            cluster.exclude_foreign_nodes().ok()?;
+            let mut cluster = Cluster { name: "shop".into(), nodes, connect: None };
+            cluster.exclude_foreign_nodes(false).ok()?;
             Some(cluster.nodes.iter().map(|node| node.client).collect::<Vec<_>>())
         };
         assert_eq!(ports(["shop", "test", "shop"]), Some(vec![7001, 0, 7003]));
@@ -653,7 +753,8 @@ mod tests {
         let check = |id: u16, name: &str, members: Json| {
             let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
             let node = Node { id: 1, status, ..Node::default() };
-            Cluster { name: "shop".into(), nodes: vec![node.clone()] }.check_identity(&node)
+            Cluster { name: "shop".into(), nodes: vec![node.clone()], connect: None }
+                .check_identity(&node, false)
         };
         assert_eq!(check(1, "shop", json!([{ "id": 1 }])), Ok(()));
         assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());

@@ -301,11 +301,12 @@ impl<M: StateMachine> Transactions<M> {
         hasher: KeyHasher,
         wait_ms: u64,
     ) -> Transactions<M> {
-        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.placement().len()];
+        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.partition_count()];
+        let group_commit = GroupCommit::new(&topology.placement());
         Transactions {
             node,
             incarnation,
-            group_commit: GroupCommit::new(topology.placement()),
+            group_commit,
             topology,
             slot_map: None,
             durability_levels,

@@ -4,7 +4,7 @@
 //! guarantees. The directory therefore has a human-readable identity file, and a lock that the
 //! kernel releases when the process exits.
 //!
-//! The identity file records the **layout**: the number of partitions and the nodes that hold them.
+//! The identity file records the **layout**: the number of partitions and the tables that share them.
 //! With a different layout, the node would look for keys in the wrong places. The file also stores:
 //!
 //! - **cluster_id**: the cluster's random id. It is stored as **proposed_id** until the cluster has
@@ -17,6 +17,8 @@
 //!   all nodes.
 //! - **replica**: the generation of each partition's replica. It increases when acknowledged writes
 //!   may be lost, so that the node rejoins as a new member.
+//! - **held**: the replicas in this directory. Records and snapshots of any other partition are the
+//!   remains of a deleted replica.
 //! - **suspect**: the unverified partitions, whose logs may lack acknowledged writes. The node
 //!   takes no part in them until they are resolved.
 //! - **segment** and **noted**: the newest log segment, and whether a sync marker exists. Startup
@@ -30,7 +32,8 @@
 use super::disk::{Disk, File, NodeDisk, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{
-    ClusterId, ClusterIdState, Incarnation, LastSeen, Millis, NodeId, PartitionId, WriterName,
+    ClusterId, ClusterIdState, Incarnation, LastSeen, Millis, NodeId, PartitionId, ReplicaId,
+    WriterName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -50,6 +53,16 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "node {} of cluster {}", self.node, self.cluster)
     }
+}
+
+/// A replica that a data directory holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeldReplica {
+    /// The revision of the cluster map that assigned the partition to this node, or 0 if the node
+    /// has held it since the cluster was formed.
+    pub since: u64,
+    /// The initial voters of the Raft group. Empty if the replica starts from a snapshot.
+    pub founders: Vec<ReplicaId>,
 }
 
 /// An open data directory, locked by this process until the value is dropped.
@@ -74,6 +87,8 @@ pub struct Inspection {
     pub placement: Option<String>,
     /// Whether a running process has locked the directory.
     pub is_in_use: bool,
+    /// Whether the directory belongs to a formed cluster.
+    pub is_formed: bool,
 }
 
 /// The contents of the identity file.
@@ -94,6 +109,8 @@ struct IdentityFile {
     replica: u32,
     /// Per-partition replica generations that supersede `replica`.
     replaced: BTreeMap<PartitionId, u32>,
+    /// The replicas in the directory. `None` in a new directory, and in one of an older format.
+    held: Option<BTreeMap<PartitionId, HeldReplica>>,
     unverified: BTreeSet<PartitionId>,
     /// The writer ids of eventual-table replicas, oldest first. See [`Directory::writers`].
     writers: Vec<WriterName>,
@@ -105,9 +122,9 @@ struct IdentityFile {
 }
 
 /// The format version that this build writes.
-const FORMAT: &str = "9";
+const FORMAT: &str = "10";
 /// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
-const UPGRADABLE_FORMAT: [&str; 5] = ["4", "5", "6", "7", "8"];
+const UPGRADABLE_FORMAT: [&str; 6] = ["4", "5", "6", "7", "8", "9"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
@@ -126,19 +143,24 @@ const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
 /// The file that stores the node's latest known revision of the users and settings.
 pub const USERS: &str = "users";
+/// The file that stores the node's latest revision of the cluster map.
+pub const MAP: &str = "map";
 /// The first line of the identity file. It is part of the format: older builds reject any other.
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
 /// The prefix of layout fields in the identity file.
 const LAYOUT: &str = "layout.";
 
-/// The layout field that assigns partitions to nodes. A stored placement takes precedence over a
-/// newly computed one.
+/// The layout field with the nodes on which the cluster first placed each partition. Once the node
+/// is ready to form the cluster, a stored placement takes precedence over a newly computed one.
 pub const PLACEMENT: &str = "placement";
 
+/// A layout field of older formats. The cluster map has replaced it.
+const NODES: &str = "nodes";
+
 /// The maximum size of the identity file, in bytes. It is enough to list every partition of the
-/// largest cluster twice.
-const IDENTITY_BYTES_MAX: u64 = 4 << 20;
+/// largest cluster four times.
+const IDENTITY_BYTES_MAX: u64 = 16 << 20;
 
 impl<D: Disk> Directory<D> {
     /// Opens and locks a node's data directory, creating it if needed. `layout` lists the settings
@@ -216,7 +238,11 @@ impl<D: Disk> Directory<D> {
         let lock = path.join(LOCK);
         let is_in_use = !is_absent(disk, &lock)
             && disk.lock(&lock).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
-        Ok(Inspection { placement: record.placement().map(str::to_owned), is_in_use })
+        Ok(Inspection {
+            placement: record.placement().map(str::to_owned),
+            is_in_use,
+            is_formed: record.formed,
+        })
     }
 
     /// Returns the stored assignment of partitions to nodes, or `None` if the node persists no
@@ -303,19 +329,72 @@ impl<D: Disk> Directory<D> {
 
     /// Returns the generation of this node's replica of `partition`, starting at 1.
     pub fn replica_of(&self, partition: PartitionId) -> u32 {
-        let replaced = self.record.replaced.get(&partition).copied();
-        self.record.replica.max(replaced.unwrap_or_default())
+        let held = self.record.held.as_ref().and_then(|held| held.get(&partition));
+        match (self.record.replaced.get(&partition), held.map(|held| &held.founders[..])) {
+            (Some(replaced), _) => self.record.replica.max(*replaced),
+            // Older versions restarted the only replica of a partition without a new generation.
+            (None, Some([only])) => only.generation(),
+            (None, _) => self.record.replica,
+        }
+    }
+
+    /// Returns the replicas in this directory, or `None` if they have not been recorded yet.
+    pub fn held(&self) -> Option<&BTreeMap<PartitionId, HeldReplica>> {
+        self.record.held.as_ref()
+    }
+
+    /// Persists the replicas of a directory that is new or has an older format.
+    pub fn set_held(&mut self, held: BTreeMap<PartitionId, HeldReplica>) -> Result<()> {
+        self.change(|record| record.held = Some(held))
+    }
+
+    /// Persists that the replicas of these partitions are deleted. Their generations stay on record,
+    /// so that they are never used again. The caller must then remove their records and snapshots.
+    pub fn release(&mut self, partitions: &[PartitionId]) -> Result<()> {
+        let mut next = self.record.clone();
+        for partition in partitions {
+            if next.held.as_mut().and_then(|held| held.remove(partition)).is_some() {
+                next.replaced.insert(*partition, self.replica_of(*partition));
+                next.unverified.remove(partition);
+            }
+        }
+        self.change(|record| *record = next)
+    }
+
+    /// Persists new, empty replicas, each with a generation that its partition has never had on this
+    /// node, and returns them with these generations. `describe` returns a replica, given its index
+    /// in `partitions` and its generation. `second` is the wall clock, as for
+    /// [`Directory::reset_replicas`].
+    pub fn acquire(
+        &mut self,
+        partitions: &[PartitionId],
+        second: u64,
+        describe: impl Fn(usize, u32) -> HeldReplica,
+    ) -> Result<Vec<(PartitionId, HeldReplica, u32)>> {
+        let unused = next_generation(self.latest_replica(), second);
+        let mut acquired = Vec::new();
+        self.change(|record| {
+            for (index, &id) in partitions.iter().enumerate() {
+                // The node-wide generation is unused if the partition has had no replica since.
+                let generation = record.replaced.get(&id).map_or(record.replica, |_| unused);
+                let replica = describe(index, generation);
+                record.replaced.insert(id, generation);
+                record.held.get_or_insert_default().insert(id, replica.clone());
+                acquired.push((id, replica, generation));
+            }
+        })?;
+        Ok(acquired)
     }
 
     /// Returns the highest generation of any of this node's replicas or writer ids. A node-wide new
     /// generation must exceed it.
-    pub(crate) fn latest_replica(&self) -> u32 {
+    pub fn latest_replica(&self) -> u32 {
         let writers = self.record.writers.iter().map(|writer| writer.number);
         self.record.replaced.values().copied().chain(writers).fold(self.record.replica, u32::max)
     }
 
-    /// Assigns a new generation to all replicas and returns it. Used when a node has lost its data
-    /// in a formed cluster.
+    /// Forgets all replicas, and returns the generation of the next ones. Used when a node is new in
+    /// a formed cluster, or has lost its data.
     ///
     /// The lost directory's generation is unknown, so the new one is chosen above `seen`, the
     /// highest that other nodes know. It is also at least `second`, the wall clock in Unix seconds,
@@ -327,6 +406,7 @@ impl<D: Disk> Directory<D> {
             record.replaced.clear();
             record.writers.clear();
             record.unverified.clear();
+            record.held = Some(BTreeMap::new());
             record.form();
         })?;
         Ok(self.record.replica)
@@ -353,6 +433,11 @@ impl<D: Disk> Directory<D> {
         let resolved: BTreeSet<PartitionId> = replaced.iter().chain(trusted).copied().collect();
         next.unverified.retain(|partition| !resolved.contains(partition));
         self.change(|record| *record = next)
+    }
+
+    /// Returns the highest incarnation and replica generation seen from each other node.
+    pub fn seen(&self) -> &BTreeMap<NodeId, LastSeen> {
+        &self.record.seen
     }
 
     /// Returns the highest incarnation and replica generation seen from `node`.
@@ -539,6 +624,7 @@ fn load<D: Disk>(
         segment: 0,
         replica: 1,
         replaced: BTreeMap::new(),
+        held: None,
         unverified: BTreeSet::new(),
         writers: Vec::new(),
         has_sync_marker: false,
@@ -568,7 +654,8 @@ fn load<D: Disk>(
         let problem = "the file is missing, so the end of the log cannot be verified";
         return Err(Error::Corrupt(Corrupt { file: marker, offset: 0, problem: problem.into() }));
     }
-    let placement = record.layout.iter().find(|(name, _)| name == PLACEMENT).cloned();
+    let is_final = record.ready || record.formed;
+    let placement = record.layout.iter().find(|(name, _)| name == PLACEMENT && is_final).cloned();
     record.layout = new.layout;
     if let (Some(stored), Some(field)) =
         (placement, record.layout.iter_mut().find(|(name, _)| name == PLACEMENT))
@@ -633,6 +720,13 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
     IdentityFile::parse(text).ok_or_else(|| damaged("missing or invalid field"))
 }
 
+/// Returns the words of a layout field. A class of strong tables with a log is returned without its
+/// replica count, which the cluster map can change.
+fn fixed_parts(value: &str) -> impl Iterator<Item = &str> {
+    let is_movable = |word: &str| word.starts_with("strong,") && word.ends_with(",disk");
+    value.split(' ').map(move |word| if is_movable(word) { "strong,disk" } else { word })
+}
+
 /// Describes a changed layout field for an error message, in the terms of `cluster.yaml`, which has
 /// no field for storage classes. Switching between `sync` and `interval` durability is allowed, so
 /// that setting is not stored.
@@ -687,8 +781,8 @@ impl IdentityFile {
             let field = layout.iter().find(|(other, _)| other == name);
             field.map_or("nothing", |(_, value)| value.as_str())
         };
-        let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT);
-        let moved = fixed.filter(|(name, was)| now(name) != was);
+        let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT && name != NODES);
+        let moved = fixed.filter(|(name, was)| !fixed_parts(now(name)).eq(fixed_parts(was)));
         moved
             .map(|(name, was)| describe_layout_change(name, was, now(name)))
             .reduce(|a, b| format!("{a}; {b}"))
@@ -709,12 +803,13 @@ impl IdentityFile {
         let stopped = if *clean { "cleanly" } else { "not yet" };
         let text = format!(
             "{HEAD}format: {FORMAT}\ncluster: {cluster}\n{cluster_id}node: {node}\n{layout}\
-             {}{}{}{}replica: {replica}\n{}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
+             {}{}{}{}replica: {replica}\n{}{}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
             line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
             line("past", self.past.iter().map(|one| one.0.to_string())),
             line("segment", (self.segment > 0).then(|| self.segment.to_string()).into_iter()),
             line("noted", self.has_sync_marker.then(|| "yes".to_owned()).into_iter()),
             line("replaced", self.replaced.iter().map(|(id, number)| format!("{id}={number}"))),
+            self.held.as_ref().map(held_line).unwrap_or_default(),
             line("suspect", self.unverified.iter().map(PartitionId::to_string)),
             line(
                 "writers",
@@ -763,6 +858,11 @@ impl IdentityFile {
                 let (id, number) = word.split_once('=')?;
                 Some((PartitionId(id.parse().ok()?), number.parse().ok()?))
             })?,
+            held: match word("held") {
+                Some(NONE_HELD) => Some(BTreeMap::new()),
+                Some(words) => Some(list(Some(words), parse_held)?),
+                None => None,
+            },
             unverified: list(word("suspect"), |id| Some(PartitionId(id.parse().ok()?)))?,
             writers: list(word("writers"), |word| {
                 let (copy, writer) = word.split_once('=')?;
@@ -790,6 +890,29 @@ impl IdentityFile {
         let stays = |line: &&str| !["#", "format: ", "crc: "].iter().any(|at| line.starts_with(at));
         record.text().lines().filter(stays).eq(text.lines().filter(stays)).then_some(record)
     }
+}
+
+/// The value of `held` in a directory without replicas.
+const NONE_HELD: &str = "none";
+
+/// Formats each replica as `partition=since/founders`, such as `5=0/1.1,2.1,3.1` or `7=12/`.
+fn held_line(held: &BTreeMap<PartitionId, HeldReplica>) -> String {
+    let word = |(id, HeldReplica { since, founders }): (&PartitionId, &HeldReplica)| {
+        let founders: Vec<String> = founders.iter().map(ReplicaId::to_string).collect();
+        format!("{id}={since}/{}", founders.join(","))
+    };
+    line("held", held.iter().map(word).chain(held.is_empty().then(|| NONE_HELD.to_owned())))
+}
+
+fn parse_held(word: &str) -> Option<(PartitionId, HeldReplica)> {
+    let (id, replica) = word.split_once('=')?;
+    let (since, founders) = replica.split_once('/')?;
+    let founder = |founder: &str| {
+        let (node, generation) = founder.split_once('.')?;
+        Some(ReplicaId::new(NodeId(node.parse().ok()?), generation.parse().ok()?))
+    };
+    let founders = founders.split_terminator(',').map(founder).collect::<Option<_>>()?;
+    Some((PartitionId(id.parse().ok()?), HeldReplica { since: since.parse().ok()?, founders }))
 }
 
 /// Formats an optional line of the identity file. Returns an empty string if there are no values.

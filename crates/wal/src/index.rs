@@ -232,6 +232,7 @@ impl Group {
                 self.clear();
                 (self.covered, self.covered_record) = (index, Some(place));
             }
+            Kind::Dropped => *self = Group::default(),
         }
     }
 

@@ -45,6 +45,8 @@ pub(super) enum Kind {
     /// A marker that a snapshot from another node replaced the group's log, which continues after
     /// `index`.
     Reset = 5,
+    /// A marker that the node has deleted its replica. It removes all earlier records of the group.
+    Dropped = 6,
 }
 
 /// A decoded record that borrows its payload from a batch.
@@ -86,6 +88,12 @@ impl Records {
         self.push(Kind::Reset, group, index, &[]);
     }
 
+    /// Records that the group's replica has been deleted, with its entries, term and vote. A later
+    /// replica of the partition starts with an empty log.
+    pub fn dropped(&mut self, group: PartitionId) {
+        self.push(Kind::Dropped, group, 0, &[]);
+    }
+
     /// Adds a copy of a live record from a segment that is about to be dropped.
     pub(super) fn copy_forward(&mut self, record: &Record<'_>) {
         let kind = match record.kind {
@@ -94,6 +102,8 @@ impl Records {
             // A copied reset must not remove the entries written after the original. Only its
             // covered index still matters.
             Kind::Covered | Kind::Reset => Kind::Covered,
+            // Segments are dropped in order, so the records that it removed are already gone.
+            Kind::Dropped => return,
         };
         self.push(kind, record.group, record.index, &[record.payload]);
     }
@@ -174,7 +184,7 @@ impl Records {
 
 impl Kind {
     fn from_byte(byte: u8) -> Option<Kind> {
-        [Kind::Entry, Kind::Copied, Kind::State, Kind::Covered, Kind::Reset]
+        [Kind::Entry, Kind::Copied, Kind::State, Kind::Covered, Kind::Reset, Kind::Dropped]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
     }

@@ -140,6 +140,17 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(all.len())
     }
 
+    /// Removes all snapshots of the selected partitions durably.
+    pub fn remove_all(&self, is_selected: impl Fn(PartitionId) -> bool) -> Result<()> {
+        let mut all = self.all()?;
+        all.retain(|snapshot| is_selected(snapshot.partition));
+        if all.is_empty() {
+            return Ok(());
+        }
+        all.iter().try_for_each(|snapshot| self.remove(snapshot))?;
+        self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))
+    }
+
     /// Removes one snapshot.
     pub fn remove(&self, snapshot: &Snapshot) -> Result<()> {
         let path = self.dir.join(name(snapshot.partition, snapshot.index));

@@ -12,6 +12,9 @@
 //! The cores use ids from packets as indexes, and increment terms and clocks. [`Packet::check`]
 //! therefore validates these values first. For example, a [`Packet::Leads`] for partition 99 in a
 //! cluster of 12 partitions closes the link instead of reaching a core.
+//!
+//! Node ids are not compared with the cluster map, because the sender may have another revision. A
+//! message for an unknown node is dropped.
 
 #![forbid(unsafe_code)]
 
@@ -19,13 +22,14 @@ use quorate_acl::lease::UsersGossip;
 use quorate_base::eviction::AlarmScope;
 use quorate_base::ids::TABLES;
 use quorate_base::ids::Term;
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId};
+use quorate_base::node::Node;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::Epoch;
-use quorate_cluster::topology::Placement;
+use quorate_cluster::map::MapMessage;
 use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
@@ -99,9 +103,8 @@ pub enum Packet {
     Leads(PartitionId, NodeId, Term),
     /// A message of a snapshot transfer.
     Transfer(Transfer),
-    /// The current generations of the sender's replicas of these partitions. Earlier generations
-    /// have lost writes that they acknowledged.
-    Replicas(Vec<(PartitionId, u32)>),
+    /// The sender's replicas that were created after the cluster was formed.
+    Replicas(Vec<AnnouncedReplica>),
     /// The sender's replicas of these partitions are now verified: they are known to hold all
     /// writes that they acknowledged.
     Verified(Vec<PartitionId>),
@@ -165,12 +168,46 @@ pub enum Packet {
     Console(ConsoleMessage),
     /// The first packet of a data connection, instead of a `Hello`. The receiver accepts the
     /// connection with a `Keepalive`.
-    Join(Join),
+    Attach(Attach),
+    /// A message about the cluster map.
+    Map(MapMessage),
+    /// The first and only request of a node that wants to join the cluster, or has a new address.
+    Join(Box<JoinRequest>),
+    /// The response to a `Join`.
+    Joined(JoinResponse),
+    /// The response to the handshake of a node that has been removed from the cluster with this id.
+    Removed(ClusterIdState),
+}
+
+/// A node's request to be listed in the cluster map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// The sender's protocol version.
+    pub version: u32,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The id of the cluster to which the sender's data belongs, if it has any.
+    pub cluster_id: Option<ClusterId>,
+    /// The field names and values of the settings that must be equal on all nodes.
+    pub settings: Vec<(String, String)>,
+    /// The sender's id, addresses and zone.
+    pub node: Node,
+}
+
+/// The outcome of a [`JoinRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinResponse {
+    /// The node is listed in this cluster map, which is in its text format.
+    Accepted(String),
+    /// The request failed for this reason, and may be repeated.
+    Postponed(String),
+    /// The request is refused for this reason, which an operator must resolve.
+    Refused(String),
 }
 
 /// The identity of a data connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
+pub struct Attach {
     /// The sender.
     pub node: NodeId,
     /// The nonce of the receiver's dial, which identifies the link and proves the sender's identity.
@@ -186,7 +223,7 @@ pub struct FreshnessProof {
     /// The sender's epoch. A ping with a later one revokes the prepare.
     pub epoch: Epoch,
     /// The term in which the receiver led the partition, as known to the sender. The prepare is
-    /// stale if a replicated partition has since reached a later term.
+    /// stale if the partition has since reached a later term.
     pub term: Term,
 }
 
@@ -234,21 +271,17 @@ const TIME_MAX: u64 = 1 << 62;
 
 /// The cluster layout against which an incoming packet is validated.
 #[derive(Clone, Copy, Debug)]
-pub struct PacketBounds<'a> {
-    /// The sender of the packet.
-    pub from: NodeId,
-    /// The nodes that hold each partition.
-    pub placement: &'a Placement,
+pub struct PacketBounds {
+    /// The number of stored partitions.
+    pub partitions: usize,
     /// The number of virtual partition ids that follow the stored partitions. They address eventual
     /// tables, for which any replica can respond.
     pub virtual_partitions: usize,
-    /// All node ids, sorted.
-    pub nodes: &'a [NodeId],
 }
 
-impl PacketBounds<'_> {
+impl PacketBounds {
     fn partition(&self, id: PartitionId) -> Result<(), String> {
-        match id.index() < self.placement.len() {
+        match id.index() < self.partitions {
             true => Ok(()),
             false => Err(format!("unknown partition {}", id.0)),
         }
@@ -256,7 +289,7 @@ impl PacketBounds<'_> {
 
     /// Checks that operations may be addressed to this partition id, which may be virtual.
     fn addressable_partition(&self, id: PartitionId) -> Result<(), String> {
-        match id.index() < self.placement.len() + self.virtual_partitions {
+        match id.index() < self.partitions + self.virtual_partitions {
             true => Ok(()),
             false => self.partition(id),
         }
@@ -267,17 +300,9 @@ impl PacketBounds<'_> {
     }
 
     fn node(&self, node: NodeId) -> Result<(), String> {
-        match self.nodes.binary_search(&node) {
-            Ok(_) => Ok(()),
-            Err(_) => Err(format!("unknown node {node}")),
-        }
-    }
-
-    fn holds(&self, id: PartitionId, node: NodeId) -> Result<(), String> {
-        self.partition(id)?;
-        match self.placement.replicas(id).contains(&node) {
-            true => Ok(()),
-            false => Err(format!("node {node} holds no replica of partition {}", id.0)),
+        match node.0 {
+            0 => Err("invalid node id 0".to_owned()),
+            _ => Ok(()),
         }
     }
 
@@ -296,12 +321,12 @@ impl PacketBounds<'_> {
     }
 
     fn relayed(&self, relayed: &Relayed) -> Result<(), String> {
-        let is_replicated = |id: PartitionId| self.placement.is_replicated(id);
         let may_be = match relayed {
             Relayed::Partition(id, message) => {
                 self.partition(*id)?;
                 self.message_to_partition(message)?;
-                message.may_be_relayed(*id, is_replicated)
+                // The sender's map decides whether a partition is replicated.
+                message.may_be_relayed(*id, |_| true)
             }
             Relayed::Coordinator(message) => {
                 self.message_to_coordinator(message)?;
@@ -400,7 +425,7 @@ impl Packet {
     /// # Errors
     /// Returns a log message that describes the invalid value. The caller must disconnect the
     /// sender.
-    pub fn check(&self, extent: &PacketBounds<'_>) -> Result<(), String> {
+    pub fn check(&self, extent: &PacketBounds) -> Result<(), String> {
         match self {
             Packet::Execute { batch, .. } => {
                 batch.heads().try_for_each(|head| extent.addressable_partition(head.partition))
@@ -417,14 +442,13 @@ impl Packet {
             Packet::CacheRooms(rooms) if rooms.len() > TABLES => Err(format!("a report on {} tables", rooms.len())),
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
-                extent.holds(*id, *node)?;
+                extent.partition(*id)?;
+                extent.node(*node)?;
                 PacketBounds::term(*term)
             }
             Packet::Transfer(transfer) => extent.partition(transfer.partition()),
-            Packet::Replicas(generations) => {
-                generations.iter().try_for_each(|(id, _)| extent.holds(*id, extent.from))
-            }
-            Packet::Verified(ids) => ids.iter().try_for_each(|id| extent.holds(*id, extent.from)),
+            Packet::Replicas(replicas) => extent.partitions(replicas.iter().map(|one| &one.partition)),
+            Packet::Verified(ids) => extent.partitions(ids),
             Packet::Wake(waiters) => waiters.iter().try_for_each(|waiter| extent.node(waiter.node)),
             Packet::Published { bytes, .. } => {
                 let mut rest = &bytes[..];
@@ -455,7 +479,12 @@ impl Packet {
             | Packet::CacheRooms(_)
             // The console uses ids only to look up entries, and its arithmetic saturates.
             | Packet::Console(_)
+            | Packet::Attach(_)
+            // The receiver validates a map and a node's entry as a whole.
+            | Packet::Map(_)
             | Packet::Join(_)
+            | Packet::Joined(_)
+            | Packet::Removed(_)
             | Packet::Busy => Ok(()),
         }
     }
@@ -541,17 +570,12 @@ mod tests {
     use quorate_base::ids::{Incarnation, TxnId};
     use quorate_txn::protocol::{Decide, Decision, TxnStatus};
 
-    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-
     fn check(packet: &Packet) -> Result<(), String> {
-        // Partition 1 has one replica, on node 3.
-        let placement = Placement::new(vec![NODES.to_vec(), vec![NodeId(3)]]);
-        packet.check(&PacketBounds {
-            from: NodeId(2),
-            placement: &placement,
-            virtual_partitions: 0,
-            nodes: &NODES,
-        })
+        packet.check(&PacketBounds { partitions: 2, virtual_partitions: 0 })
+    }
+
+    fn replicas(partition: PartitionId) -> Packet {
+        Packet::Replicas(vec![AnnouncedReplica { partition, since: 0, generation: 2 }])
     }
 
     fn txn(node: u16) -> TxnId {
@@ -576,7 +600,9 @@ mod tests {
             Packet::Partition(PartitionId(1), decide(1, 0), None),
             Packet::Partition(PartitionId(0), knows, None),
             Packet::Verified(vec![PartitionId(0)]),
-            Packet::Replicas(vec![(PartitionId(0), 2)]),
+            replicas(PartitionId(0)),
+            // The sender may have a later map, with a node that the receiver does not know.
+            Packet::Leads(PartitionId(1), NodeId(9), Term(7)),
             Packet::Raft(vec![(PartitionId(0), serde_bytes::ByteBuf::new())]),
             Packet::Relay(NodeId(3), Relayed::Partition(PartitionId(1), decide(1, 0))),
         ] {
@@ -591,33 +617,29 @@ mod tests {
             Packet::Coordinator(ToCoordinator::Voted { txn: txn(1), partition, time, vote: None })
         };
         let applied =
-            ToPartition::Applied { watermarks: vec![txn(1)], txns: vec![txn(4)], from: some };
+            ToPartition::Applied { watermarks: vec![txn(1)], txns: vec![txn(0)], from: some };
         let inquire = ToPartition::QueryStatus { txn: txn(1), requester: none };
         let relay = |to, id, message| Packet::Relay(NodeId(to), Relayed::Partition(id, message));
         let query = ToPartition::QueryStatus { txn: txn(1), requester: some };
         for packet in [
-            Packet::Leads(some, NodeId(u16::MAX), Term(1)),
-            // Node 2 has no replica of this partition, so it cannot lead it.
-            Packet::Leads(PartitionId(1), NodeId(2), Term(1)),
+            Packet::Leads(some, NodeId(0), Term(1)),
             Packet::Leads(none, NodeId(2), Term(1)),
             Packet::Leads(some, NodeId(2), Term(TERM_MAX)),
             Packet::Leads(some, NodeId(2), Term(u64::MAX)),
             Packet::Partition(none, decide(1, 0), None),
-            Packet::Partition(some, decide(9, 0), None),
+            Packet::Partition(some, decide(0, 0), None),
             Packet::Partition(some, decide(1, 2), None),
             Packet::Partition(some, applied, None),
             Packet::Partition(some, ToPartition::Poll { txn: txn(1), requester: Some(none) }, None),
             Packet::Coordinator(ToCoordinator::Pending { txn: txn(1), partition: none }),
             Packet::Partition(some, inquire, None),
-            relay(4, some, decide(1, 0)),
+            relay(0, some, decide(1, 0)),
             relay(3, none, decide(1, 0)),
-            relay(3, some, decide(9, 0)),
+            relay(3, some, decide(0, 0)),
             // The primary has only one replica, so the decision may not be relayed.
-            relay(3, some, decide(1, 1)),
             relay(3, some, query),
             Packet::Verified(vec![some, none]),
-            Packet::Verified(vec![PartitionId(1)]),
-            Packet::Replicas(vec![(none, 1)]),
+            replicas(none),
             Packet::Raft(vec![(none, serde_bytes::ByteBuf::new())]),
             Packet::Coordinator(ToCoordinator::Rejected {
                 txn: txn(1),

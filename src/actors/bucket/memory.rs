@@ -49,7 +49,8 @@ impl Bucket {
             return;
         };
         let rooms = self.core.cache_rooms();
-        for peer in worker.router.links.values().filter(|_| !rooms.is_empty()) {
+        let links = if rooms.is_empty() { Vec::new() } else { worker.router.links() };
+        for (_, peer) in links {
             // The next tick replaces a report that does not fit in the mailbox.
             let _ = peer.try_send(SendPacket(Packet::CacheRooms(rooms.clone())));
         }

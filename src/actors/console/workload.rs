@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The Console's state for the Workload view.
 #[derive(Debug, Default)]
 pub(super) struct WorkloadSource {
-    router: Option<Arc<Router>>,
+    pub(super) router: Option<Arc<Router>>,
     commands: CommandRates,
     /// The latest request of each node that waits for the running collection. Only one collection
     /// runs at a time, so requests do not pile up behind a busy worker thread.

@@ -1,68 +1,86 @@
-//! The identities of this node's replicas, and whether other nodes may rely on their logs.
+//! This node's replicas that have a log: which ones it must hold, their generations, and whether
+//! other nodes may rely on their logs.
 //!
-//! A replica needs a new generation when it may have lost acknowledged writes:
-//!
-//! - The data directory is new but the cluster is not, so everything is lost.
-//! - The machine crashed, so writes that were acknowledged before a sync may be lost
-//!   ([`UnverifiedReplicas`]).
-//!
-//! The new generation is made durable before the replica sends any message under it. Peers receive
-//! the generations on every connection, and each partition's leader then changes the membership.
+//! A replica gets a new generation when it is created, and when it may have lost acknowledged writes
+//! in a machine crash ([`UnverifiedReplicas`]). The generation is made durable before the replica
+//! sends any message. Peers receive the generations on every connection, and each partition's leader
+//! then changes the membership.
 
-use crate::actors::messages::bucket;
 use crate::actors::messages::link::UpdateHello;
-use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::{bucket, snapshot_store};
 use crate::actors::router::Router;
-use quorate_base::ids::{NodeId, PartitionId};
+use crate::actors::wal_writer as disk;
+use futures::future::try_join_all;
+use quorate_base::ids::{AnnouncedReplica, NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::placement::Placement;
 use quorate_cluster::unverified::{ReplicaDecision, UnverifiedReplicas};
 use quorate_commands::Redis;
 use quorate_consensus::GroupConfig;
 use quorate_partition::Partition;
+use quorate_wal::directory::HeldReplica;
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The interval at which a Bucket is asked again to delete a replica that still has clients.
+const DROP_RETRY: Duration = Duration::from_millis(50);
 
 /// A local replica that has a log.
 #[derive(Clone, Debug)]
 pub struct LoggedReplica {
     /// The partition.
     pub id: PartitionId,
-    /// The index of the Bucket that holds the replica.
-    pub bucket: usize,
+    /// The replica's assignment and initial voters.
+    pub held: HeldReplica,
     /// The replica's generation, which increases whenever the replica rejoins its group under a new
     /// identity after losing state.
     pub generation: u32,
     /// The number in the latest writer id, if the replica holds eventual tables. All nodes record it
     /// like a generation, so that a successor on an empty disk chooses a higher one.
-    pub writer: Option<u32>,
-    /// The other nodes with a replica.
-    pub others: Vec<NodeId>,
+    pub writer: u32,
     /// Whether the replica may have lost acknowledged writes.
     pub may_have_lost_writes: bool,
 }
 
 impl LoggedReplica {
-    /// Returns the highest number under which the replica has voted or written.
-    fn latest(&self) -> u32 {
-        self.generation.max(self.writer.unwrap_or(0))
+    /// Returns the announcement of the highest number under which the replica has voted or written,
+    /// unless it is a founding replica.
+    fn announcement(&self) -> Option<AnnouncedReplica> {
+        let (since, generation) = (self.held.since, self.generation.max(self.writer));
+        (since > 0 || generation > 1).then_some(AnnouncedReplica {
+            partition: self.id,
+            since,
+            generation,
+        })
     }
 }
 
-/// Constructors for a new generation of a replica.
-pub struct ReplicaFactory {
+/// The constructors of replicas.
+pub trait ReplicaFactory: Send {
+    /// Returns whether a partition has a log.
+    fn is_logged(&self, id: PartitionId) -> bool;
+    /// Returns the raft setup of a replica.
+    fn setup(&self, replica: &LoggedReplica, placement: &Placement) -> GroupConfig;
     /// Creates an empty replica. Returns `None` if the node has to stop.
-    pub empty: Box<dyn Fn(PartitionId, u32) -> Option<Partition<Redis>> + Send>,
-    /// Creates the raft setup of a replica that keeps its data.
-    pub setup: Box<dyn Fn(PartitionId, u32) -> GroupConfig + Send>,
+    fn create(&self, replica: &LoggedReplica, placement: &Placement) -> Option<Partition<Redis>>;
 }
 
-/// This node's replicas that have a log: their generations, and which of them are unverified
-/// because they may lack acknowledged writes.
+/// This node's replicas that have a log.
 pub struct Replicas {
+    node: NodeId,
     logged: BTreeMap<PartitionId, LoggedReplica>,
+    /// The replicas that must be deleted even if the placement assigns their partitions to this node.
+    obsolete: BTreeSet<PartitionId>,
+    /// The highest generation that the data directory has used, or `None` if the node has no log.
+    latest: Option<u32>,
+    /// The partitions whose replica may lack acknowledged writes.
     unverified: BTreeSet<PartitionId>,
     suspects: UnverifiedReplicas,
-    factory: ReplicaFactory,
+    factory: Box<dyn ReplicaFactory>,
 }
 
 /// The decisions on replicas that may have lost acknowledged writes.
@@ -74,42 +92,96 @@ pub struct SuspectDecisions {
     pub trusted: Vec<PartitionId>,
 }
 
+/// The differences between the node's replicas and the placement.
+#[derive(Debug, Default)]
+pub struct ReplicaChanges {
+    /// The partitions of which no data may remain, including those in `created`.
+    deleted: Vec<PartitionId>,
+    created: Vec<disk::NewReplica>,
+}
+
+/// Returns the nodes of a partition's other voters.
+fn other_voters(placement: &Placement, id: PartitionId, own: NodeId) -> Vec<NodeId> {
+    placement.replicas(id).iter().copied().filter(|node| *node != own).collect()
+}
+
 impl Replicas {
-    /// Creates the set from the recovered replicas. The replicas in `unverified` are unverified:
-    /// they may lack acknowledged writes.
+    /// Creates the set from the recovered replicas of `node`.
     pub fn new(
+        node: NodeId,
         logged: Vec<LoggedReplica>,
+        latest: Option<u32>,
         unverified: BTreeSet<PartitionId>,
-        factory: ReplicaFactory,
+        placement: &Placement,
+        factory: Box<dyn ReplicaFactory>,
     ) -> Replicas {
         let suspects = logged.iter().filter(|logged| logged.may_have_lost_writes);
-        let suspects =
-            UnverifiedReplicas::new(suspects.map(|logged| (logged.id, logged.others.clone())));
+        let suspects = suspects.map(|logged| (logged.id, other_voters(placement, logged.id, node)));
+        let suspects = UnverifiedReplicas::new(suspects);
         let logged = logged.into_iter().map(|logged| (logged.id, logged)).collect();
-        Replicas { logged, unverified, suspects, factory }
+        Replicas { node, logged, obsolete: BTreeSet::new(), latest, unverified, suspects, factory }
     }
 
-    /// Replaces all replicas with empty ones of `generation`, after the loss of the data directory.
-    pub fn reset(&mut self, generation: u32, router: &Router) {
-        let mut all: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for logged in self.logged.values_mut() {
-            logged.generation = generation;
-            let empty = (self.factory.empty)(logged.id, generation);
-            all.entry(logged.bucket).or_default().extend(empty);
+    /// Makes all replicas obsolete, because the node has a new data directory in a formed cluster.
+    /// Their successors have the given generation.
+    pub fn reset(&mut self, generation: u32) {
+        self.obsolete = std::mem::take(&mut self.logged).into_keys().collect();
+        self.latest = Some(generation);
+    }
+
+    /// Returns the replicas to delete and to create, or `None` if the node matches the placement.
+    /// The deleted replicas are forgotten at once. `is_current` tells whether `map` has all revisions
+    /// from before this process.
+    pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
+        let (node, placement, mut changes) = (self.node, &map.placement, ReplicaChanges::default());
+        for (id, assignment) in placement.iter().filter(|(id, _)| self.factory.is_logged(*id)) {
+            let held = self.logged.get(&id).map(|logged| logged.held.since);
+            let is_alone = assignment.replicas == [node];
+            // A lost sole replica is succeeded by a new, empty group. That must wait while the old
+            // group may continue elsewhere, through a move in progress or in a later revision.
+            let may_have_moved =
+                assignment.moving.is_some() || !is_current && map.class_of(id).is_movable;
+            let is_blocked = is_alone && may_have_moved && held != assignment.since(node);
+            let wanted = assignment.since(node).filter(|_| !is_blocked);
+            if !self.obsolete.remove(&id) && held == wanted {
+                continue;
+            }
+            self.logged.remove(&id);
+            self.unverified.remove(&id);
+            changes.deleted.push(id);
+            changes.created.extend(wanted.map(|since| disk::NewReplica { id, since, is_alone }));
         }
-        let shared = self.logged.values().filter(|logged| !logged.others.is_empty());
-        self.unverified = shared.map(|logged| logged.id).collect();
-        for (bucket, partitions) in all {
-            router.buckets[bucket].do_send(bucket::Rejoin(partitions));
+        let logged = &self.logged;
+        self.suspects
+            .set_others(|id| logged.contains_key(&id).then(|| other_voters(placement, id, node)));
+        (!changes.deleted.is_empty()).then_some(changes)
+    }
+
+    /// Passes new replicas, which the data directory has recorded, to their Buckets, and announces
+    /// them.
+    pub fn place(&mut self, created: Vec<(PartitionId, HeldReplica, u32)>, router: &Router) {
+        let (placement, mut announced) = (router.topology.placement(), Vec::new());
+        for (id, held, generation) in created {
+            self.unverified.extend(held.founders.is_empty().then_some(id));
+            self.latest = self.latest.max(Some(generation));
+            let replica =
+                LoggedReplica { id, held, generation, writer: 0, may_have_lost_writes: false };
+            if let Some(partition) = self.factory.create(&replica, &placement) {
+                router.buckets[router.bucket_of(id)]
+                    .do_send(bucket::PlaceReplica(Box::new(partition)));
+            }
+            announced.extend(replica.announcement());
+            self.logged.insert(id, replica);
         }
-        self.broadcast_generations(router);
+        if !announced.is_empty() {
+            router.broadcast(&Packet::Replicas(announced));
+        }
     }
 
     /// Returns whether generation `seen`, which a peer has observed for this node, is newer than
-    /// all local replicas. If so, the data directory is out of date.
+    /// any in the data directory. If so, the directory is out of date.
     pub fn is_older_than(&self, seen: u32) -> bool {
-        let latest = self.logged.values().map(LoggedReplica::latest).max();
-        latest.is_some_and(|latest| latest < seen)
+        self.latest.is_some_and(|latest| latest < seen)
     }
 
     /// Returns the decisions on unverified replicas that can be made now, if any.
@@ -134,42 +206,44 @@ impl Replicas {
     ) {
         let mut all: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for &(id, generation) in replaced {
+            self.latest = self.latest.max(Some(generation));
             let Some(logged) = self.logged.get_mut(&id) else { continue };
             logged.generation = generation;
-            let setup = (self.factory.setup)(id, generation);
-            all.entry(logged.bucket).or_default().push((id, Some(setup)));
+            let setup = self.factory.setup(logged, &router.topology.placement());
+            all.entry(router.bucket_of(id)).or_default().push((id, Some(setup)));
         }
         for id in trusted {
-            let Some(logged) = self.logged.get(id) else { continue };
-            all.entry(logged.bucket).or_default().push((*id, None));
+            all.entry(router.bucket_of(*id)).or_default().push((*id, None));
         }
         for (bucket, resolved) in all {
             router.buckets[bucket].do_send(bucket::ResolveReplicas(resolved));
         }
-        self.broadcast_generations(router);
+        self.announcement().iter().for_each(|packet| router.broadcast(packet));
     }
 
     /// Marks local replicas as verified because they have become voters, and notifies the peers.
     pub fn mark_verified(&mut self, partitions: &[PartitionId], router: &Router) {
-        partitions.iter().for_each(|id| {
-            self.unverified.remove(id);
-        });
+        self.unverified.retain(|id| !partitions.contains(id));
         self.update_hello(router);
         router.broadcast(&Packet::Verified(partitions.to_vec()));
+    }
+
+    /// Returns the partitions whose replica may lack acknowledged writes.
+    pub fn unverified(&self) -> Vec<PartitionId> {
+        self.unverified.iter().copied().collect()
     }
 
     /// Updates the handshake message of all links: the cluster is formed, and these replicas are
     /// unverified.
     pub fn update_hello(&self, router: &Router) {
-        let unverified: Vec<PartitionId> = self.unverified.iter().copied().collect();
-        router.links.values().for_each(|link| link.do_send(UpdateHello(unverified.clone())));
+        router.links().iter().for_each(|(_, link)| link.do_send(UpdateHello(self.unverified())));
     }
 
-    /// Handles a new link to a node: records which of its replicas are unverified, and sends it the
-    /// generations of this node's replaced replicas.
+    /// Handles a new link to a node: records which of its replicas are unverified, and announces
+    /// this node's replicas to it.
     pub fn on_node_up(&mut self, hello: &Hello, router: &Router) {
         self.suspects.on_connected(hello.node, hello.formed.then_some(hello.unverified.as_slice()));
-        self.send_generations(hello.node, router);
+        self.announcement().into_iter().for_each(|packet| router.send_to_link(hello.node, packet));
     }
 
     /// Records that another node's replicas of these partitions are now verified.
@@ -182,22 +256,36 @@ impl Replicas {
         self.suspects.on_disconnected(node);
     }
 
-    /// Sends a node the generations of the replaced replicas in the partitions that it shares with
-    /// this node, and the numbers of this node's writer ids.
-    fn send_generations(&self, node: NodeId, router: &Router) {
-        let replaced: Vec<_> = self
-            .logged
-            .values()
-            .filter(|logged| logged.writer.is_some() || logged.others.contains(&node))
-            .map(|logged| (logged.id, logged.latest()))
-            .filter(|(_, generation)| *generation > 1)
-            .collect();
-        if let Some(link) = router.links.get(&node).filter(|_| !replaced.is_empty()) {
-            link.do_send(SendPacket(Packet::Replicas(replaced)));
-        }
+    fn announcement(&self) -> Option<Packet> {
+        let replicas: Vec<_> =
+            self.logged.values().filter_map(LoggedReplica::announcement).collect();
+        (!replicas.is_empty()).then_some(Packet::Replicas(replicas))
     }
+}
 
-    fn broadcast_generations(&self, router: &Router) {
-        router.links.keys().for_each(|node| self.send_generations(*node, router));
+impl ReplicaChanges {
+    /// Deletes the old replicas from memory and from the disk, and then records the new ones. Returns
+    /// each new replica with its generation, or `None` if the node is stopping. `second` is the wall
+    /// clock in Unix seconds.
+    ///
+    /// The data directory forgets a replica first, and records one last. After a crash in between,
+    /// recovery deletes the remaining records and snapshots.
+    pub async fn carry_out(
+        self,
+        router: Arc<Router>,
+        second: u64,
+    ) -> Option<Vec<(PartitionId, HeldReplica, u32)>> {
+        let ReplicaChanges { deleted, created } = self;
+        let (log, snapshots) = (router.log.as_ref()?, router.snapshot_store.as_ref()?);
+        let drop_from =
+            |bucket: &bucket::BucketAddress| bucket.send(bucket::DropReplicas(deleted.clone()));
+        while try_join_all(router.buckets.iter().map(drop_from)).await.ok()?.contains(&false) {
+            sleep(DROP_RETRY).await;
+        }
+        log.send(disk::ReleaseReplicas(deleted.clone())).await.ok()?.then_some(())?;
+        snapshots.send(snapshot_store::DeleteSnapshots(deleted)).await.ok()?.then_some(())?;
+        log.send(disk::AcquireReplicas { node: router.node, replicas: created, second })
+            .await
+            .ok()?
     }
 }

@@ -1,22 +1,24 @@
 //! The node-wide duties of the first worker's Coordinator: the startup barrier, the node's
-//! incarnation, and the identities of its replicas.
+//! incarnation, its links, and its replicas.
 //!
 //! Each decision is made durable before it is announced, so most steps continue after a reply from
 //! the WAL writer.
 
 use super::Coordinator;
+use super::connector::Connector;
 use super::replicas::{Replicas, SuspectDecisions};
 use crate::actors::env::NodeEnv;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::peer::SendPacket;
-use crate::actors::messages::{bucket, link};
+use crate::actors::messages::{bucket, link, map_store};
 use crate::actors::router::Router;
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use actix::fut::{ActorFutureExt, wrap_future};
 use actix::{Addr, AsyncContext, Context};
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now};
 use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
+use quorate_cluster::map::ClusterMap;
 use quorate_commands::stats;
 use quorate_wal::Directory;
 use quorate_wire::Packet;
@@ -49,12 +51,23 @@ pub struct Startup {
     log: Option<Addr<WalWriter>>,
     last_wait_log: Instant,
     formed: Option<oneshot::Sender<()>>,
+    connector: Connector,
     replicas: Replicas,
+    /// Whether replicas are being deleted and created.
+    is_reconciling: bool,
+    /// Whether the node has persisted a map of the cluster since this process started.
+    has_map: bool,
+    /// Whether the map has every revision that existed when this process started.
+    is_map_current: bool,
+    /// Whether the data directory belongs to a formed cluster, so that its replicas follow the map.
+    is_member: bool,
     /// Whether the decision to form or rejoin the cluster is still being made durable. Until it is,
     /// the Buckets receive no readiness updates, so they do not start serving.
     joining: bool,
     /// Whether the node is waiting for peers before it chooses a new generation.
     awaits_generations: bool,
+    /// Whether [`GENERATION_WAIT`] has passed.
+    has_waited: bool,
     /// The latest generation of this node's replicas that other nodes have seen. A new generation
     /// must exceed it.
     seen: u32,
@@ -70,11 +83,13 @@ impl Startup {
     pub fn new(
         barrier: Barrier,
         formed: oneshot::Sender<()>,
+        connector: Connector,
         replicas: Replicas,
         record: Option<Directory>,
         NodeEnv { clock, stop, failpoint, .. }: NodeEnv,
     ) -> Startup {
         Startup {
+            is_member: barrier.hello().formed,
             barrier,
             clock,
             last_tick: clock(),
@@ -82,7 +97,12 @@ impl Startup {
             log: None,
             last_wait_log: Instant::now(),
             formed: Some(formed),
+            connector,
             replicas,
+            is_reconciling: false,
+            has_map: false,
+            is_map_current: false,
+            has_waited: false,
             joining: false,
             awaits_generations: false,
             seen: 0,
@@ -92,12 +112,60 @@ impl Startup {
         }
     }
 
-    /// Starts the barrier.
+    /// Connects to the other nodes, and starts the barrier.
     pub(super) fn start(&mut self, router: Arc<Router>, ctx: &mut Context<Coordinator>) {
+        self.connector.connect(&router.map(), self.barrier.hello(), &router);
         (self.log, self.router) = (router.log.clone(), Some(router));
         let mut effects = Vec::new();
         self.barrier.start(&mut effects);
         self.apply_barrier_effects(effects, ctx);
+    }
+
+    /// Adapts the links and the replicas to a map that the node has persisted.
+    pub(super) fn set_map(&mut self, map: &ClusterMap, ctx: &mut Context<Coordinator>) {
+        let Some(router) = self.router.clone() else { return };
+        self.has_map = true;
+        // The barrier counts as formed before the node's replicas are ready to be reported.
+        let formed = self.formed.is_none() || self.barrier.is_resuming();
+        let hello = Hello {
+            formed,
+            unverified: self.replicas.unverified(),
+            ..self.barrier.hello().clone()
+        };
+        self.connector.connect(map, &hello, &router);
+        let others = map.members.keys().copied().filter(|node| *node != router.node);
+        let mut effects = Vec::new();
+        self.barrier.set_others(others.collect(), &mut effects);
+        self.apply_barrier_effects(effects, ctx);
+        self.choose_generation(ctx);
+        self.reconcile(ctx);
+        self.resolve_unverified(ctx);
+    }
+
+    /// Deletes and creates replicas until they match the placement. A joining node then starts
+    /// serving.
+    fn reconcile(&mut self, ctx: &mut Context<Coordinator>) {
+        let Some(router) = self.router.clone().filter(|_| self.is_member) else { return };
+        if self.is_reconciling || self.barrier.is_resuming() {
+            return;
+        }
+        let Some(changes) = self.replicas.take_changes(&router.map(), self.is_map_current) else {
+            if self.joining {
+                self.join(ctx);
+            }
+            return;
+        };
+        self.is_reconciling = true;
+        let second = (self.clock)().wall.0 / 1000;
+        after(changes.carry_out(router.clone(), second), ctx, move |created, startup, ctx| {
+            let Some(created) = created else { return };
+            startup.is_reconciling = false;
+            startup.replicas.place(created, &router);
+            if !startup.joining {
+                startup.replicas.update_hello(&router);
+            }
+            startup.reconcile(ctx);
+        });
     }
 
     /// Returns the node's readiness, and the cluster's id if it is settled.
@@ -114,7 +182,7 @@ impl Startup {
         if let Some(router) = &self.router {
             self.replicas.on_node_up(hello, router);
             // This node may have formed during the handshake.
-            if let Some(link) = router.links.get(&hello.node)
+            if let Some(link) = router.link(hello.node)
                 && self.formed.is_none()
                 && !hello.formed
             {
@@ -125,9 +193,7 @@ impl Startup {
         let mut effects = Vec::new();
         self.barrier.met(hello, &mut effects);
         self.apply_barrier_effects(effects, ctx);
-        if self.awaits_generations && self.barrier.is_connected_to_all() {
-            self.choose_generation(ctx);
-        }
+        self.choose_generation(ctx);
         let has_generations = self.formed.is_none() || self.barrier.is_resuming();
         if has_generations && self.replicas.is_older_than(self.seen) {
             self.on_stale_incarnation(hello.node, hello.seen, ctx);
@@ -152,6 +218,10 @@ impl Startup {
             ForStartup::StaleIncarnation(by, seen) => {
                 return self.on_stale_incarnation(by, seen, ctx);
             }
+            ForStartup::MapIsCurrent => {
+                self.is_map_current = true;
+                return self.reconcile(ctx);
+            }
             ForStartup::Verified(node, partitions) => {
                 self.replicas.verified(node, &partitions);
                 return self.resolve_unverified(ctx);
@@ -174,7 +244,10 @@ impl Startup {
             match effect {
                 barrier::BarrierEffect::StoreId(state) => self.store_id(state, ctx),
                 barrier::BarrierEffect::Exit(reason) => return (self.stop)(&reason),
-                barrier::BarrierEffect::Resume => self.serve(),
+                barrier::BarrierEffect::Resume => {
+                    self.serve();
+                    self.reconcile(ctx);
+                }
                 barrier::BarrierEffect::AnnounceReady => self.announce_ready(&router, ctx),
                 barrier::BarrierEffect::Form => self.form(ctx),
                 barrier::BarrierEffect::Join => self.rejoin_empty(ctx),
@@ -213,6 +286,8 @@ impl Startup {
     fn on_id_stored(&mut self, state: ClusterIdState, ctx: &mut Context<Coordinator>) {
         if let Some(id) = state.settled() {
             log::info!(target: "barrier", "the upgraded cluster has been assigned the id {id}");
+            let serving = self.router.iter().filter(|_| self.formed.is_none());
+            serving.for_each(|router| router.map_store.do_send(map_store::Formed(Some(id))));
         }
         self.announce_id(state);
         let mut effects = Vec::new();
@@ -221,7 +296,7 @@ impl Startup {
     }
 
     fn announce_id(&self, state: ClusterIdState) {
-        for link in self.router.iter().flat_map(|router| router.links.values()) {
+        for (_, link) in self.router.iter().flat_map(|router| router.links()) {
             link.do_send(link::SetClusterId(state));
         }
     }
@@ -254,13 +329,14 @@ impl Startup {
             if marked.unwrap_or(false) {
                 startup.failpoint.pass(|| Some(Point::FormPersisted));
                 log::info!(target: "barrier", "all nodes are ready, serving");
-                startup.join(ctx);
+                startup.is_member = true;
+                startup.reconcile(ctx);
             }
         });
     }
 
-    /// Joins a cluster that was formed before this data directory existed. The node's earlier votes
-    /// and acknowledged writes are lost, so its replicas need a new generation.
+    /// Joins a cluster that was formed before this data directory existed. Any earlier votes and
+    /// acknowledged writes of this node are lost, so its replicas need a new generation.
     fn rejoin_empty(&mut self, ctx: &mut Context<Coordinator>) {
         if self.log.is_none() {
             log::info!(target: "barrier", "the cluster is formed, serving");
@@ -268,15 +344,20 @@ impl Startup {
         }
         self.joining = true;
         self.awaits_generations = true;
-        after(sleep(GENERATION_WAIT), ctx, |(), startup, ctx| startup.choose_generation(ctx));
-        if self.barrier.is_connected_to_all() {
-            self.choose_generation(ctx);
-        }
+        after(sleep(GENERATION_WAIT), ctx, |(), startup, ctx| {
+            startup.has_waited = true;
+            startup.choose_generation(ctx);
+        });
+        self.choose_generation(ctx);
     }
 
-    /// Chooses and persists the new generation of a node that has lost its disk, then replaces its
-    /// replicas with empty ones and starts serving. Only the first call has an effect.
+    /// Chooses and persists the generation of a node with a new data directory, then creates its
+    /// replicas and starts serving. Does nothing until the node has the cluster's map and has waited
+    /// for its peers, nor afterwards.
     fn choose_generation(&mut self, ctx: &mut Context<Coordinator>) {
+        if !self.has_map || !self.has_waited && !self.barrier.is_connected_to_all() {
+            return;
+        }
         let Some(log) = self.log.clone().filter(|_| std::mem::take(&mut self.awaits_generations))
         else {
             return;
@@ -286,13 +367,17 @@ impl Startup {
             let (Ok(Some(generation)), Some(router)) = (generation, startup.router.clone()) else {
                 return;
             };
-            log::warn!(
-                target: "barrier",
-                "the data directory is new but the cluster already exists: rejoining with \
-                 replicas of generation {generation}"
-            );
-            startup.replicas.reset(generation, &router);
-            startup.join(ctx);
+            match router.topology.placement().held_by(router.node).next() {
+                None => log::info!(target: "barrier", "joined the cluster, serving"),
+                Some(_) => log::warn!(
+                    target: "barrier",
+                    "the data directory is new but the cluster already exists: rejoining with \
+                     replicas of generation {generation}"
+                ),
+            }
+            startup.replicas.reset(generation);
+            startup.is_member = true;
+            startup.reconcile(ctx);
         });
     }
 
@@ -340,7 +425,7 @@ impl Startup {
             .buckets
             .iter()
             .for_each(|bucket| bucket.do_send(bucket::BumpIncarnation(incarnation)));
-        router.links.values().for_each(|link| link.do_send(link::SetIncarnation(incarnation)));
+        router.links().iter().for_each(|(_, link)| link.do_send(link::SetIncarnation(incarnation)));
     }
 
     fn join(&mut self, ctx: &mut Context<Coordinator>) {
@@ -362,6 +447,7 @@ impl Startup {
         let Some(router) = &self.router else { return };
         self.replicas.update_hello(router);
         router.broadcast(&Packet::Formed);
+        router.map_store.do_send(map_store::Formed(state.settled()));
         if let Some(formed) = self.formed.take() {
             // The caller that started the node may have stopped waiting.
             let _ = formed.send(());

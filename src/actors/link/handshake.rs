@@ -1,12 +1,14 @@
 //! Both sides of the peer handshake: dialling a node, and accepting its connection.
 //!
 //! An incoming connection is unauthenticated until it has presented credentials and sent a `Hello`
-//! or a `Join` within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus
+//! or an `Attach` within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus
 //! those that the peers open for one link each. The link decides whether to accept a connection.
 
+use super::join::answer_join;
 use super::{Address, PeerLink};
 use crate::actors::messages::link::{Accepted, DataChange, DataEvent};
 use crate::actors::messages::peer::LinkEvent;
+use crate::actors::messages::{coordinator, map_store};
 use crate::actors::metrics::RejectedConnections;
 use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection, Established, HANDSHAKE_BYTES_MAX};
@@ -16,12 +18,12 @@ use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, is_exhausted, n
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::prelude::SendError;
 use actix::{AsyncContext, Context, Handler, Message};
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{ClusterIdState, NodeId};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{DialFailure, HandshakeResult, LogRateLimiter, StreamId};
 use quorate_config::Config;
 use quorate_transport::stream::Stream;
-use quorate_wire::{Join, Packet};
+use quorate_wire::{Attach, Packet};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::future::poll_fn;
@@ -69,27 +71,28 @@ async fn dial_and_handshake(
         _ => DialFailure::Unreachable(error.to_string()),
     };
     let mut stream = connect(&address, node, &Packet::Hello(hello)).await.map_err(failed)?;
-    match read_first_packet(&mut stream).await.map_err(failed)? {
+    match read_first_packet(&mut stream, HANDSHAKE_BYTES_MAX).await.map_err(failed)? {
         (Packet::Hello(hello), rest) => {
             Ok((hello, Established::new(stream, rest).map_err(failed)?))
         }
         (Packet::Refused, _) => Err(DialFailure::Refused),
+        (Packet::Removed(cluster), _) => Err(DialFailure::Removed(cluster)),
         _ => Err(failed(invalid_data("peer sent no handshake"))),
     }
 }
 
 /// Opens a data connection, and waits for the keepalive with which the node accepts it. The Peer's
 /// stall detection enforces the timeout.
-async fn dial_data(address: &Address, node: NodeId, join: Join) -> io::Result<Established> {
-    let mut stream = connect(address, node, &Packet::Join(join)).await?;
-    match read_first_packet(&mut stream).await? {
+async fn dial_data(address: &Address, node: NodeId, attach: Attach) -> io::Result<Established> {
+    let mut stream = connect(address, node, &Packet::Attach(attach)).await?;
+    match read_first_packet(&mut stream, HANDSHAKE_BYTES_MAX).await? {
         (Packet::Keepalive, rest) => Established::new(stream, rest),
         _ => Err(invalid_data("peer did not accept the connection")),
     }
 }
 
 /// Opens an authenticated connection to a node, and sends its first packet.
-async fn connect(address: &Address, node: NodeId, first: &Packet) -> io::Result<Stream> {
+pub(super) async fn connect(address: &Address, node: NodeId, first: &Packet) -> io::Result<Stream> {
     let socket = dial(&address.host, address.port).await?;
     let credentials = address.credentials.borrow().clone();
     let mut stream = credentials.dial_node(socket, &address.host, node).await?;
@@ -97,11 +100,11 @@ async fn connect(address: &Address, node: NodeId, first: &Packet) -> io::Result<
     Ok(stream)
 }
 
-fn invalid_data(reason: &str) -> io::Error {
+pub(super) fn invalid_data(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
+pub(super) async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
     let mut out = Vec::new();
     frame::push(packet, &mut out).map_err(|error| io::Error::other(error.to_string()))?;
     stream.io().write_all(&out).await?;
@@ -109,14 +112,17 @@ async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
 }
 
 /// Reads the first packet of a stream, and returns it with any bytes that follow.
-async fn read_first_packet(stream: &mut Stream) -> io::Result<(Packet, Vec<u8>)> {
+pub(super) async fn read_first_packet(
+    stream: &mut Stream,
+    bytes_max: usize,
+) -> io::Result<(Packet, Vec<u8>)> {
     let mut buffer = Vec::new();
     let mut packets = Vec::new();
     loop {
         if stream.io().read_buf(&mut buffer).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if frame::missing(&buffer) > HANDSHAKE_BYTES_MAX {
+        if frame::missing(&buffer) > bytes_max {
             return Err(invalid_data(
                 "handshake is too long: check that `tls` and `secret` match on both nodes",
             ));
@@ -176,7 +182,9 @@ pub async fn accept(
         let same_network =
             |at: &usize| order.iter().filter(|(network, _)| *network == order[*at].0).count();
         // Evict the oldest connection from the network that has the most.
-        if order.len() >= UNAUTHENTICATED_MAX + router.links.len() * (1 + router.workers.len())
+        if order.len()
+            >= UNAUTHENTICATED_MAX
+                + router.map().members.len().saturating_sub(1) * (1 + router.workers.len())
             && let Some(place) = (0..order.len()).rev().max_by_key(same_network)
             && let Some((_, oldest)) = order.remove(place)
         {
@@ -204,21 +212,43 @@ async fn receive(
     credentials: &Credentials,
 ) -> io::Result<()> {
     let mut stream = credentials.accept_node(socket, router.node).await?;
-    let (first, rest) = read_first_packet(&mut stream).await?;
-    let (Packet::Hello(Hello { node: id, .. }) | Packet::Join(Join { node: id, .. })) = first
+    let (first, rest) = read_first_packet(&mut stream, HANDSHAKE_BYTES_MAX).await?;
+    if let Packet::Join(request) = first {
+        return answer_join(stream, *request, router, config, credentials).await;
+    }
+    let (Packet::Hello(Hello { node: id, .. }) | Packet::Attach(Attach { node: id, .. })) = first
     else {
         return Err(invalid_data("peer sent no handshake"));
     };
-    let reason = match router.links.get(&id).zip(config.node(id)) {
-        None => format!("node {id} is not in the cluster file of node {}", router.node),
+    // A member's PeerLink starts shortly after the map lists it. The handshake's timeout ends the wait.
+    while id != router.node && router.map().members.contains_key(&id) && router.link(id).is_none() {
+        sleep(OFFER_INTERVAL).await;
+    }
+    let map = router.map();
+    let member = map.members.get(&id).map(|member| &member.node);
+    let is_certified = || {
+        member.into_iter().chain(config.node(id)).any(|node| stream.is_certified_for(&node.host))
+    };
+    let mut refusal = Packet::Refused;
+    let reason = match router.link(id).zip(member) {
+        None if map.removed.contains(&id) => {
+            let report = router.first_coordinator().send(coordinator::Observe).await;
+            if let Some((_, Some(cluster))) = report.ok().and_then(|report| report.startup) {
+                refusal = Packet::Removed(ClusterIdState::Settled(cluster));
+            }
+            format!("node {id} has been removed from the cluster")
+        }
+        None => {
+            format!("node {id} is not in the cluster of node {}: start it with --join", router.node)
+        }
         // The same authority may sign the certificates of clients.
-        Some((_, node)) if credentials.peers.is_some() && !stream.is_certified_for(&node.host) => {
+        Some((_, node)) if credentials.peers.is_some() && !is_certified() => {
             format!("peer certificate is not for {}, the host of node {id}", node.host)
         }
         Some((link, _)) => {
             let socket = Established::new(stream, rest)?;
             let mut accepted = match first {
-                Packet::Join(join) => Accepted::Data(join, socket),
+                Packet::Attach(attach) => Accepted::Data(attach, socket),
                 Packet::Hello(hello) => Accepted::Link(hello, from.to_owned(), socket),
                 _ => return Ok(()),
             };
@@ -231,7 +261,7 @@ async fn receive(
         }
     };
     // The refusal reveals nothing else. The other side may have disconnected already.
-    let _ = write_packet(&mut stream, &Packet::Refused).await;
+    let _ = write_packet(&mut stream, &refusal).await;
     Err(invalid_data(&reason))
 }
 
@@ -258,8 +288,17 @@ impl PeerLink {
     pub(super) fn dial(&mut self, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         let Some(hello) = self.link.dial(nonce(), now) else { return };
-        let attempt = dial_and_handshake(self.address.clone(), self.other, hello).into_actor(self);
-        self.attempt = Some(ctx.spawn(attempt.map(|result, this, ctx| {
+        let is_linked_address = |address: &Address| {
+            self.linked
+                .as_ref()
+                .is_some_and(|one| (&one.host, one.port) == (&address.host, address.port))
+        };
+        let first = self.addresses.iter().position(is_linked_address).unwrap_or(0);
+        let address = self.addresses[(first + self.dials) % self.addresses.len()].clone();
+        let proves_exit = is_linked_address(&address);
+        (self.dialled, self.dials) = (Some(address.clone()), self.dials + 1);
+        let attempt = dial_and_handshake(address, self.other, hello).into_actor(self);
+        self.attempt = Some(ctx.spawn(attempt.map(move |result, this, ctx| {
             let now = this.now_ms();
             match result {
                 Ok((hello, socket)) => {
@@ -267,9 +306,19 @@ impl PeerLink {
                     this.link.on_dial_response(this.next_stream, hello, now, &mut this.effects);
                     this.open(this.next_stream, socket);
                 }
-                Err(failure) => {
-                    if let DialFailure::Unreachable(reason) = &failure {
-                        log::debug!(target: "peer", "node {}: {reason}", this.other);
+                Err(mut failure) => {
+                    match (&failure, &this.router) {
+                        // The process may still listen at the address of its last link.
+                        (DialFailure::ConnectionRefused, _) if !proves_exit => {
+                            failure = DialFailure::Unreachable("connection refused".into());
+                        }
+                        (DialFailure::Unreachable(reason), _) => {
+                            log::debug!(target: "peer", "node {}: {reason}", this.other);
+                        }
+                        (DialFailure::Removed(cluster), Some(router)) => {
+                            router.map_store.do_send(map_store::Removed(*cluster));
+                        }
+                        _ => {}
                     }
                     this.link.dial_failed(failure, now, &mut this.effects);
                 }
@@ -291,18 +340,19 @@ impl PeerLink {
     /// already arrived. The other node has `workers` worker threads.
     pub(super) fn connect_peers(&mut self, workers: u16, router: &Router, ctx: &mut Context<Self>) {
         for (index, (nonce, socket)) in std::mem::take(&mut self.early) {
-            self.on_join(Join { node: self.other, nonce, index }, socket);
+            self.on_attach(Attach { node: self.other, nonce, index }, socket);
         }
         let Some(nonce) = self.link.peer_nonce().filter(|_| self.link.dials_data()) else { return };
+        let Some(address) = &self.linked else { return };
         // The other node allows this link one handshake per worker of its own, and evicts the rest.
         let handshakes = Rc::new(Semaphore::new(usize::from(workers) + 1));
         for index in 0..self.link.data_connections() {
             let handshakes = handshakes.clone();
-            let (address, other, number) = (self.address.clone(), self.other, self.number);
-            let (join, own) = (Join { node: router.node, nonce, index }, ctx.address());
+            let (address, other, number) = (address.clone(), self.other, self.number);
+            let (attach, own) = (Attach { node: router.node, nonce, index }, ctx.address());
             self.data_dials.spawn_local(async move {
                 let _permit = handshakes.acquire().await;
-                match dial_data(&address, other, join).await {
+                match dial_data(&address, other, attach).await {
                     Ok(socket) => own.do_send(Dialled(number, index, socket)),
                     Err(error) => {
                         let mut reason = format!("cannot open data connection {index}: {error}");
@@ -317,7 +367,7 @@ impl PeerLink {
     }
 
     /// Handles an incoming data connection. It is closed unless it has the nonce of the current link.
-    fn on_join(&mut self, Join { nonce, index, .. }: Join, socket: Established) {
+    fn on_attach(&mut self, Attach { nonce, index, .. }: Attach, socket: Established) {
         if self.link.dials_data()
             || !self.link.is_own_nonce(nonce)
             || index >= self.link.data_connections()
@@ -359,7 +409,8 @@ impl Handler<Accepted> for PeerLink {
 
     fn handle(&mut self, accepted: Accepted, ctx: &mut Context<Self>) {
         let (hello, from, socket) = match accepted {
-            Accepted::Data(join, socket) => return self.on_join(join, socket),
+            _ if self.is_retired => return,
+            Accepted::Data(attach, socket) => return self.on_attach(attach, socket),
             Accepted::Link(hello, from, socket) => (hello, from, socket),
         };
         self.next_stream += 1;

@@ -4,7 +4,7 @@
 use super::PeerLink;
 use crate::actors::messages::console::ConsoleReceived;
 use crate::actors::messages::coordinator::ForStartup;
-use crate::actors::messages::{bucket, snapshot_store, users};
+use crate::actors::messages::{bucket, map_store, snapshot_store, users};
 use crate::net::connection::Closed;
 use actix::Context;
 use quorate_cluster::availability::AvailabilityEvent;
@@ -71,16 +71,16 @@ impl PeerLink {
     /// Forwards a packet that concerns the whole node.
     fn forward(&mut self, packet: Packet, ctx: &mut Context<Self>) -> Result<(), Closed> {
         let Some(router) = self.router.clone() else { return Ok(()) };
-        router.check(self.other, &packet).map_err(Closed::Failed)?;
+        router.check(&packet).map_err(Closed::Failed)?;
         match packet {
             Packet::Leads(partition, node, term) => {
                 router.record_reported_leader(partition, node, term)
             }
-            Packet::Replicas(generations) => {
-                let latest = generations.iter().map(|(_, generation)| *generation).max();
+            Packet::Replicas(replicas) => {
+                let latest = replicas.iter().map(|replica| replica.generation).max();
                 self.record_generation(latest.unwrap_or_default(), ctx);
                 for bucket in &router.buckets {
-                    bucket.do_send(bucket::ReplicaGenerations(self.other, generations.clone()));
+                    bucket.do_send(bucket::ReplicasAnnounced(self.other, replicas.clone()));
                 }
             }
             Packet::Verified(partitions) => {
@@ -92,6 +92,9 @@ impl PeerLink {
                 }
             }
             Packet::Users(gossip) => router.users.do_send(users::UsersMessage(self.other, *gossip)),
+            Packet::Map(message) => {
+                router.map_store.do_send(map_store::MapReceived(self.other, message));
+            }
             Packet::Console(message) => {
                 router.console.do_send(ConsoleReceived(self.other, message))
             }

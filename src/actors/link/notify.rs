@@ -3,7 +3,7 @@
 use super::PeerLink;
 use crate::actors::messages::console::LinkChanged;
 use crate::actors::messages::peer::{Disconnect, LinkEvent, NewLink, PeerAddress};
-use crate::actors::messages::{bucket, coordinator, users};
+use crate::actors::messages::{bucket, coordinator, map_store, users};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context};
@@ -21,8 +21,7 @@ use tokio::time::timeout;
 impl PeerLink {
     /// Returns each worker's Peer for the other node.
     pub(super) fn peers(&self) -> impl Iterator<Item = &PeerAddress> {
-        let workers = self.router.iter().flat_map(|router| router.workers.iter());
-        workers.filter_map(|worker| worker.peers.get(&self.other))
+        self.peers.iter()
     }
 
     /// Announces a new link. The Peers learn of it first, because the other actors respond with
@@ -31,6 +30,7 @@ impl PeerLink {
         let other = self.other;
         log::info!(target: "peer", "connected to node {other}");
         self.number += 1;
+        (self.linked, self.dials) = (self.dialled.clone(), 0);
         self.renew_lease();
         let link = NewLink {
             number: self.number,
@@ -41,6 +41,7 @@ impl PeerLink {
         self.peers().for_each(|peer| peer.do_send(LinkEvent::Up(link.clone())));
         router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::NodeUp(hello.clone())));
         router.users.do_send(users::Linked(other));
+        router.map_store.do_send(map_store::Reachable(other, true));
         router.console.do_send(LinkChanged(other, LinkChange::Connected(hello.incarnation.0)));
         router.notify_sentinel(AvailabilityEvent::Linked(other));
         router.coordinators().for_each(|one| one.do_send(coordinator::NodeUp(hello.clone())));
@@ -91,6 +92,7 @@ pub(super) fn suspected(router: &Router, node: NodeId, suspected: bool) {
         .coordinators()
         .for_each(|one| one.do_send(coordinator::NodeSuspected { node, suspected }));
     router.notify_sentinel(AvailabilityEvent::Suspected(node, suspected));
+    router.map_store.do_send(map_store::Reachable(node, !suspected));
     let change = if suspected { LinkChange::Suspected } else { LinkChange::Trusted };
     router.console.do_send(LinkChanged(node, change));
 }
@@ -99,4 +101,5 @@ fn down(router: &Router, node: NodeId, ended: Option<Incarnation>, dead: bool) {
     router.buckets.iter().for_each(|one| one.do_send(bucket::NodeDown { node, ended, dead }));
     router.coordinators().for_each(|one| one.do_send(coordinator::NodeDown(node)));
     router.notify_sentinel(AvailabilityEvent::Unlinked(node));
+    router.map_store.do_send(map_store::Reachable(node, false));
 }

@@ -11,12 +11,17 @@ use bytes::Bytes;
 use quorate_acl::denials::DenialLog;
 use quorate_acl::lease::LeaseDeadlines;
 use quorate_acl::users::Users;
+use quorate_base::ids::AnnouncedReplica;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_cluster::barrier::{Hello, Readiness};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::controller::NodeReport;
+use quorate_cluster::placement::Placement;
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
+use quorate_config::Config;
 use quorate_config::{Encryption, Limits};
 use quorate_consensus::Fetch;
 use quorate_console::workload::NodeWorkload;
@@ -33,10 +38,10 @@ address! {
     /// The address of a Bucket.
     BucketAddress:
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    ConnectConsole, CutOff, DeliverMessages, DiskBusy, Drain, Execute, Fetched, FlushPubSub,
+    ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PubSubAck, Raft, Rejoin, RemoteCacheRooms,
-    ReplicaGenerations, ReportWorkload, ResolveReplicas, RunHttpCommand, Serve, SetMetrics,
+    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteCacheRooms,
+    ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, Serve, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
 
@@ -81,11 +86,10 @@ pub struct Granted {
 #[rtype(result = "()")]
 pub struct SnapshotEvent(pub PartitionId, pub FromSnapshotStore<Redis>);
 
-/// The current generations of another node's replicas, as announced by that node. Its replicas of
-/// earlier generations have lost their state, so the leaders replace them in the raft membership.
+/// Another node's announcement of its replicas.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct ReplicaGenerations(pub NodeId, pub Vec<(PartitionId, u32)>);
+pub struct ReplicasAnnounced(pub NodeId, pub Vec<AnnouncedReplica>);
 
 /// Raises this node's incarnation, because a peer has seen a newer one. Sent only before the node
 /// has started serving.
@@ -93,10 +97,39 @@ pub struct ReplicaGenerations(pub NodeId, pub Vec<(PartitionId, u32)>);
 #[rtype(result = "()")]
 pub struct BumpIncarnation(pub Incarnation);
 
-/// Empty replicas that replace the recovered ones, after this node has lost its data directory.
+/// Adds a new, empty replica to the Bucket.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Rejoin(pub Vec<Partition<Redis>>);
+pub struct PlaceReplica(pub Box<Partition<Redis>>);
+
+/// Deletes the Bucket's replicas of these partitions. Returns false if one must still answer
+/// requests, so that the sender must try again.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct DropReplicas(pub Vec<PartitionId>);
+
+/// A new revision of the cluster map, which the node has persisted.
+#[derive(Clone, Debug, Message)]
+#[rtype(result = "()")]
+pub struct SetMap {
+    /// The map.
+    pub map: Arc<ClusterMap>,
+    /// The map's placement.
+    pub placement: Arc<Placement>,
+    /// The node's configuration under the map.
+    pub config: Arc<Config>,
+}
+
+/// Requests the memory limit of the node's tables in bytes, and a report on each partition that the
+/// Bucket leads.
+#[derive(Message)]
+#[rtype(result = "NodeReport")]
+pub struct ReportLeaders(pub NodeId);
+
+/// Closes the current client connections after they have received their replies.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct DisconnectClients;
 
 /// The decisions on local replicas that may have lost acknowledged writes in a machine crash. A
 /// replica with a `GroupConfig` rejoins its group under that new generation; a replica with `None`

@@ -1,5 +1,6 @@
 //! The messages that the Console receives from other actors.
 
+use super::bucket::SetMap;
 use crate::net::http::ViewRequest;
 use actix::Message;
 use quorate_base::ids::NodeId;
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 address! {
     /// The address of the Console.
     ConsoleAddress:
-    CommandsCounted, ConsoleReceived, LinkChanged, Occurred, Sampled, ShowView,
+    CommandsCounted, ConsoleReceived, LinkChanged, Occurred, Sampled, SetMap, ShowView,
 }
 
 /// A browser's request for a view.

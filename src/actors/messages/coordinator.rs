@@ -1,6 +1,6 @@
 //! The messages that a Coordinator receives from other actors.
 
-use super::bucket::BumpIncarnation;
+use super::bucket::{BumpIncarnation, SetMap};
 use actix::Message;
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, Term, TxnId};
 use quorate_batch::retry::WaitLimits;
@@ -15,7 +15,7 @@ address! {
     /// The address of a Coordinator.
     CoordinatorAddress:
     Begin, BeginInteractive, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
-    LeaderElected, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Proceed,
+    LeaderElected, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Proceed, SetMap,
 }
 
 /// Commit protocol messages, in the order sent.
@@ -95,6 +95,8 @@ pub enum ForStartup {
     Verified(NodeId, Vec<PartitionId>),
     /// This node's replicas of these partitions have become voters and are therefore verified.
     LocalVerified(Vec<PartitionId>),
+    /// The node's map has every revision that existed when this process started.
+    MapIsCurrent,
     /// A peer has seen a newer incarnation of this node.
     StaleIncarnation(NodeId, LastSeen),
 }

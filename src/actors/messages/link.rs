@@ -3,16 +3,18 @@
 use super::peer::SendPacket;
 use crate::metrics::Histogram;
 use crate::net::connection::{Closed, Established};
+use crate::net::credentials::LatestCredentials;
 use actix::Message;
 use quorate_base::ids::{ClusterIdState, Incarnation, PartitionId};
 use quorate_cluster::barrier::Hello;
-use quorate_wire::Join;
+use quorate_config::Node;
+use quorate_wire::Attach;
 
 address! {
     /// The address of a PeerLink.
     LinkAddress:
-    Accepted, DataEvent, ObserveRoundTrips, Seen, SendPacket, SetClusterId, SetIncarnation,
-    UpdateHello,
+    Accepted, DataEvent, ObserveRoundTrips, Retire, Seen, SendPacket, SetAddresses, SetClusterId,
+    SetIncarnation, UpdateHello,
 }
 
 /// Reports that a raft group contains a replica of the other node with this generation. The latest
@@ -21,6 +23,34 @@ address! {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Seen(pub u32);
+
+/// The peer address of a node, and the credentials for dialling it.
+#[derive(Clone, Debug)]
+pub struct Address {
+    /// The host.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// This node's certificates and secrets.
+    pub credentials: LatestCredentials,
+}
+
+impl Address {
+    /// Returns the peer address of `node`.
+    pub fn of(node: &Node, credentials: LatestCredentials) -> Address {
+        Address { host: node.host.clone(), port: node.peer, credentials }
+    }
+}
+
+/// Replaces the addresses at which the other node is dialled, in turn. The list is not empty.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetAddresses(pub Vec<Address>);
+
+/// Closes the link and stops its actors, because the other node has been removed from the cluster.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Retire;
 
 /// Raises this node's incarnation, and re-establishes a link that was made under the old one.
 #[derive(Message)]
@@ -45,7 +75,7 @@ pub enum Accepted {
     /// A dial for a link: its handshake message, the remote address, and the socket.
     Link(Hello, String, Established),
     /// A data connection.
-    Data(Join, Established),
+    Data(Attach, Established),
 }
 
 /// A Peer's report on a data connection of the link with this number.

@@ -29,6 +29,8 @@ pub struct SendPackets(pub Vec<Packet>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum LinkEvent {
+    /// The other node has been removed, and no request can reach the Peer any more.
+    Retired,
     /// A link is up. Packets are queued until their connection is attached.
     Up(NewLink),
     /// The data connection with this index is established.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 address! {
     /// The address of the SnapshotStore.
     SnapshotStoreAddress:
-    SegmentsCollected, SnapshotRequest, TransferReceived,
+    DeleteSnapshots, SegmentsCollected, SnapshotRequest, TransferReceived,
 }
 
 /// The result of a garbage collection of the WAL's oldest segment.
@@ -32,3 +32,9 @@ pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct TransferReceived(pub NodeId, pub Transfer);
+
+/// Stops all work on the snapshots of these partitions, and deletes them. Returns false if that
+/// failed and the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct DeleteSnapshots(pub Vec<PartitionId>);

@@ -1,5 +1,6 @@
 //! The messages that the UserStore receives from other actors.
 
+use super::bucket::SetMap;
 use actix::Message;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;
@@ -10,7 +11,7 @@ use tokio::sync::oneshot;
 address! {
     /// The address of the UserStore.
     UserStoreAddress:
-    Change, Formed, Linked, Reload, Save, UsersMessage,
+    Change, Formed, Linked, Reload, Save, SetMap, UsersMessage,
 }
 
 /// A notification that the cluster is formed, so the catalog can be queried.

@@ -43,15 +43,16 @@ impl Metrics {
             let replicas = led().flat_map(|one| &one.followers).filter(|one| one.node == id.0);
             (id, PeerGauges { is_up: is_up(id), lag: replicas.map(|one| one.lag).sum() })
         };
+        let placement = self.router.topology.placement();
         let lacks_replica = |one: &&PartitionReport| {
-            let configured = self.router.topology.placement().replicas(PartitionId(one.id));
+            let configured = placement.replicas(PartitionId(one.id));
             is_under_replicated(&observation(one), own, configured, &is_up)
         };
         // The replicas of an eventual table's partition are available together, so count only one.
         let is_first = |id: &PartitionId| self.config.peer_partitions(*id).iter().all(|to| to > id);
         let all = (0..self.config.groups()).map(PartitionId).filter(is_first);
         ClusterGauges {
-            peers: self.router.peers.keys().copied().map(peer).collect(),
+            peers: self.router.other_nodes().map(peer).collect(),
             led: led().count() as u64,
             leaderless: all.filter(|id| !self.is_served(*id, details)).count() as u64,
             under_replicated: led().filter(lacks_replica).count() as u64,

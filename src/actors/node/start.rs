@@ -1,31 +1,29 @@
 //! Node startup, in order: bind the ports, recover the data directory, build the Buckets' cores,
 //! start the actors, give them the router, and accept connections.
 
+use super::join::join_cluster;
 use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
 use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
-use crate::actors::coordinator::{
-    self, Coordinator, LoggedReplica, ReplicaFactory, Replicas, Startup,
-};
-use crate::actors::link::{self, PeerLink};
+use crate::actors::coordinator::{self, Connector, Coordinator, LoggedReplica, Replicas, Startup};
+use crate::actors::link;
 use crate::actors::lock_manager::{self, LockManager};
-use crate::actors::memory_alarm;
+use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
-use crate::actors::messages::link::LinkAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
-use crate::actors::peer::{self, Peer, PeerSetup};
 use crate::actors::recovery::{self, RecoveredState, is_logged};
-use crate::actors::router::{Router, WorkerActors};
+use crate::actors::router::{LocalActors, Router, WorkerActors, bucket_index};
 use crate::actors::runner::RunnerPool;
-use crate::actors::sentinel::Sentinel;
+use crate::actors::sentinel::{self, Sentinel};
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
-use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
+use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::actors::watchdog;
 use crate::actors::worker::WorkerSetup;
+use crate::actors::{maps, memory_alarm};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
@@ -34,19 +32,20 @@ use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, T
 use quorate_batch::admission::BufferBudgets;
 use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
-use quorate_cluster::link::{Link, ping_interval_ms};
+use quorate_cluster::map::ClusterMap;
 use quorate_cluster::slots::{SlotMap, SlotRanges};
-use quorate_cluster::topology::{Placement, Topology};
+use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
 use quorate_commands::node_query::ShutdownMode;
-use quorate_config::{Class, Config, Conflict, Durability, Limits, Table};
+use quorate_config::{Class, Config, Conflict, Durability, Limits, Table, digest};
 use quorate_partition::bucket as core;
 use quorate_scripting::{Evaluator, ScriptLimits};
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::{DurabilityLevel, Persistence, Transactions};
 use quorate_wal::Directory;
-use std::collections::{BTreeMap, BTreeSet};
+use quorate_wire::Packet;
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -61,6 +60,8 @@ const RETRIES_PER_WARNING: u32 = 30;
 
 /// The values shared by all startup steps.
 struct StartupContext {
+    /// The configuration as it was read, and with the cluster map applied.
+    file: Arc<Config>,
     config: Arc<Config>,
     own: quorate_config::Node,
     id: NodeId,
@@ -79,14 +80,12 @@ struct PersistedState {
     /// log; otherwise `recovered` owns the directory.
     record: Option<Directory>,
     incarnation: Incarnation,
-    placement: Arc<Placement>,
+    map: Arc<ClusterMap>,
 }
 
 /// The Buckets' cores, with the node's partitions placed in them.
 struct Cores {
     cores: Vec<core::Bucket<Redis>>,
-    /// The index of the core that holds each partition.
-    placed: Vec<Option<usize>>,
     /// The replicas that have a log.
     logged: Vec<LoggedReplica>,
     unverified: BTreeSet<PartitionId>,
@@ -96,7 +95,6 @@ struct Cores {
 struct Actors {
     buckets: Vec<Addr<Bucket>>,
     disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
-    links: BTreeMap<NodeId, Addr<PeerLink>>,
     workers: Vec<Worker>,
 }
 
@@ -104,7 +102,6 @@ struct Actors {
 struct Worker {
     coordinator: Addr<Coordinator>,
     locks: Addr<LockManager>,
-    peers: BTreeMap<NodeId, Addr<Peer>>,
 }
 
 impl Worker {
@@ -112,7 +109,6 @@ impl Worker {
         WorkerActors {
             coordinator: self.coordinator.clone().into(),
             locks: self.locks.clone().into(),
-            peers: self.peers.iter().map(|(node, peer)| (*node, peer.clone().into())).collect(),
         }
     }
 }
@@ -137,7 +133,10 @@ pub async fn start(
             "unknown node {id}: the configuration file has nodes {known}"
         )));
     };
-    let (ports, mut persisted) = open_ports_and_disk(&config, &own, env).await?;
+    let (ports, mut persisted) = open_ports_and_disk(&config, &own, env, &credentials).await?;
+    let map = persisted.map.clone();
+    let (file, config) = (config.clone(), Arc::new(maps::configure(&config, id, &map)));
+    log_overrides(&file, &map);
     let users = UserStore::open(config.clone(), id, declared, env, layout.files.clone())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
@@ -145,42 +144,41 @@ pub async fn start(
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId::from_random(candidate_id);
-    let plan = StartupContext { setup, candidate_id, config, own, id, layout, env };
+    let map_setup = MapStoreSetup {
+        config: config.clone(),
+        own: own.clone(),
+        env,
+        disk: layout.files.clone(),
+        credentials: credentials.clone(),
+        shutdown: setup.shutdown.clone(),
+    };
+    let plan = StartupContext { setup, candidate_id, file, config, own, id, layout, env };
 
-    let topology = Arc::new(Topology::new(persisted.placement.clone()));
+    let topology = Arc::new(Topology::new(Arc::new(map.placement.clone())));
     let cores = plan.place(&mut persisted, &topology)?;
     let hello = plan.hello(&persisted, &cores);
+    let cluster_id = hello.cluster_id.settled().filter(|_| hello.formed);
+    let is_stored = persisted.recovered.as_ref().is_some_and(|recovered| recovered.is_map_stored);
+    let map_store = MapStore::new(map_setup, map.clone(), cluster_id, is_stored).start();
     let log_counts = Arc::new(LogCounts::default());
     let (formed_sender, formed) = oneshot::channel();
-    let (incarnation, placed) = (persisted.incarnation, cores.placed.clone());
+    let incarnation = persisted.incarnation;
     let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
-    let buckets: Vec<BucketAddress> = actors.buckets.iter().cloned().map(Into::into).collect();
-    let links: BTreeMap<NodeId, LinkAddress> =
-        actors.links.iter().map(|(node, link)| (*node, link.clone().into())).collect();
-    let sentinel = Sentinel::new(
-        &plan.config,
-        id,
-        links.clone(),
-        buckets.clone(),
-        plan.setup.connected.clone(),
-        plan.setup.clients_max.clone(),
-    );
-    let console = Console::new(&plan.config, id, topology.placement(), links.clone(), env.clock);
-    let (users, sentinel, console) = (users.start(), sentinel.map(Actor::start), console.start());
-    let router = Router::new(
-        id,
-        topology,
-        plan.config.virtual_partition_replicas(),
-        buckets,
-        placed,
-        actors.workers.iter().map(Worker::addresses).collect(),
-        links,
-        users.clone().into(),
-        actors.disk.clone().map(|(log, snapshot_store)| (log, snapshot_store.into())),
-        sentinel,
-        console.clone().into(),
-    );
+    let (connected, clients_max) = (plan.setup.connected.clone(), plan.setup.clients_max.clone());
+    let sentinel = Sentinel::new(&plan.config, &map, id, connected, clients_max);
+    let console = Console::new(&plan.config, id, &map.placement, env.clock);
+    let (users, console) = (users.start(), console.start());
+    let local = LocalActors {
+        buckets: actors.buckets.iter().cloned().map(BucketAddress::from).collect(),
+        workers: actors.workers.iter().map(Worker::addresses).collect(),
+        users: users.clone().into(),
+        map_store: map_store.clone().into(),
+        disk: actors.disk.clone().map(|(log, snapshot_store)| (log, snapshot_store.into())),
+        sentinel: sentinel.map(Actor::start),
+        console: console.clone().into(),
+    };
+    let router = Router::new(id, topology, (map, plan.config.clone()), local);
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(RejectedConnections::default());
@@ -196,6 +194,7 @@ pub async fn start(
         connected.clone(),
         refused.clone(),
     );
+    map_store.do_send(map_store::Wire(router.clone()));
     plan.wire(&actors, &users, &console, &router);
     let metrics = metrics.start();
 
@@ -208,7 +207,13 @@ pub async fn start(
     let config = &plan.config;
     if let Some(peers) = peers {
         let credentials = credentials.clone();
-        actix_rt::spawn(link::accept(peers, router.clone(), config.clone(), credentials, refused));
+        actix_rt::spawn(link::accept(
+            peers,
+            router.clone(),
+            plan.file.clone(),
+            credentials,
+            refused,
+        ));
     }
     if let Some(web) = web {
         actix_rt::spawn(serve_web(web, http_sender, config.clone(), plan.own.clone(), credentials));
@@ -218,6 +223,21 @@ pub async fn start(
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { router, connected, clients, log, metrics, users, formed: Some(formed) })
+}
+
+/// Warns if the configuration file describes the cluster differently from the map.
+fn log_overrides(file: &Config, map: &ClusterMap) {
+    let replicas = file.classes().iter().zip(&map.classes).filter(|(class, _)| class.is_movable());
+    let has_replicas = replicas.clone().all(|(class, policy)| class.replicas == policy.replicas);
+    let has_nodes = file.nodes().iter().map(|node| &node.id).eq(map.members.keys());
+    if !has_nodes || !has_replicas {
+        let field = if has_nodes { "replica counts" } else { "nodes" };
+        log::warn!(
+            target: "node",
+            "the configuration file has other {field} than the cluster map, which takes precedence: \
+             update the file, or run `admin apply` to change the cluster"
+        );
+    }
 }
 
 /// Runs the checks of [`start`] without starting the node or changing its data. The node may be
@@ -230,7 +250,7 @@ pub async fn check(
     own: &quorate_config::Node,
     security: NodeSecurity,
 ) -> Result<()> {
-    let is_running = recovery::check(config, own.id)?;
+    let is_running = recovery::check(config, own.id)?.0.is_in_use;
     UserStore::read(config, own.id, &security.declared)?;
     match open_all(config, own).await {
         Err(Error::ListenError(port))
@@ -243,21 +263,22 @@ pub async fn check(
 }
 
 /// Binds the ports, then opens the data directory. The ports come first, so that a node that cannot
-/// listen does not start a new incarnation.
+/// listen neither joins the cluster nor starts a new incarnation.
 async fn open_ports_and_disk(
     config: &Config,
     own: &quorate_config::Node,
     env: NodeEnv,
+    credentials: &LatestCredentials,
 ) -> Result<(Ports, PersistedState)> {
     let mut ports = open_all(config, own).await?;
+    join_cluster(config, own, credentials).await?;
     let (boot, clock) = ((env.boot)(), (env.clock)().wall);
-    let mut partitions = (0..config.groups()).map(PartitionId);
-    if !partitions.any(|id| is_logged(config.class_of(id).durability)) {
+    if !maps::is_stored(config) {
         let (record, incarnation) = recovery::open_record(config, own.id, &boot, clock)?;
-        let placement = Arc::new(recovery::new_placement(config));
+        let map = Arc::new(maps::first(config, maps::new_placement(config)));
         return Ok((
             ports,
-            PersistedState { recovered: None, record: Some(record), incarnation, placement },
+            PersistedState { recovered: None, record: Some(record), incarnation, map },
         ));
     }
     let recovered = match recovery::open(config, own.id, &boot, clock) {
@@ -270,8 +291,8 @@ async fn open_ports_and_disk(
         }
         outcome => outcome?,
     };
-    let (incarnation, placement) = (recovered.incarnation, recovered.placement.clone());
-    Ok((ports, PersistedState { recovered: Some(recovered), record: None, incarnation, placement }))
+    let (incarnation, map) = (recovered.incarnation, recovered.map.clone());
+    Ok((ports, PersistedState { recovered: Some(recovered), record: None, incarnation, map }))
 }
 
 /// Retries recovery until the disk has enough free space for the writes that recovery makes.
@@ -370,14 +391,6 @@ impl StartupContext {
         (0..self.config.groups()).map(PartitionId)
     }
 
-    fn other_nodes(&self) -> impl Iterator<Item = &quorate_config::Node> {
-        self.config.nodes().iter().filter(|node| node.id != self.id)
-    }
-
-    fn election_timeout_ms(&self) -> u64 {
-        self.config.replication.election_timeout.as_millis() as u64
-    }
-
     fn lock_wait(&self) -> u64 {
         self.setup.limits.lock_wait.as_millis() as u64
     }
@@ -385,28 +398,33 @@ impl StartupContext {
     /// Distributes the node's partitions over the Buckets. Partitions with a log are restored from
     /// disk.
     fn place(&self, persisted: &mut PersistedState, topology: &Arc<Topology>) -> Result<Cores> {
-        let placed = persisted.placement.assign_to_buckets(self.id, self.layout.workers.len());
-        let (mut cores, mut logged) = (Vec::new(), Vec::new());
-        for number in 0..self.layout.workers.len() {
-            let here = self.partitions().filter(|id| placed[id.index()] == Some(number));
-            cores.push(self.core(number, here, persisted, topology, &mut logged)?);
-        }
-        let unverified = cores.iter().flat_map(core::Bucket::unverified).collect();
-        Ok(Cores { cores, placed, logged, unverified })
+        let logged = persisted.recovered.as_ref().map(RecoveredState::replicas).unwrap_or_default();
+        let numbers = 0..self.layout.workers.len();
+        let cores = numbers.map(|number| self.core(number, &logged, persisted, topology));
+        let cores: Vec<_> = cores.collect::<Result<_>>()?;
+        let mut unverified: BTreeSet<_> = cores.iter().flat_map(core::Bucket::unverified).collect();
+        // The node may have crashed before it created a replica.
+        let is_missing = |id: &PartitionId| {
+            self.setup.logged[id.index()] && logged.binary_search_by_key(id, |one| one.id).is_err()
+        };
+        unverified.extend(persisted.map.placement.held_by(self.id).filter(is_missing));
+        Ok(Cores { cores, logged, unverified })
     }
 
     /// Builds one Bucket's core with its partitions.
     fn core(
         &self,
         number: usize,
-        here: impl Iterator<Item = PartitionId>,
+        logged: &[LoggedReplica],
         persisted: &mut PersistedState,
         topology: &Arc<Topology>,
-        logged_replicas: &mut Vec<LoggedReplica>,
     ) -> Result<core::Bucket<Redis>> {
         let (config, hasher) = (&self.config, self.setup.hasher);
-        let (logged, plain): (Vec<_>, Vec<_>) =
-            here.partition(|id| is_logged(config.class_of(*id).durability));
+        let is_here =
+            |id: &PartitionId| bucket_index(config, *id, self.layout.workers.len()) == number;
+        let placement = topology.placement();
+        let is_plain = |id: &PartitionId| is_here(id) && !self.setup.logged[id.index()];
+        let plain: Vec<PartitionId> = placement.held_by(self.id).filter(is_plain).collect();
         // Give each Bucket its own range of lock tickets.
         let first_ticket = (number as u64) << 48;
         let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
@@ -424,9 +442,9 @@ impl StartupContext {
             self.partitions()
                 .filter(|id| config.class_of(*id).mode == quorate_config::Mode::LeaderOnly),
         );
-        let replicas = self.partitions().filter(|id| {
-            config.class_of(*id).is_eventual() && config.replicas_of(*id) == [self.id]
-        });
+        let replicas = self
+            .partitions()
+            .filter(|id| config.class_of(*id).is_eventual() && placement.holds(*id, self.id));
         let mut rules = [None; TABLES];
         for table in config.tables().iter().filter(|table| table.class.is_eventual()) {
             rules[table.index.index()] = Some(match table.conflict {
@@ -441,14 +459,12 @@ impl StartupContext {
             persisted.recovered.as_ref().map_or(&[][..], |recovered| recovered.directory.writers());
         core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);
         core.set_thresholds(self.setup.settings.collections());
-        for partition in logged {
+        for replica in logged.iter().filter(|replica| is_here(&replica.id)) {
             let Some(recovered) = &mut persisted.recovered else { continue };
-            recovered.place(&mut core, config, partition, id, hasher)?;
-            let replica = recovered.logged_replica(config, partition, number, id);
+            recovered.place(&mut core, config, replica, id, hasher)?;
             if replica.may_have_lost_writes {
-                core.mark_unverified(partition);
+                core.mark_unverified(replica.id);
             }
-            logged_replicas.push(replica);
         }
         // With a new disk, the groups stay paused until the cluster is formed, because the disk may
         // replace a lost one. A node without peers need not wait.
@@ -459,28 +475,26 @@ impl StartupContext {
         core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
         core.backup_bytes_max(config.limits.backup / config.threads.max(1));
         let snapshot_after = config.replication.snapshot_after;
-        core.snapshot_after(recovery::per_partition_limit(
-            config,
-            &persisted.placement,
-            id,
-            snapshot_after,
-        ));
+        core.snapshot_after(recovery::per_partition_limit(config, &placement, id, snapshot_after));
         Ok(core)
     }
 
     /// Builds the node's handshake message. `seen` is filled in later, for each peer.
     fn hello(&self, persisted: &PersistedState, cores: &Cores) -> Hello {
+        let (shared, founding) = (self.config.shared_settings(), self.config.founding_settings());
+        let placement = ("placement".to_owned(), persisted.map.placement.to_string());
         Hello {
             version: PROTOCOL_VERSION,
             cluster: self.config.cluster().to_owned(),
             node: self.id,
             incarnation: persisted.incarnation,
-            digest: self.config.digest(&persisted.placement.to_string()),
+            digest: digest(&shared),
+            founding_digest: digest(&[&founding[..], &[placement]].concat()),
             formed: persisted.is_formed(),
             unverified: cores.unverified.iter().copied().collect(),
             seen: LastSeen::default(),
             nonce: 0,
-            settings: self.config.shared_settings(),
+            settings: [shared, founding].concat(),
             cluster_id: persisted.directory().map(Directory::cluster_id).unwrap_or_default(),
             workers: self.layout.workers.len() as u16,
         }
@@ -497,28 +511,41 @@ impl StartupContext {
         formed_sender: oneshot::Sender<()>,
     ) -> Actors {
         let was_ready = persisted.was_ready();
-        let past =
-            persisted.directory().map(Directory::past_incarnations).unwrap_or_default().to_vec();
-        let seen = self.last_seen(persisted.directory());
-        let PersistedState { recovered, record, incarnation, placement } = persisted;
-        let Cores { cores, logged, unverified, .. } = cores;
+        let directory = persisted.directory();
+        let connector = Connector {
+            config: self.file.clone(),
+            env: self.env,
+            credentials: self.setup.credentials.clone(),
+            control: self.layout.control.clone(),
+            workers: self.layout.workers.clone(),
+            seen: directory.map(Directory::seen).cloned().unwrap_or_default(),
+            past: directory.map(Directory::past_incarnations).unwrap_or_default().to_vec(),
+        };
+        let PersistedState { recovered, record, incarnation, map } = persisted;
+        let Cores { cores, logged, unverified } = cores;
+        let (node, hasher, stop) = (self.id, self.setup.hasher, self.env.stop);
+        let factory =
+            recovery::Factory { config: self.config.clone(), node, incarnation, hasher, stop };
+        let latest = recovered.as_ref().map(|recovered| recovered.directory.latest_replica());
+        let replicas =
+            Replicas::new(node, logged, latest, unverified, &map.placement, Box::new(factory));
         let buckets = self.start_buckets(cores);
         let disk = recovered.map(|recovered| {
             recovered.log_summary();
             self.start_disk(recovered, log_counts)
         });
-        let links = self.start_links(&hello, &seen, &past);
         let mut startup = Some(Startup::new(
-            Barrier::new(hello, links.keys().copied(), was_ready, self.candidate_id),
+            Barrier::new(hello, map.members.keys().copied(), was_ready, self.candidate_id),
             formed_sender,
-            Replicas::new(logged, unverified, self.replica_factory(placement, incarnation)),
+            connector,
+            replicas,
             record,
             self.env,
         ));
         let workers = (0..self.layout.workers.len())
             .map(|worker| self.start_worker(worker, incarnation, topology, startup.take()))
             .collect();
-        Actors { buckets, disk, links, workers }
+        Actors { buckets, disk, workers }
     }
 
     /// Starts the actors that share a worker thread with a Bucket.
@@ -538,29 +565,11 @@ impl StartupContext {
         self.partitions().for_each(|id| {
             transactions.set_durability_level(id, durability_level(self.config.class_of(id)))
         });
-        let setup = PeerSetup {
-            workers: self.layout.workers.len(),
-            keepalive: Duration::from_millis(ping_interval_ms(self.election_timeout_ms())),
-            queue_max: self.config.limits.peer_queue,
-            clock,
-            failpoint,
-        };
-        let start_peer = |other| (other, thread.start(move || Peer::new(other, worker, setup)));
         Worker {
             coordinator: thread
                 .start(move || Coordinator::new(transactions, startup, clock, failpoint)),
             locks: thread.start(LockManager::default),
-            peers: self.other_nodes().map(|node| start_peer(node.id)).collect(),
         }
-    }
-
-    /// Returns the last incarnation and generation that the data directory has recorded for each
-    /// node. They are sent in the handshake, so that a node can detect that its own data directory
-    /// is out of date.
-    fn last_seen(&self, directory: Option<&Directory>) -> BTreeMap<NodeId, LastSeen> {
-        let Some(directory) = directory else { return BTreeMap::new() };
-        let nodes = self.config.nodes().iter().map(|node| node.id);
-        nodes.map(|node| (node, directory.last_seen(node))).collect()
     }
 
     fn start_buckets(&self, cores: Vec<core::Bucket<Redis>>) -> Vec<Addr<Bucket>> {
@@ -587,66 +596,11 @@ impl StartupContext {
         )
     }
 
-    /// Starts a PeerLink for each of the other nodes.
-    fn start_links(
-        &self,
-        hello: &Hello,
-        seen: &BTreeMap<NodeId, LastSeen>,
-        past: &[Incarnation],
-    ) -> BTreeMap<NodeId, Addr<PeerLink>> {
-        let NodeEnv { clock, failpoint, .. } = self.env;
-        let (suspect_after, queue_max) =
-            (self.election_timeout_ms(), self.config.limits.peer_queue);
-        let start = |node: &quorate_config::Node| {
-            let address = link::Address {
-                host: node.host.clone(),
-                port: node.peer,
-                credentials: self.setup.credentials.clone(),
-            };
-            let seen = seen.get(&node.id).copied().unwrap_or_default();
-            let hello = Hello { seen, ..hello.clone() };
-            let link =
-                Link::new(hello, node.id, suspect_after).with_past_incarnations(past.to_vec());
-            let other = node.id;
-            let create = move || PeerLink::new(other, address, link, queue_max, clock, failpoint);
-            (other, self.layout.control.start(create))
-        };
-        self.other_nodes().map(start).collect()
-    }
-
     fn start_watchdog(&self, router: Arc<Router>, counts: Arc<LogCounts>) {
         let ThreadLayout { workers, log, control, .. } = self.layout.clone();
         let timeout = self.config.replication.election_timeout;
         let stop = self.env.stop;
         control.spawn(move || watchdog::run(router, workers, log, counts, timeout, stop));
-    }
-
-    /// Returns the constructors for new generations of this node's replicas.
-    fn replica_factory(
-        &self,
-        placement: Arc<Placement>,
-        incarnation: Incarnation,
-    ) -> ReplicaFactory {
-        let (node, stop, hasher): (_, Stop, _) = (self.id, self.env.stop, self.setup.hasher);
-        let (config, setting) = (self.config.clone(), self.config.clone());
-        let placed = placement.clone();
-        ReplicaFactory {
-            empty: Box::new(move |id, generation| {
-                let partition = recovery::empty_partition(
-                    &config,
-                    &placement,
-                    id,
-                    node,
-                    generation,
-                    incarnation,
-                    hasher,
-                );
-                partition.map_err(|error| stop(&error.to_string())).ok()
-            }),
-            setup: Box::new(move |id, generation| {
-                recovery::setup(&setting, &placed, id, node, generation, incarnation, hasher)
-            }),
-        }
     }
 
     /// Sends the router to every actor. Mailboxes preserve order, so each actor has the router
@@ -658,7 +612,7 @@ impl StartupContext {
         console: &Addr<Console>,
         router: &Arc<Router>,
     ) {
-        let Actors { buckets, disk, links, workers } = actors;
+        let Actors { buckets, disk, workers } = actors;
         let log = disk.as_ref().map(|(log, _)| log);
         let snapshot_store = disk.as_ref().map(|(_, snapshot_store)| snapshot_store);
         if let Some(log) = log {
@@ -672,7 +626,14 @@ impl StartupContext {
         let routers: Vec<_> = (0..workers.len()).map(|index| router.for_worker(index)).collect();
         for (index, (router, worker)) in routers.iter().zip(workers).enumerate() {
             let handle = |log: &Addr<WalWriter>| {
-                disk::WalHandle::new(log.clone(), index, durability.clone(), self.env.stop)
+                let placement = router.topology.placement();
+                disk::WalHandle::new(
+                    log.clone(),
+                    index,
+                    durability.clone(),
+                    &placement,
+                    self.env.stop,
+                )
             };
             buckets[index].do_send(bucket::Wire {
                 router: router.clone(),
@@ -680,15 +641,19 @@ impl StartupContext {
                 log: log.map(handle),
             });
             worker.locks.do_send(lock_manager::Wire(router.clone()));
-            worker.peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone())));
         }
         users.do_send(users::Wire(router.clone()));
         console.do_send(console::Wire(router.clone()));
-        // The barrier can let clients in at once, so the first Coordinator is the last to start.
+        if let Some(actor) = &router.sentinel {
+            let links = router.clone();
+            let send = move |node, report| links.send_to_link(node, Packet::Available(report));
+            actor.do_send(sentinel::Wire(router.buckets.clone(), Box::new(send)));
+        }
+        // The first Coordinator connects to the other nodes, and its barrier can let clients in at
+        // once, so it is the last to start.
         for (router, worker) in routers.into_iter().zip(workers).rev() {
             worker.coordinator.do_send(coordinator::Wire(router));
         }
-        links.values().for_each(|link| link.do_send(link::Wire(router.clone())));
     }
 }
 

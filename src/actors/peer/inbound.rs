@@ -13,7 +13,7 @@ use crate::actors::router::Router;
 use crate::net::connection::Closed;
 use actix::{AsyncContext, Context};
 use bytes::Bytes;
-use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_base::ids::{NodeId, Now, PartitionId, Term};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::InputState;
@@ -68,7 +68,7 @@ impl Peer {
         router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) -> Result<(), Closed> {
-        router.check(self.other, &packet).map_err(Closed::Failed)?;
+        router.check(&packet).map_err(Closed::Failed)?;
         // Deliver the batched messages first, to preserve the order of packets for the same actors.
         if !matches!(packet, Packet::Partition(..) | Packet::Coordinator(_) | Packet::Wake(_)) {
             self.deliver();
@@ -129,7 +129,7 @@ impl Peer {
             Packet::SubscriptionUpdate(update) => {
                 let SubscriptionUpdate { worker, number, .. } = update;
                 let updated = router.broadcast_subscriptions(self.other, update);
-                let Some(peer) = router.pubsub_peers().get(&self.other).cloned() else {
+                let Some(peer) = router.pubsub_peer(self.other) else {
                     return Ok(());
                 };
                 actix_rt::spawn(async move {
@@ -156,9 +156,7 @@ impl Peer {
                 }
             }
             Packet::Relay(to, relayed) => {
-                let Some(peer) = router.peers.get(&to) else {
-                    return Err("peer requested a relay to an invalid destination".into());
-                };
+                let Some(peer) = router.peer(to) else { return Ok(()) };
                 if let Relayed::Partition(partition, _) = &relayed {
                     self.send_leader_hint(*partition, to, router);
                 }
@@ -171,12 +169,12 @@ impl Peer {
         Ok(())
     }
 
-    /// Sends a replicated partition's leader to the other node, if it has sent a message for that
+    /// Sends a partition's announced leader to the other node, if it has sent a message for that
     /// partition to a node that is not the leader. A node without a link to the new leader has no
     /// other way to learn of it, and would keep sending its votes to the wrong node.
     fn send_leader_hint(&mut self, partition: PartitionId, addressed: NodeId, router: &Router) {
         let Some((leader, term)) = router.topology.leader_and_term(partition) else { return };
-        if leader != addressed && leader != self.other && router.is_replicated(partition) {
+        if leader != addressed && leader != self.other && term > Term(0) {
             self.queue_on(OWN, &Packet::Leads(partition, leader, term));
         }
     }
@@ -207,9 +205,7 @@ impl Peer {
         let mut parts: SmallVec<[Vec<(PartitionId, Bytes)>; 4]> =
             router.buckets.iter().map(|_| Vec::new()).collect();
         for (partition, message) in messages {
-            if let Some(bucket) = router.placed.get(partition.index()).copied().flatten() {
-                parts[bucket].push((partition, message.into_vec().into()));
-            }
+            parts[router.bucket_of(partition)].push((partition, message.into_vec().into()));
         }
         for (bucket, messages) in router.buckets.iter().zip(parts) {
             if !messages.is_empty() {

@@ -77,7 +77,7 @@ impl Peer {
     /// stops waiting if it suspects this node, which revokes its requests, or if the partition has
     /// had another leader in the meantime.
     pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, router: &Router) -> bool {
-        let is_past = |(_, term)| term > proof.term && router.is_replicated(to);
+        let is_past = |(_, term)| term > proof.term;
         !self.is_revoked(proof.epoch) && !router.topology.leader_and_term(to).is_some_and(is_past)
     }
 
@@ -96,16 +96,14 @@ impl Peer {
         router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) {
-        let placed = |head: quorate_batch::OpHead| {
-            router.placed.get(head.partition.index()).copied().flatten()
-        };
-        let first = batch.heads().next().and_then(placed);
+        let placed = |head: quorate_batch::OpHead| router.bucket_of(head.partition);
+        let first = batch.heads().next().map_or(0, placed);
         let together = batch.heads().all(|head| placed(head) == first);
         // The Bucket checks the lease just before it executes the batch.
         let peer = self.own.get_or_insert_with(|| Arc::new(ctx.address())).clone();
         let answer = ReplyTo::Peer { peer, stream, id, lease: self.lease.clone() };
         if together {
-            let bucket = &router.buckets[first.unwrap_or(0)];
+            let bucket = &router.buckets[first];
             bucket.do_send(Execute { batch, replies: Replies::within(allowance), answer });
         } else {
             actix_rt::spawn(split(batch, allowance, answer, self.lease.clone(), router.clone()));
@@ -182,8 +180,7 @@ async fn split(
     lease: ServingLease,
     router: Arc<Router>,
 ) {
-    let place =
-        |op: &Op<'_>| router.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
+    let place = |op: &Op<'_>| router.bucket_of(op.head.partition);
     let mut waiting = Vec::new();
     for (bucket, part) in round::split(&batch, place) {
         let (sender, outcome) = oneshot::channel();

@@ -332,7 +332,7 @@ async fn kill_everywhere(worker: &WorkerState, function: bool, only_busy: bool) 
 /// Sends an operation to every other node, with one argument per flag. Returns for each node
 /// whether it has confirmed the operation before the deadline.
 async fn ask_peers(worker: &WorkerState, code: OpCode, flags: &[u8], until: Instant) -> Vec<bool> {
-    let pending = worker.router.peers.values().map(|peer| {
+    let pending = worker.router.peers().into_iter().map(|(_, peer)| {
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(code, worker.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();

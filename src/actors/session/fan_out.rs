@@ -14,6 +14,12 @@ use quorate_store::tables::Access;
 use std::io;
 
 impl Session {
+    /// Returns the lane of a partition's current leader.
+    fn lane_of(&mut self, partition: PartitionId) -> u16 {
+        self.refresh_routes();
+        self.worker.routes.of(partition)
+    }
+
     /// Executes each partition's batch and appends the merged reply.
     pub(super) async fn fan_out(
         &mut self,
@@ -23,7 +29,7 @@ impl Session {
     ) -> io::Result<()> {
         let mut owners = Vec::new();
         for (owner, (partition, batch)) in batches.iter().enumerate() {
-            let destination = self.worker.router.route(*partition) as u16;
+            let destination = self.lane_of(*partition);
             self.gathered.in_flight.ops(destination, batch);
             owners.extend(std::iter::repeat_n(owner, batch.len()));
         }
@@ -46,8 +52,7 @@ impl Session {
         args: impl IntoIterator<Item = &'a [u8]>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        // Bypass the cached routes, because the leader may have changed.
-        let destination = self.worker.router.route(head.partition) as u16;
+        let destination = self.lane_of(head.partition);
         self.gathered.in_flight.op(destination, head, args);
         self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
     }
@@ -78,7 +83,7 @@ impl Session {
         scan.seed(self.worker.setup.hasher.hash(seed.as_flattened()));
         let mut batch = Batch::new();
         while let Some(partition) = scan.step(&mut batch) {
-            let destination = self.worker.router.route(partition) as u16;
+            let destination = self.lane_of(partition);
             self.gathered.in_flight.ops(destination, &batch);
             batch.clear();
             self.execute_gathered(Sink::Callback(&mut |_, reply| scan.on_reply(reply))).await?;

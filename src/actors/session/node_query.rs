@@ -2,12 +2,15 @@
 
 use super::{Session, catalog};
 use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
+use crate::actors::messages::map_store::{Edit, EditError};
 use crate::actors::messages::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::edit::MapEdit;
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
@@ -23,9 +26,10 @@ use quorate_commands::transaction::Queue;
 use quorate_resp::Limits;
 use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Returns the request size limits under the current settings.
@@ -47,7 +51,7 @@ pub(super) fn grows_when_full(
 ) -> bool {
     let here = |at: usize| {
         let partition = worker.setup.slot_map.partition_of_key(table, argv.get(at));
-        worker.router.placed.get(partition.index()).is_some_and(Option::is_some)
+        worker.router.holds(partition)
     };
     spec.flags & DENYOOM != 0
         && worker.full_tables.get().contains(table)
@@ -186,6 +190,12 @@ impl Session {
                 Ok(()) => Reply::new(out, false).ok(),
                 Err(error) => Reply::new(out, false).error(&error),
             },
+            NodeQuery::EditMap { edits, is_dry_run } => {
+                match self.edit_map(&edits, is_dry_run).await {
+                    Ok(map) => Reply::new(out, false).bulk(map.text().as_bytes()),
+                    Err(error) => Reply::new(out, false).error(&error),
+                }
+            }
             NodeQuery::Collect(show, argv) => self.reply_with_stats(show, &argv, out).await?,
             // `MONITOR` produces a stream of replies, so it cannot run in a transaction.
             NodeQuery::Monitor => {
@@ -212,6 +222,27 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Applies a JSON list of edits to the cluster map. Returns the new map, or an error reply.
+    async fn edit_map(&self, edits: &[u8], is_dry_run: bool) -> Result<Arc<ClusterMap>, String> {
+        let edits: Vec<MapEdit> = serde_json::from_slice(edits).map_err(|error| {
+            format!("ERR invalid edits at column {}: use `quorate --role admin`", error.column())
+        })?;
+        if edits.len() > EDITS_MAX {
+            return Err(format!(
+                "ERR {} edits are too many: the limit is {EDITS_MAX}",
+                edits.len()
+            ));
+        }
+        let (reply, outcome) = oneshot::channel();
+        self.worker.router.map_store.do_send(Edit { edits, is_dry_run, reply });
+        match outcome.await {
+            Ok(Ok(map)) => Ok(map),
+            Ok(Err(EditError::Refused(reason))) => Err(format!("ERR {reason}")),
+            Ok(Err(EditError::Unavailable(error))) => Err(error.into()),
+            Err(_) => Err("UNKNOWN the node is stopping".into()),
+        }
     }
 
     /// Stops the process, and ends the Session without a reply. As in Redis, the connection closes
@@ -359,6 +390,9 @@ impl Session {
         Ok(())
     }
 }
+
+/// The maximum number of edits in one change of the cluster map.
+const EDITS_MAX: usize = 1024;
 
 /// The maximum number of lines sent to a monitor in one write.
 const LINES_MAX: usize = 256;

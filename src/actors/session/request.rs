@@ -71,7 +71,7 @@ impl Session {
         let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
-        self.worker.routes.refresh();
+        self.refresh_routes();
         let held = std::mem::take(&mut self.held);
         let mut has_held = !held.argv().is_empty();
         loop {

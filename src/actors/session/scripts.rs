@@ -184,8 +184,8 @@ impl Session {
     async fn run_list(&mut self, calls: &mut Calls) -> io::Result<()> {
         let (worker, first, count) = (self.worker.clone(), calls.answered, calls.list.ops().len());
         let about = |id: PartitionId| {
-            let (bucket, is_logged) =
-                (worker.router.placed[id.index()], worker.setup.logged[id.index()]);
+            let bucket = worker.router.holds(id).then(|| worker.router.bucket_of(id));
+            let is_logged = worker.setup.logged[id.index()];
             let unlogged_in = bucket.filter(|_| !is_logged);
             PartitionRoute { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
         };

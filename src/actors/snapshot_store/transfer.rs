@@ -1,7 +1,7 @@
 //! Streams a snapshot to a replica that is too far behind to catch up from the log.
 //!
 //! The receiver pulls: each request names the offset of the next piece. One piece per node is in
-//! flight at a time, at no more than [`RATE`]. Other packets on the link therefore wait for at most
+//! flight at a time, at the rate that the cluster map sets. Other packets on the link therefore wait for at most
 //! one piece, neither side buffers more than one, and a transfer resumes after a broken link.
 //! Messages may be lost, so the sender repeats an unanswered offer.
 //!
@@ -35,10 +35,6 @@ use tokio::time::Instant;
 
 /// The size of one piece, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
-
-/// The maximum rate to one node, in bytes per second. A 1 GB partition takes about 15 seconds and
-/// leaves the link mostly idle.
-const RATE: u64 = 64 << 20;
 
 /// The time without a response after which an offer is repeated.
 const OFFER_INTERVAL: Duration = Duration::from_secs(1);
@@ -133,7 +129,7 @@ impl Sending {
 
 impl SnapshotStore {
     fn send_transfer(&self, to: NodeId, transfer: Transfer) {
-        if let Some(peer) = self.router.as_ref().and_then(|router| router.links.get(&to)) {
+        if let Some(peer) = self.router.as_ref().and_then(|router| router.link(to)) {
             peer.do_send(SendPacket(Packet::Transfer(transfer)));
         }
     }
@@ -207,6 +203,14 @@ impl SnapshotStore {
         self.offer_next(to);
     }
 
+    /// Ends all transfers of a partition whose replica has been deleted.
+    pub(super) fn cancel_transfers(&mut self, partition: PartitionId) {
+        self.transfers.receiving.remove(&partition).into_iter().for_each(drop_file);
+        for queue in self.transfers.sending.values_mut() {
+            queue.retain(|sending| sending.snapshot.partition != partition);
+        }
+    }
+
     pub(super) fn check_transfers(&mut self) {
         let mut offers = Vec::new();
         let mut given_up = Vec::new();
@@ -241,10 +245,7 @@ impl SnapshotStore {
         ctx: &mut Context<Self>,
     ) {
         let Snapshot { partition, index, bytes } = snapshot;
-        let placed = |router: &std::sync::Arc<crate::actors::router::Router>| {
-            router.placed.get(partition.index()).copied().flatten().is_some()
-        };
-        if !self.router.as_ref().is_some_and(placed) {
+        if !self.router.as_ref().is_some_and(|router| router.holds(partition)) {
             return self.send_transfer(from, Transfer::Ended { partition, index, arrived: false });
         }
         if self.active.as_ref().is_some_and(|turn| turn.partition == partition) {
@@ -483,7 +484,8 @@ impl Handler<SendPiece> for SnapshotStore {
         let Some(sending) = self.transfers.in_progress(to, partition, index) else { return };
         match sending.reader.read_at(offset, PIECE_BYTES) {
             Ok(piece) => {
-                let pause = Duration::from_micros(piece.len() as u64 * 1_000_000 / RATE);
+                let rate = self.router.as_ref().map_or(u64::MAX, |router| router.map().moves.rate);
+                let pause = Duration::from_micros(piece.len() as u64 * 1_000_000 / rate);
                 sending.next_piece_at = Instant::now() + pause;
                 let bytes = ByteBuf::from(piece);
                 self.send_transfer(to, Transfer::Piece { partition, index, offset, bytes });

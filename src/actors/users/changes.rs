@@ -3,7 +3,7 @@
 //! once the change is in force on all nodes.
 
 use super::{UserStore, is_open};
-use crate::actors::messages::execute::Failure;
+use crate::actors::catalog::query_catalog;
 use crate::actors::messages::users::{Change, Outcome, Reload, Save};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -12,16 +12,14 @@ use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::Rollout;
 use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::Error;
-use quorate_base::ids::PartitionId;
-use quorate_batch::{OpResult, Replies};
-use quorate_commands::catalog::{CatalogQuery, CatalogReply};
+use quorate_commands::catalog::CatalogQuery;
 use quorate_config::Config;
 use quorate_wal::{NodeDisk, private};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 /// The timeout for writing a change to the catalog, and again for its rollout to the nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -56,47 +54,9 @@ struct PendingRollout {
     client: oneshot::Sender<Outcome>,
 }
 
-/// A catalog request that failed. `may_have_written` is set if it may nevertheless have been
-/// executed.
-pub(super) struct Unanswered {
-    may_have_written: bool,
-}
-
-/// Sends one request to the catalog's leader, and returns the users in the reply, if any.
-pub(super) fn query_catalog(
-    router: &Router,
-    catalog: PartitionId,
-    query: CatalogQuery<'_>,
-) -> impl Future<Output = Result<Option<Users>, Unanswered>> + use<> {
-    // A write waits for its outcome like any other. After a timeout it could still be executed, and
-    // undo a later change.
-    let limit =
-        if matches!(query, CatalogQuery::PutUsers(..)) { Duration::MAX } else { CHANGE_TIMEOUT };
-    let outcome = router.execute(router.route(catalog), query.batch(catalog), Replies::default());
-    async move {
-        let replies = match timeout(limit, outcome).await {
-            Ok(Ok(Ok((_, replies)))) => replies,
-            Ok(Ok(Err((_, Failure::Refused(_))))) => {
-                return Err(Unanswered { may_have_written: false });
-            }
-            _ => return Err(Unanswered { may_have_written: true }),
-        };
-        let OpResult::Answered(reply) = replies.result(0) else {
-            return Err(Unanswered { may_have_written: false });
-        };
-        let answer = CatalogReply::read(reply)
-            .ok_or(Unanswered { may_have_written: reply.starts_with(b"-UNKNOWN") })?;
-        answer
-            .content
-            .map(|text| Users::parse(&text).ok_or(Unanswered { may_have_written: true }))
-            .transpose()
-    }
-}
-
 /// One change that is being written to the catalog.
 struct Attempt {
     router: Arc<Router>,
-    catalog: PartitionId,
     until: Instant,
     /// The node's configuration, if the node is exposed and its users protect it.
     protected: Option<Arc<Config>>,
@@ -141,7 +101,7 @@ impl Attempt {
     async fn query(&mut self, query: CatalogQuery<'_>) -> Result<Option<Users>, &'static str> {
         self.is_in_doubt = false;
         while Instant::now() < self.until {
-            match query_catalog(&self.router, self.catalog, query).await {
+            match query_catalog(&self.router, query, Users::parse).await {
                 Ok(users) => return Ok(users),
                 Err(unanswered) => {
                     self.is_in_doubt |=
@@ -170,13 +130,7 @@ impl UserStore {
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
         let protected = is_protected.then(|| self.config.clone());
-        let attempt = Attempt {
-            router,
-            catalog: self.config.catalog(),
-            until,
-            protected,
-            is_in_doubt: false,
-        };
+        let attempt = Attempt { router, until, protected, is_in_doubt: false };
         let committed = attempt.commit(edit, self.known.clone(), self.declared.clone());
         ctx.spawn(committed.into_actor(self).map(|committed, store, ctx| {
             store.changes.is_busy = false;
@@ -222,7 +176,7 @@ impl UserStore {
         client: oneshot::Sender<Outcome>,
         ctx: &mut Context<Self>,
     ) {
-        ctx.spawn(self.on_disk(work).into_actor(self).map(|edit, store, ctx| match edit {
+        ctx.spawn(self.disk.run(work).into_actor(self).map(|edit, store, ctx| match edit {
             Ok(edit) => store.handle(Change(edit, client), ctx),
             Err(error) => drop(client.send(Err(format!("ERR {error}. The users are unchanged")))),
         }));

@@ -218,6 +218,11 @@ impl Clients {
     /// Makes every Session close after it has replied to the requests that it has read.
     pub(super) fn drain(&self) {
         self.draining.set(true);
+        self.close_all();
+    }
+
+    /// Makes the current Sessions close after they have replied to the requests that they have read.
+    pub fn close_all(&self) {
         self.for_each(|entry| entry.signal.raise());
     }
 }

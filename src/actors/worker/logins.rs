@@ -143,7 +143,7 @@ impl Logins {
     /// Returns whether this copy of the users is known to include every acknowledged change.
     #[inline]
     pub fn are_users_confirmed(&self) -> bool {
-        self.router.peers.is_empty() || self.freshness() == Freshness::Confirmed
+        !self.router.has_peers() || self.freshness() == Freshness::Confirmed
     }
 
     fn freshness(&self) -> Freshness {

@@ -38,7 +38,7 @@ impl NodeView {
     /// Creates the view of a node that is waiting for its peers.
     pub(super) fn new(router: Arc<Router>, setup: &WorkerSetup) -> NodeView {
         NodeView {
-            readiness: RefCell::new(Readiness::Waiting(router.peers.keys().copied().collect())),
+            readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
             router,
             stats: RefCell::default(),
             linked: RefCell::default(),

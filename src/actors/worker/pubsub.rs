@@ -310,7 +310,7 @@ impl PubSub {
                 taken.await;
                 bucket.do_send(PubSubAck::Published(node, number));
             });
-        } else if let Some(peer) = self.router.pubsub_peers().get(&node) {
+        } else if let Some(peer) = self.router.pubsub_peer(node) {
             let PublishBatch { bytes, workers, .. } = batch;
             let bytes = serde_bytes::ByteBuf::from(bytes);
             peer.do_send(SendPacket(Packet::Published { worker, number, workers, bytes }));
@@ -347,7 +347,7 @@ impl PubSub {
             bucket.do_send(PubSubAck::LocalUpdate(number));
         });
         // An update takes the connection of this thread's reads, which must not overtake it.
-        for peer in self.router.peers.values() {
+        for (_, peer) in self.router.peers() {
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update.clone())));
         }
         // If there are no recipients, the update counts as acknowledged already.
@@ -389,7 +389,7 @@ impl PubSub {
     /// subscriptions elsewhere. A gap of more than `STALL_MS` between calls counts as a stall, so
     /// the Bucket calls this regularly.
     pub fn has_stalled(&self) -> bool {
-        if self.router.peers.is_empty() {
+        if !self.router.has_peers() {
             return false;
         }
         let now = (self.clock)().mono;
@@ -552,7 +552,7 @@ impl PubSub {
             subscriptions.forget_node(node);
         }
         subscriptions.cut(node, false);
-        let Some(peer) = self.router.peers.get(&node) else { return };
+        let Some(peer) = self.router.peer(node) else { return };
         let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();

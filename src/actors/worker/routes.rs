@@ -19,22 +19,33 @@ pub struct Routes {
 struct Cached {
     epoch: u64,
     of: Vec<u16>,
+    /// The number of destinations, which exceeds every element of `of`.
+    destinations: usize,
+}
+
+impl Cached {
+    fn new(router: &Router) -> Cached {
+        // The epoch is read first and the number last, because both only increase.
+        let (epoch, of) = (router.topology.epoch(), router.routes().collect());
+        Cached { epoch, of, destinations: router.destinations() }
+    }
 }
 
 impl Routes {
     pub(super) fn new(router: Arc<Router>, own: usize) -> Routes {
-        let cached = Cached { epoch: router.topology.epoch(), of: router.routes().collect() };
+        let cached = Cached::new(&router);
         Routes { router, own, cached: RefCell::new(cached) }
     }
 
-    /// Refreshes the cached routes if the topology has changed.
+    /// Refreshes the cached routes if the topology has changed. Returns the number of destinations.
     #[inline]
-    pub fn refresh(&self) {
+    pub fn refresh(&self) -> usize {
         let epoch = self.router.topology.epoch();
         let mut routes = self.cached.borrow_mut();
         if routes.epoch != epoch {
-            *routes = Cached { epoch, of: self.router.routes().collect() };
+            *routes = Cached::new(&self.router);
         }
+        routes.destinations
     }
 
     /// Returns the cached destination of a partition.

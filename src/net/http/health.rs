@@ -25,6 +25,8 @@ pub struct Health {
     pub waiting_for: Option<Vec<u16>>,
     /// Whether the node is shutting down.
     pub is_stopping: bool,
+    /// Whether an operator has drained or is decommissioning the node.
+    pub is_drained: bool,
     /// Whether the node can serve no partition of the most replicated tables, and has been in that
     /// state for longer than an election takes.
     pub lacks_quorum: bool,
@@ -64,6 +66,7 @@ const READINESS: &[Check] = &[
     ("certificate", |health| {
         health.has_expired_certificate.then_some("it has expired: renew it and send SIGHUP")
     }),
+    ("drain", |health| health.is_drained.then_some("the node is drained or being decommissioned")),
     ("shutdown", |health| health.is_stopping.then_some("the node is shutting down")),
 ];
 
@@ -81,6 +84,7 @@ impl Health {
             Health { waiting_for: Some(_), .. } => "waiting",
             Health { is_disk_stalled: true, .. } => "disk_stalled",
             Health { lacks_quorum: true, .. } => "no_quorum",
+            Health { is_drained: true, .. } => "drained",
             Health { unavailable, .. } if !unavailable.is_empty() => "degraded",
             Health { .. } => "ready",
         }

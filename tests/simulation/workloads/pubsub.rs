@@ -96,7 +96,8 @@ async fn publish(
     for (id, calls) in ids.iter().zip(calls.chunks(2)) {
         let (is_stored, is_refused) =
             (calls[0].reply().is_some(), calls[1].outcome == Outcome::Refused);
-        let must_arrive = context.is_running() && context.is_calm_for(DELIVERY) && !is_refused;
+        let must_arrive =
+            context.is_running() && context.is_calm_for(DELIVERY) && calls[1].reply().is_some();
         let sent = Sent { connection, is_refused, is_stored, must_arrive };
         history.borrow_mut().sent.insert(*id, sent);
     }

@@ -29,6 +29,7 @@ pub(super) fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
         settings: vec![("partitions".into(), "12".into())],
         cluster_id: ClusterIdState::Proposed(ClusterId(0xa)),
         workers: 1,
+        founding_digest: 0,
     }
 }
 

@@ -31,6 +31,7 @@ pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
         settings: Vec::new(),
         cluster_id: ClusterIdState::Settled(ClusterId(0xa)),
         workers: 1,
+        founding_digest: 0,
     }
 }
 

@@ -29,6 +29,13 @@ pub enum NodeQuery {
     Configure(SettingsChange),
     /// Stores the current time as that of the cluster's last complete backup, and replies `OK`.
     RecordBackup,
+    /// Applies a JSON list of edits to the cluster map, and replies with the resulting map.
+    EditMap {
+        /// The edits, which the node parses.
+        edits: Vec<u8>,
+        /// Whether to check the edits without applying them.
+        is_dry_run: bool,
+    },
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.

@@ -98,7 +98,9 @@ impl<M: StateMachine> Bucket<M> {
             let is_elsewhere = |node| node != partition.node() && self.liveness.is_available(node);
             let awaits_failback =
                 partition.is_led_here() && self.preferred(id).is_some_and(is_elsewhere);
-            partition.may_be_dormant() && !awaits_failback && !has_background_work
+            let assignment = self.balancer.placement().assignment(id);
+            let is_moving = assignment.is_some_and(|assignment| assignment.moving.is_some());
+            partition.may_be_dormant() && !awaits_failback && !is_moving && !has_background_work
         };
         if self.partition(id).is_none_or(is_idle) {
             (self.active.is_active[id.index()], self.active.dormant_usage) = (false, None);

@@ -15,10 +15,9 @@
 
 use super::Bucket;
 use super::failback::Failback;
-use super::nodes::is_current_generation;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::machine::StateMachine;
-use quorate_cluster::topology::Placement;
+use quorate_cluster::placement::Placement;
 use quorate_consensus::{Group, Progress, ReplicaId, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,6 +69,25 @@ impl LeaderBalancer {
         }
     }
 
+    pub(super) fn placement(&self) -> &Arc<Placement> {
+        &self.placement
+    }
+
+    /// Adopts a new placement. A new preferred leader replaces an override, and has no backoff.
+    pub(super) fn set_placement(&mut self, placement: Arc<Placement>) {
+        let earlier = std::mem::replace(&mut self.placement, placement);
+        let is_unchanged =
+            |id: &PartitionId| earlier.preferred(*id) == self.placement.preferred(*id);
+        self.overrides.retain(|id, node| is_unchanged(id) && self.placement.holds(*id, *node));
+        self.failbacks.retain(|id, _| is_unchanged(id));
+    }
+
+    /// Discards the state of a partition whose replica has been deleted.
+    pub(super) fn forget(&mut self, id: PartitionId) {
+        self.leaderless.remove(&id);
+        self.failbacks.remove(&id);
+    }
+
     /// Returns the preferred leader of a partition.
     fn preferred(&self, id: PartitionId) -> Option<NodeId> {
         self.overrides.get(&id).copied().or_else(|| self.placement.preferred(id))
@@ -87,13 +105,13 @@ impl<M: StateMachine> Bucket<M> {
         let mut left = 0;
         for index in 0..self.partitions.len() {
             let id = PartitionId(index as u16);
-            let (liveness, generations) = (&self.liveness, &self.generations);
+            let (liveness, announcements) = (&self.liveness, &self.announcements);
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let group = pipeline.group_mut();
             let reachable = |one: &Progress| {
                 let is_away = liveness.is_unavailable(one.id.node());
-                one.is_active && !is_away && is_current_generation(generations, id, one.id)
+                one.is_active && !is_away && announcements.is_current(id, one.id)
             };
             let Some(successor) = transferee(group, reachable) else { continue };
             left += 1;
@@ -117,11 +135,10 @@ impl<M: StateMachine> Bucket<M> {
         let Some(pipeline) = partition.pipeline_mut() else { return false };
         let group = pipeline.group_mut();
         // Never transfer to a learner or to a replica of an obsolete generation.
-        let generations = &self.generations;
-        let begun = transferee(group, |one| {
-            one.id.node() == node && is_current_generation(generations, id, one.id)
-        })
-        .is_some_and(|successor| pipeline.transfer(successor.id));
+        let announcements = &self.announcements;
+        let begun =
+            transferee(group, |one| one.id.node() == node && announcements.is_current(id, one.id))
+                .is_some_and(|successor| pipeline.transfer(successor.id));
         self.mark_dirty(id);
         begun
     }
@@ -174,7 +191,7 @@ impl<M: StateMachine> Bucket<M> {
         let steady =
             linked.is_some_and(|(_, since)| since.saturating_add(FAILBACK_AFTER_MS) <= mono);
         let is_preferred = |one: &Progress| {
-            one.id.node() == preferred && is_current_generation(&self.generations, id, one.id)
+            one.id.node() == preferred && self.announcements.is_current(id, one.id)
         };
         let Some(target) = transferee(group, is_preferred).filter(|_| leads && steady) else {
             failback.stop_probing();
@@ -270,7 +287,7 @@ impl<M: StateMachine> Bucket<M> {
 
 /// Returns the other voter that satisfies `fits` and has the least lag. Returns `None` if there is
 /// none or this replica is not the leader.
-fn transferee(group: &Group, fits: impl Fn(&Progress) -> bool) -> Option<Progress> {
+pub(super) fn transferee(group: &Group, fits: impl Fn(&Progress) -> bool) -> Option<Progress> {
     if group.role() != Role::Leader {
         return None;
     }

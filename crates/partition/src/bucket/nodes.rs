@@ -4,11 +4,10 @@
 use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
-use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
+use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::suspected_silence_ms;
-use quorate_consensus::{Group, GroupConfig, ReplicaId};
-use std::collections::BTreeMap;
+use quorate_consensus::{Group, GroupConfig};
 
 impl<M: StateMachine> Bucket<M> {
     /// Selects the cluster's partitions whose keys exist only in their leader's memory. Call this
@@ -71,7 +70,7 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Resumes the raft groups once the cluster is formed. The preferred leader of each new group
-    /// starts an election.
+    /// starts an election, and so does each group's only voter.
     pub fn form(&mut self, now: Now) {
         for (partition, message) in self.paused_messages.take().into_iter().flatten() {
             // Ignore errors: a recreated replica may receive messages meant for its predecessor.
@@ -94,20 +93,13 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Records the replica generations that a node has announced. Its replicas of earlier
-    /// generations have lost their state.
-    pub fn record_generations(&mut self, node: NodeId, generations: &[(PartitionId, u32)]) {
-        for &(partition, generation) in generations {
-            let known = self.generations.entry((partition, node)).or_insert(generation);
-            *known = generation.max(*known);
-            self.active.insert(partition);
+    /// Records the replicas that a node has announced. Its replicas of earlier generations have lost
+    /// their state.
+    pub fn record_replicas(&mut self, node: NodeId, replicas: &[AnnouncedReplica]) {
+        for replica in replicas {
+            self.announcements.record(node, *replica);
+            self.active.insert(replica.partition);
         }
-    }
-
-    /// Returns whether a replica may still exist, that is, its node has announced no later
-    /// generation.
-    pub(super) fn is_current_replica(&self, partition: PartitionId, id: ReplicaId) -> bool {
-        is_current_generation(&self.generations, partition, id)
     }
 
     /// Reports the unverified replicas that have become voters and are no longer suspected of data
@@ -242,17 +234,6 @@ impl<M: StateMachine> Bucket<M> {
             }
         }
     }
-}
-
-/// Returns whether a replica may still exist, according to the last generation that its node
-/// announced.
-pub(super) fn is_current_generation(
-    generations: &BTreeMap<(PartitionId, NodeId), u32>,
-    partition: PartitionId,
-    id: ReplicaId,
-) -> bool {
-    let known = generations.get(&(partition, id.node()));
-    known.is_none_or(|generation| id.generation() >= *generation)
 }
 
 /// Returns whether the local replica is a raft voter. An in-memory partition always counts as one.

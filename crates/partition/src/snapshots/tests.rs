@@ -6,6 +6,7 @@ use crate::bucket::{Bucket, Executed, Outbox};
 use crate::replica::Replica;
 use crate::snapshot::Restorer;
 use bytes::Bytes;
+use quorate_base::ids::AnnouncedReplica;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
 use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::topology::Topology;
@@ -15,6 +16,9 @@ use quorate_consensus::{
 };
 use quorate_store::tables::KeyHasher;
 use std::collections::{BTreeMap, VecDeque};
+
+const SECOND_GENERATION: AnnouncedReplica =
+    AnnouncedReplica { partition: PARTITION, since: 0, generation: 2 };
 
 const SET: OpCode = OpCode(16);
 const PARTITION: PartitionId = PartitionId(0);
@@ -225,7 +229,7 @@ fn membership_change_does_not_trigger_a_snapshot() {
     nodes.set(1, "one");
     // Node 2's new replica is not running yet.
     nodes.cut_off = vec![1];
-    nodes.nodes[0].bucket.record_generations(NodeId(2), &[(PARTITION, 2)]);
+    nodes.nodes[0].bucket.record_replicas(NodeId(2), &[SECOND_GENERATION]);
     let before = nodes.members(2);
     for _ in 0..5 {
         let now = nodes.now();
@@ -258,7 +262,7 @@ fn snapshot_with_outdated_membership_is_not_offered() {
         // Node 3's new replica is not running yet.
         nodes.cut_off = vec![2, 4];
         let Node { bucket, out, .. } = &mut nodes.nodes[0];
-        bucket.record_generations(NodeId(3), &[(PARTITION, 2)]);
+        bucket.record_replicas(NodeId(3), &[SECOND_GENERATION]);
         bucket.tick(now, out);
         nodes.run_until_idle();
     });

@@ -18,7 +18,7 @@ pub(super) fn cluster<T>(answer: FakeHandler<'_>, act: impl FnOnce(&Cluster) -> 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = listener.local_addr().unwrap().port();
     let node = Node { id: 1, host: "127.0.0.1".into(), client, ..Node::default() };
-    let cluster = Cluster { name: "c".into(), nodes: vec![node] };
+    let cluster = Cluster { name: "c".into(), nodes: vec![node], connect: None };
     thread::scope(|scope| {
         scope.spawn(|| {
             for connection in 0.. {

@@ -96,6 +96,8 @@ fn describe(
         node_table(cluster),
         class_table(cluster, layout, &leaders),
     ];
+    let changes = cluster.map().as_ref().map(super::membership::summary).unwrap_or_default();
+    sections.extend((!changes.is_empty()).then(|| changes.join("\n")));
     let troubled = health.unavailable.iter().chain(&health.under_replicated).copied();
     let listed: Vec<u16> = match lists_all {
         true => all.into_iter().collect(),

@@ -139,7 +139,7 @@ impl Source {
     pub(super) fn as_cluster(&self) -> Cluster {
         let Source { host, port, dialler, .. } = self.clone();
         let node = Node { host, client: port, dialler, ..Node::default() };
-        Cluster { name: self.to_string(), nodes: vec![node] }
+        Cluster { name: self.to_string(), nodes: vec![node], connect: None }
     }
 
     /// Returns the server's family, version and mode.

@@ -534,7 +534,7 @@ mod tests {
         for partitions in [1, 6, 24, 1_000] {
             let status = Some(serde_json::json!({ "partitions": partitions }));
             let nodes = vec![Node { status, ..Node::default() }];
-            let cluster = Cluster { name: "c".into(), nodes };
+            let cluster = Cluster { name: "c".into(), nodes, connect: None };
             let writer = Writer::new(&cluster, Duration::ZERO);
             let bytes: usize = writer.lanes.iter().map(|lane| lane.bytes_max).sum();
             assert!(bytes <= IN_FLIGHT_BYTES_MAX, "{partitions}: {bytes}");
@@ -568,7 +568,7 @@ mod tests {
         let loaded = fake::cluster(&mut node, |cluster| {
             let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
             let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
-            let cluster = Cluster { name: "c".into(), nodes };
+            let cluster = Cluster { name: "c".into(), nodes, connect: None };
             let mut writer = Writer::new(&cluster, Duration::from_secs(60));
             writer.select(TableIndex::default())?;
             load(&mut writer)?;

@@ -16,7 +16,7 @@ use hashbrown::hash_map::{Entry, HashMap};
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, Replies};
-use quorate_cluster::topology::Placement;
+use quorate_cluster::placement::Placement;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -57,20 +57,29 @@ pub(super) struct GroupCommit {
     pub(super) is_stalled: bool,
 }
 
+/// Returns the id of each partition's set of nodes.
+fn replica_sets(placement: &Placement) -> Vec<u16> {
+    let mut numbers = BTreeMap::new();
+    let number = |id: PartitionId| {
+        let mut nodes = placement.replicas(id).to_vec();
+        nodes.sort_unstable();
+        *numbers.entry(nodes).or_insert(id.0)
+    };
+    placement.partitions().map(number).collect()
+}
+
 impl GroupCommit {
     pub(super) fn new(placement: &Placement) -> GroupCommit {
-        let mut numbers = BTreeMap::new();
-        let number = |id: PartitionId| {
-            let mut nodes = placement.replicas(id).to_vec();
-            nodes.sort_unstable();
-            *numbers.entry(nodes).or_insert(id.0)
-        };
         GroupCommit {
-            replica_sets: placement.partitions().map(number).collect(),
+            replica_sets: replica_sets(placement),
             busy_keys: HashMap::default(),
             members_max: MEMBERS_MAX,
             is_stalled: false,
         }
+    }
+
+    pub(super) fn set_placement(&mut self, placement: &Placement) {
+        self.replica_sets = replica_sets(placement);
     }
 
     pub(super) fn tick(&mut self) {

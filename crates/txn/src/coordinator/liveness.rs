@@ -6,6 +6,8 @@ use crate::protocol::{Mode, ReadKind, TxnRequest, TxnResult};
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
+use quorate_cluster::placement::Placement;
+use std::sync::Arc;
 
 impl<M: StateMachine> Transactions<M> {
     /// Records that `node` leads a partition from `term` on, and updates the transactions that use
@@ -24,6 +26,15 @@ impl<M: StateMachine> Transactions<M> {
         for (sequence, _) in self.using(|partition| partition == id) {
             self.on_leader_lost(sequence, id, now, effects);
         }
+    }
+
+    /// Adopts a new placement, which must have as many partitions as the previous one.
+    pub fn set_placement(&mut self, placement: Arc<Placement>) {
+        for (id, level) in placement.partitions().zip(&mut self.durability_levels) {
+            level.replicas = placement.replicas(id).len() as u8;
+        }
+        self.group_commit.set_placement(&placement);
+        self.topology.set_placement(placement);
     }
 
     /// Returns the sequence number of each transaction that has an `affected` participant, with the

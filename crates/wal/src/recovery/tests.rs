@@ -63,6 +63,7 @@ fn apply_to_model(groups: &mut Groups, record: &Record<'_>) {
             log.entries.clear();
             log.covered = index;
         }
+        Kind::Dropped => _ = groups.remove(&record.group),
         Kind::Copied => unreachable!("only the log writes copied entries"),
     }
 }
@@ -371,6 +372,7 @@ impl CrashTest {
             14..16 => records.state(group, &self.rng.u64().to_le_bytes()),
             16..19 => records.covered(group, self.rng.range(log.covered..next)),
             _ if self.rng.one_in(2) => records.covered(group, next + self.rng.range(0..4)),
+            _ if self.rng.one_in(2) => records.dropped(group),
             _ => records.reset(group, next + self.rng.range(0..9)),
         }
     }

@@ -8,6 +8,7 @@ use crate::Partition;
 use crate::bucket::Outbox;
 use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
 use crate::replica::Replica;
+use quorate_base::ids::AnnouncedReplica;
 use quorate_base::ids::Millis;
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
@@ -316,9 +317,10 @@ fn conflicting_preferences_do_not_cause_leader_flapping() {
 #[test]
 fn leadership_is_not_transferred_to_a_replica_that_lost_its_disk() {
     let mut cluster = Cluster::formed();
-    let generations: Vec<_> = (0..PARTITIONS).map(|id| (PartitionId(id), 2)).collect();
+    let second = |id| AnnouncedReplica { partition: PartitionId(id), since: 0, generation: 2 };
+    let generations: Vec<_> = (0..PARTITIONS).map(second).collect();
     let one = cluster.buckets.get_mut(&NodeId(1)).unwrap();
-    one.record_generations(NodeId(2), &generations);
+    one.record_replicas(NodeId(2), &generations);
     // The node's old replicas were active a moment ago, and its new ones are not voters yet.
     assert!(!one.prefer(PartitionId(0), NodeId(2)));
     assert_eq!(one.hand_over(), 2);

@@ -184,8 +184,8 @@ impl<'a> ShardFollower<'a> {
         let (shard, value) = (self.index.to_string(), self.checkpoint.to_string());
         let check = ["CLUSTER", "CHECKPOINT", &shard, &value, &value].map(Vec::from).to_vec();
         let guard = |node: &Node| Node { greeting: vec![check.clone()], ..node.clone() };
-        let Cluster { name, nodes } = &self.shared.cluster;
-        Cluster { name: name.clone(), nodes: nodes.iter().map(guard).collect() }
+        let Cluster { name, nodes, .. } = &self.shared.cluster;
+        Cluster { name: name.clone(), nodes: nodes.iter().map(guard).collect(), connect: None }
     }
 
     /// Deletes the shard's data from the cluster.

@@ -1,0 +1,324 @@
+//! The controller, which carries out the plan one revision at a time.
+//!
+//! It runs on the node that leads the catalog. Every step is stored in the map before it starts, so
+//! a successor needs none of this controller's state. Two controllers can run at once, because only
+//! one of their revisions passes the compare-and-swap.
+
+use super::planner::{self, Step};
+use super::{ClusterMap, Member, MemberState};
+use crate::placement::{Assignment, Move, MovePhase, MoveResult};
+use quorate_base::ids::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of replicas that one node sends or receives at a time.
+const MOVES_PER_NODE_MAX: usize = 4;
+
+/// The time in ms for which a move may be blocked before it is abandoned. The plan repeats the move
+/// once its nodes respond again.
+const BLOCKED_MS_MAX: u64 = 10_000;
+
+/// A node's response to a poll.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The revision that the node has persisted and acts on.
+    pub revision: u64,
+    /// The memory limit of the node's tables in bytes, or 0 for none.
+    pub capacity: u64,
+    /// The partitions that the node leads.
+    pub led: Vec<LeaderReport>,
+    /// The moving partitions with one replica that this node can lead, alone or as that replica.
+    pub viable: Vec<PartitionId>,
+}
+
+/// A leader's report on its partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaderReport {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The size of the leader's replica in memory, in bytes.
+    pub bytes: u64,
+    /// The id of the move in progress and the result of its phase, once that phase is complete.
+    pub result: Option<(u64, MoveResult)>,
+}
+
+/// The controller's next action.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Write this revision to the catalog.
+    Propose(Box<ClusterMap>),
+    /// Poll all nodes, and take another step soon.
+    Poll,
+    /// Poll all nodes, but only occasionally. A step needs time to pass, a node to return or
+    /// memory to become free.
+    Watch,
+    /// The cluster is balanced and complete.
+    Wait,
+}
+
+/// One node's observations of the cluster, from which it derives the next revision.
+#[derive(Debug, Default)]
+pub struct Controller {
+    /// The nodes that are connected and not suspected, including this one.
+    reachable: BTreeSet<NodeId>,
+    reports: BTreeMap<NodeId, NodeReport>,
+    /// The monotonic time in ms since which each other member has been unreachable.
+    unreachable_since: BTreeMap<NodeId, u64>,
+    /// The moves that could not advance in the last step, each with the time at which that began.
+    blocked_since: BTreeMap<PartitionId, (Move, u64)>,
+    /// The last revision that needed no change while all members were reachable.
+    settled_revision: u64,
+}
+
+impl Controller {
+    /// Records whether a node is reachable.
+    pub fn set_reachable(&mut self, node: NodeId, is_reachable: bool) {
+        if is_reachable {
+            self.reachable.insert(node);
+            self.unreachable_since.remove(&node);
+        } else {
+            self.reachable.remove(&node);
+            self.reports.remove(&node);
+        }
+        self.settled_revision = 0;
+    }
+
+    /// Returns the nodes that are reachable.
+    pub fn reachable(&self) -> &BTreeSet<NodeId> {
+        &self.reachable
+    }
+
+    /// Records a node's report.
+    pub fn on_report(&mut self, node: NodeId, report: NodeReport) {
+        if self.reachable.contains(&node) {
+            self.reports.insert(node, report);
+        }
+    }
+
+    /// Discards the timers, because another node is the controller.
+    pub fn stand_by(&mut self) {
+        self.unreachable_since.clear();
+        self.blocked_since.clear();
+        self.settled_revision = 0;
+    }
+
+    /// Copies the reported sizes and memory limits into the map.
+    pub fn measure(&self, map: &mut ClusterMap) {
+        for (node, report) in &self.reports {
+            map.members.entry(*node).and_modify(|member| member.capacity = report.capacity);
+            for led in &report.led {
+                if let Some(assignment) = map.placement.assignments.get_mut(led.partition.index()) {
+                    assignment.bytes = led.bytes;
+                }
+            }
+        }
+    }
+
+    /// Returns the next action for `map`, at the monotonic time `now_ms`.
+    pub fn step(&mut self, map: &ClusterMap, now_ms: u64) -> Action {
+        if self.settled_revision == map.revision {
+            return Action::Wait;
+        }
+        let mut next = map.clone();
+        self.measure(&mut next);
+        next.revision += 1;
+        let unchanged = next.clone();
+        self.mark_dead(&mut next, now_ms);
+        self.advance_moves(&mut next, now_ms);
+        let awaits_voters = self.change_voters(&mut next);
+        let plan = planner::plan(&next);
+        let awaits_reports = self.start_moves(&mut next, &plan, map.revision);
+        let is_moving = next.placement.iter().any(|(_, assignment)| assignment.moving.is_some());
+        planner::choose_leaders(&mut next, !is_moving && !awaits_reports);
+        if next != unchanged {
+            return Action::Propose(Box::new(next));
+        }
+        if is_moving || awaits_voters || awaits_reports {
+            return Action::Poll;
+        }
+        let is_complete =
+            self.unreachable_since.is_empty() && map.members.values().all(Member::may_hold);
+        if !is_complete || !plan.is_empty() {
+            return Action::Watch;
+        }
+        self.settled_revision = map.revision;
+        self.reports.clear();
+        Action::Wait
+    }
+
+    fn mark_dead(&mut self, map: &mut ClusterMap, now_ms: u64) {
+        self.unreachable_since.retain(|node, _| map.members.contains_key(node));
+        for (node, member) in &mut map.members {
+            if self.reachable.contains(node) {
+                member.is_dead = false;
+                continue;
+            }
+            let since_ms = *self.unreachable_since.entry(*node).or_insert(now_ms);
+            member.is_dead |= now_ms.saturating_sub(since_ms) >= map.moves.rebuild_after_ms;
+        }
+    }
+
+    /// Returns the reports of all leaders, each with its node. A partition may have several.
+    fn leader_reports(&self) -> impl Iterator<Item = (NodeId, &LeaderReport)> {
+        self.reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
+    }
+
+    /// Takes each move whose phase is complete to the next one, and abandons blocked moves.
+    fn advance_moves(&mut self, map: &mut ClusterMap, now_ms: u64) {
+        let mut led = BTreeSet::new();
+        for (_, report) in self.leader_reports() {
+            led.insert(report.partition);
+            let assignment = map.placement.assignments.get_mut(report.partition.index());
+            if let Some((assignment, (id, result))) = assignment.zip(report.result) {
+                apply_result(assignment, id, result);
+            }
+        }
+        let earlier = std::mem::take(&mut self.blocked_since);
+        for (partition, assignment) in
+            map.placement.partitions().zip(&mut map.placement.assignments)
+        {
+            let is_lost = self.is_lost(partition, assignment);
+            let Some(moving) = &mut assignment.moving else { continue };
+            let is_wanted = moving.to.is_none_or(|to| map.members[&to].may_hold());
+            let is_copying = moving.phase == MovePhase::Copy;
+            let responds = moving.to.is_none_or(|to| self.reachable.contains(&to));
+            if is_copying && is_wanted && responds && led.contains(&partition) {
+                continue;
+            }
+            let known = earlier.get(&partition).filter(|(blocked, _)| blocked == moving);
+            let since_ms = known.map_or(now_ms, |(_, since_ms)| *since_ms);
+            self.blocked_since.insert(partition, (*moving, since_ms));
+            let is_overdue = now_ms.saturating_sub(since_ms) >= BLOCKED_MS_MAX;
+            if is_copying && !is_wanted || is_overdue && (is_copying || is_lost) {
+                assignment.moving = None;
+            } else if is_overdue && moving.to.is_some() {
+                moving.phase = MovePhase::Abort;
+            }
+        }
+    }
+
+    /// Returns whether a moving partition will never have a leader again, because its only replica was
+    /// lost before the destination became independent of it.
+    fn is_lost(&self, partition: PartitionId, assignment: &Assignment) -> bool {
+        let (&[source], Some(moving)) = (&assignment.replicas[..], assignment.moving) else {
+            return false;
+        };
+        [source].into_iter().chain(moving.to).all(|node| {
+            let report = self.reports.get(&node);
+            report.is_some_and(|one| one.revision >= moving.id && !one.viable.contains(&partition))
+        })
+    }
+
+    /// Activates one joining node, or removes one that has left. Returns whether such a change is
+    /// waiting for reports.
+    ///
+    /// A majority of the voters must know of the previous change first. Any two majorities that are
+    /// in use then overlap, as with Raft's single-server changes (Ongaro 2014, 4.1). If the nodes that
+    /// have left were the majority, all remaining voters must know of it instead.
+    fn change_voters(&self, map: &mut ClusterMap) -> bool {
+        let is_current = |node: &NodeId| {
+            self.reports.get(node).is_some_and(|report| report.revision >= map.voters_revision)
+        };
+        let is_joining = |node: &&NodeId| map.members[*node].state == MemberState::Joining;
+        let joining = || map.members.keys().filter(is_joining);
+        // A node that loses its disk must be able to learn of the new node from the other voters.
+        let knows_all = |node: &NodeId| {
+            self.reports.get(node).is_some_and(|report| report.revision + 1 >= map.revision)
+        };
+        let is_known = 2 * map.voters().filter(knows_all).count() > map.voters().count();
+        let joined = joining().copied().find(is_current).filter(|_| is_known);
+        // A node exits once it is vacated. Waiting for that lets it answer its last clients.
+        let has_left = |node: &NodeId| !self.reachable.contains(node) && map.is_vacated(*node);
+        let left = map.members.keys().copied().find(has_left);
+        let is_waiting = left.is_some() || joining().any(|node| self.reachable.contains(node));
+        let has_majority = 2 * map.voters().filter(is_current).count() > map.voters().count();
+        if !has_majority && !map.voters().all(|node| is_current(&node) || has_left(&node)) {
+            return is_waiting;
+        }
+        if let Some(node) = left {
+            map.members.remove(&node);
+            map.removed.insert(node);
+        } else if let Some(member) = joined.and_then(|node| map.members.get_mut(&node)) {
+            member.state = MemberState::Active;
+        } else {
+            return is_waiting;
+        }
+        map.voters_revision = map.revision;
+        true
+    }
+
+    /// Starts the steps of the plan that are safe now. Returns whether a step waits for reports.
+    fn start_moves(&self, map: &mut ClusterMap, plan: &[Step], revision: u64) -> bool {
+        // A plan without a node that is about to be activated would move some replicas twice.
+        let is_joining =
+            |node| map.members.get(node).is_some_and(|one| one.state == MemberState::Joining);
+        if map.moves.is_paused || self.reachable.iter().any(is_joining) {
+            return false;
+        }
+        let leaders: BTreeMap<PartitionId, NodeId> =
+            self.leader_reports().map(|(node, led)| (led.partition, node)).collect();
+        let mut transfers: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for (partition, assignment) in map.placement.iter().filter(|(_, one)| one.moving.is_some())
+        {
+            for node in leaders.get(&partition).copied().into_iter().chain(assignment.incoming()) {
+                *transfers.entry(node).or_default() += 1;
+            }
+        }
+        let mut first_steps = plan.to_vec();
+        first_steps.dedup_by_key(|step| step.partition);
+        first_steps.sort_by_key(|step| !step.from.is_some_and(|from| map.members[&from].is_dead));
+        let mut is_waiting = false;
+        for Step { partition, from, to } in first_steps {
+            let assignment = &mut map.placement.assignments[partition.index()];
+            let phase = if to.is_some() { MovePhase::Copy } else { MovePhase::Switch };
+            let moving = Move { id: map.revision, from, to, phase, generation: 0 };
+            if assignment.moving.is_some() || !self.is_safe(assignment, moving) {
+                continue;
+            }
+            is_waiting = true;
+            let Some(leader) = leaders.get(&partition).copied() else { continue };
+            let nodes = || [leader].into_iter().chain(to);
+            let is_ready = |node: NodeId| {
+                self.reports.get(&node).is_some_and(|report| report.revision >= revision)
+                    && transfers.get(&node).is_none_or(|count| *count < MOVES_PER_NODE_MAX)
+            };
+            if nodes().all(is_ready) {
+                nodes().for_each(|node| *transfers.entry(node).or_default() += 1);
+                assignment.moving = Some(moving);
+            }
+        }
+        is_waiting
+    }
+
+    /// Returns whether the destination is reachable, and a quorum is both before and after the move.
+    fn is_safe(&self, assignment: &Assignment, moving: Move) -> bool {
+        let after = Assignment { moving: Some(moving), ..assignment.clone() }.replicas_after_move();
+        moving.to.is_none_or(|to| self.reachable.contains(&to))
+            && has_quorum(&assignment.replicas, &self.reachable)
+            && has_quorum(&after, &self.reachable)
+    }
+}
+
+/// Returns whether a majority of `replicas` is in `nodes`.
+pub(super) fn has_quorum(replicas: &[NodeId], nodes: &BTreeSet<NodeId>) -> bool {
+    2 * replicas.iter().filter(|node| nodes.contains(node)).count() > replicas.len()
+}
+
+/// Advances a partition's move after its leader has reported a result for the move `id`.
+fn apply_result(assignment: &mut Assignment, id: u64, result: MoveResult) {
+    let Some(moving) = assignment.moving.filter(|moving| moving.id == id) else { return };
+    match (moving.phase, result) {
+        (MovePhase::Copy, MoveResult::Copied(generation)) => {
+            assignment.moving = Some(Move { phase: MovePhase::Switch, generation, ..moving });
+        }
+        (MovePhase::Switch | MovePhase::Abort, MoveResult::Switched) => {
+            assignment.replicas = assignment.replicas_after_move();
+            assignment.since.retain(|node, _| Some(*node) != moving.from);
+            assignment.since.extend(moving.to.map(|to| (to, id)));
+            assignment.moving = None;
+        }
+        (MovePhase::Abort, MoveResult::Aborted) => assignment.moving = None,
+        // The report describes an earlier phase.
+        _ => {}
+    }
+}

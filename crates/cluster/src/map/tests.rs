@@ -1,0 +1,447 @@
+use super::controller::{Action, Controller, LeaderReport};
+use super::edit::{self, MapEdit};
+use super::*;
+use crate::placement::{MovePhase, MoveResult};
+use quorate_base::node::Advertise;
+use quorate_testkit::rng::SeededRng;
+
+const PARTITION_BYTES: u64 = 1 << 20;
+
+fn node(id: u16, zone: Option<&str>) -> Node {
+    Node {
+        id: NodeId(id),
+        host: format!("node{id}"),
+        client: 7001,
+        tls_client: None,
+        peer: 7101,
+        http: 7201,
+        sentinel: None,
+        cluster_client: None,
+        advertise: Advertise::default(),
+        zone: zone.map(str::to_owned),
+    }
+}
+
+/// Returns the node with this id in one of three zones.
+fn zoned(id: u16) -> Node {
+    node(id, Some(["a", "b", "c"][usize::from(id) % 3]))
+}
+
+/// A cluster whose leaders complete each phase of a move as soon as they are polled.
+struct Model {
+    map: ClusterMap,
+    controller: Controller,
+    now_ms: u64,
+    capacity: BTreeMap<NodeId, u64>,
+    /// The number of replicas that have been copied.
+    copies: usize,
+}
+
+impl Model {
+    fn new(nodes: impl IntoIterator<Item = Node>, partitions: usize, replicas: u8) -> Model {
+        let nodes: Vec<Node> = nodes.into_iter().collect();
+        let ring = |first: usize| {
+            (first..first + usize::from(replicas)).map(|at| nodes[at % nodes.len()].id)
+        };
+        let placement = Placement::new((0..partitions).map(|at| ring(at).collect()).collect());
+        let classes = vec![ClassPolicy { replicas, is_movable: true }];
+        let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
+        let map = ClusterMap::new(&nodes, classes, PartitionId(0), placement, moves);
+        let (map, mut controller) = (planner::complete(&map), Controller::default());
+        nodes.iter().for_each(|node| controller.set_reachable(node.id, true));
+        Model { map, controller, now_ms: 0, capacity: BTreeMap::new(), copies: 0 }
+    }
+
+    fn of(nodes: u16, partitions: usize, replicas: u8) -> Model {
+        Model::new((1..=nodes).map(|id| node(id, None)), partitions, replicas)
+    }
+
+    fn edit(&mut self, edits: &[MapEdit]) -> Result<(), String> {
+        self.poll();
+        self.controller.measure(&mut self.map);
+        self.map = edit::apply(&self.map, edits, self.controller.reachable())?;
+        Ok(())
+    }
+
+    fn join(&mut self, node: Node) {
+        let id = node.id;
+        self.edit(&[MapEdit::Join(node)]).unwrap();
+        self.controller.set_reachable(id, true);
+    }
+
+    fn poll(&mut self) {
+        let reachable = self.controller.reachable().clone();
+        let mut led: BTreeMap<NodeId, Vec<LeaderReport>> = BTreeMap::new();
+        for (partition, assignment) in self.map.placement.iter() {
+            let leader = assignment.replicas.iter().find(|node| reachable.contains(node));
+            let responds = assignment.incoming().is_none_or(|to| reachable.contains(&to));
+            let result = assignment.moving.and_then(|moving| match moving.phase {
+                MovePhase::Abort => Some((moving.id, MoveResult::Aborted)),
+                MovePhase::Copy => responds.then_some((moving.id, MoveResult::Copied(7))),
+                MovePhase::Switch => responds.then_some((moving.id, MoveResult::Switched)),
+            });
+            let report = LeaderReport { partition, bytes: PARTITION_BYTES, result };
+            leader.into_iter().for_each(|leader| led.entry(*leader).or_default().push(report));
+        }
+        for node in reachable {
+            let capacity = self.capacity.get(&node).copied().unwrap_or(0);
+            let led = led.remove(&node).unwrap_or_default();
+            let viable = led.iter().map(|one| one.partition).collect();
+            let report = NodeReport { revision: self.map.revision, capacity, led, viable };
+            self.controller.on_report(node, report);
+        }
+    }
+
+    /// Runs one round of the controller. Returns false if it has nothing to do.
+    fn step(&mut self) -> bool {
+        self.now_ms += 100;
+        let vacated = self.map.members.keys().filter(|node| self.map.is_vacated(**node));
+        vacated.for_each(|node| self.controller.set_reachable(*node, false));
+        match self.controller.step(&self.map, self.now_ms) {
+            Action::Wait => return false,
+            Action::Watch => {
+                self.poll();
+                return false;
+            }
+            Action::Poll => self.poll(),
+            Action::Propose(next) => {
+                assert!(next.is_valid() && next.revision == self.map.revision + 1);
+                let moves = next.placement.iter().filter_map(|(_, one)| one.moving);
+                self.copies +=
+                    moves.filter(|one| one.id == next.revision && one.to.is_some()).count();
+                self.map = *next;
+            }
+        }
+        true
+    }
+
+    /// Runs the controller until it waits, and calls `check` with each map.
+    fn settle_with(&mut self, check: impl Fn(&ClusterMap)) {
+        for _ in 0..100_000 {
+            if !self.step() {
+                return;
+            }
+            check(&self.map);
+        }
+        panic!("the controller does not converge");
+    }
+
+    fn settle(&mut self) {
+        self.settle_with(|_| {});
+    }
+
+    fn step_until(&mut self, phase: MovePhase) {
+        while self.moves(phase) == 0 {
+            assert!(self.step(), "no move reaches {phase:?}");
+        }
+    }
+
+    fn moves(&self, phase: MovePhase) -> usize {
+        let moves = self.map.placement.iter().filter_map(|(_, one)| one.moving);
+        moves.filter(|moving| moving.phase == phase).count()
+    }
+
+    /// Returns the number of replicas on each member.
+    fn counts(&self) -> Vec<usize> {
+        self.map.members.keys().map(|node| self.map.placement.held_by(*node).count()).collect()
+    }
+
+    fn leader_counts(&self) -> Vec<usize> {
+        let led = |node| self.map.placement.iter().filter(move |(_, one)| one.replicas[0] == node);
+        self.map.members.keys().map(|node| led(*node).count()).collect()
+    }
+}
+
+fn spread(counts: &[usize]) -> usize {
+    counts.iter().max().unwrap() - counts.iter().min().unwrap()
+}
+
+/// Asserts that the loss of any zone leaves a quorum of the old and of the new voters.
+fn assert_survives_any_zone(map: &ClusterMap) {
+    for (partition, assignment) in map.placement.iter() {
+        for voters in [assignment.replicas.clone(), assignment.replicas_after_move()] {
+            for zone in ["a", "b", "c"] {
+                let is_lost =
+                    |node: &&NodeId| map.members[*node].node.zone.as_deref() == Some(zone);
+                let lost = voters.iter().filter(is_lost).count();
+                assert!(2 * lost < voters.len(), "partition {partition}: {assignment:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn each_added_node_receives_its_share_and_nothing_else_moves() {
+    for (partitions, replicas) in [(12, 3), (60, 3), (60, 1), (64, 3)] {
+        let mut model = Model::of(3, partitions, replicas);
+        for id in 4..=30 {
+            model.copies = 0;
+            model.join(node(id, None));
+            model.settle();
+            let counts = model.counts();
+            assert!(spread(&counts) <= 1 && spread(&model.leader_counts()) <= 1, "{:?}", model.map);
+            assert_eq!(model.copies, partitions * usize::from(replicas) / usize::from(id));
+        }
+    }
+}
+
+#[test]
+fn nodes_that_join_during_moves_cause_little_extra_copying() {
+    let mut model = Model::of(3, 60, 3);
+    for id in 4..=6 {
+        model.join(node(id, None));
+        (0..8).for_each(|_| _ = model.step());
+    }
+    model.settle();
+    assert_eq!(model.counts(), [30; 6]);
+    assert!(model.copies <= 90 * 12 / 10, "{} copies", model.copies);
+}
+
+#[test]
+fn decommission_copies_little_more_than_the_node_held() {
+    let mut model = Model::of(15, 60, 3);
+    for id in (4..=15).rev().map(NodeId) {
+        let held = model.map.placement.held_by(id).count();
+        model.copies = 0;
+        model.edit(&[MapEdit::Decommission(id)]).unwrap();
+        model.settle();
+        assert!(model.map.removed.contains(&id) && spread(&model.counts()) <= 1);
+        assert!(model.copies <= held * 12 / 10, "{} copies for {held} replicas", model.copies);
+    }
+}
+
+#[test]
+fn cutting_a_zone_leaves_a_quorum_at_every_step_of_a_move() {
+    for seed in 0..40 {
+        let (mut rng, replicas) = (SeededRng::new(seed), [3, 5][seed as usize % 2]);
+        let mut model = Model::new((1..=6).map(zoned), 24, replicas);
+        for id in 7..20 {
+            match rng.below(3) {
+                // A refusal is fine, as long as the accepted requests are safe.
+                0 => {
+                    drop(model.edit(&[MapEdit::Decommission(NodeId(
+                        1 + rng.below(usize::from(id)) as u16,
+                    ))]))
+                }
+                _ => model.join(zoned(id + 20 * rng.below(3) as u16)),
+            }
+            let zones = model.map.members.values().filter(|one| one.may_hold());
+            if zones.map(|one| &one.node.zone).collect::<BTreeSet<_>>().len() < 3 {
+                break;
+            }
+            for _ in 0..rng.below(30) {
+                model.step();
+                assert_survives_any_zone(&model.map);
+            }
+        }
+    }
+}
+
+#[test]
+fn declaring_zones_spreads_the_replicas() {
+    let mut model = Model::of(6, 12, 3);
+    let zone = |id: u16| {
+        MapEdit::SetZone(NodeId(id), Some(["a", "b", "c"][usize::from(id - 1) / 2].into()))
+    };
+    model.edit(&(1..=6).map(zone).collect::<Vec<_>>()).unwrap();
+    model.settle();
+    assert_survives_any_zone(&model.map);
+    assert_eq!(model.counts(), [6; 6]);
+}
+
+#[test]
+fn dead_node_is_rebuilt_after_the_timeout_and_refilled_when_it_returns() {
+    let mut model = Model::of(4, 12, 3);
+    model.controller.set_reachable(NodeId(2), false);
+    model.settle();
+    model.now_ms += 59_000;
+    model.settle();
+    assert_eq!(model.counts(), [9; 4]);
+    model.now_ms += 1_000;
+    model.settle();
+    assert_eq!(model.counts(), [12, 0, 12, 12]);
+    model.controller.set_reachable(NodeId(2), true);
+    model.settle();
+    assert_eq!((model.counts(), model.leader_counts()), (vec![9; 4], vec![3; 4]));
+}
+
+#[test]
+fn lost_zone_is_not_rebuilt_in_the_other_zones() {
+    let mut model = Model::new((1..=6).map(zoned), 12, 3);
+    [3, 6].into_iter().for_each(|id| model.controller.set_reachable(NodeId(id), false));
+    model.settle();
+    model.now_ms += 60_000;
+    model.settle();
+    assert!(model.map.members[&NodeId(3)].is_dead);
+    assert_eq!(model.copies, 0);
+}
+
+#[test]
+fn node_receives_no_more_than_its_memory_allows() {
+    let mut model = Model::of(3, 12, 3);
+    model.capacity.insert(NodeId(4), 5 * PARTITION_BYTES);
+    model.join(node(4, None));
+    model.settle();
+    assert_eq!(model.counts()[3], 4);
+    let refusal = model.edit(&[MapEdit::Decommission(NodeId(1))]).unwrap_err();
+    assert!(refusal.contains("memory limit"), "{refusal}");
+}
+
+#[test]
+fn single_replica_grows_only_once_two_more_nodes_run() {
+    let mut model = Model::of(1, 12, 1);
+    let [two, three] = [2, 3].map(|id| MapEdit::Join(node(id, None)));
+    model.edit(&[two, three, MapEdit::SetReplicas(0, 3)]).unwrap();
+    model.controller.set_reachable(NodeId(2), true);
+    model.settle();
+    assert_eq!(model.map.current_replicas(0), 1);
+    model.controller.set_reachable(NodeId(3), true);
+    model.settle();
+    assert_eq!((model.counts(), model.leader_counts()), (vec![12; 3], vec![4; 3]));
+    model.edit(&[MapEdit::SetReplicas(0, 1)]).unwrap();
+    model.settle();
+    assert_eq!(model.counts(), [4; 3]);
+}
+
+#[test]
+fn move_to_a_failed_node_is_abandoned_in_either_phase() {
+    for phase in [MovePhase::Copy, MovePhase::Switch] {
+        let mut model = Model::of(3, 12, 3);
+        model.join(node(4, None));
+        model.step_until(phase);
+        model.controller.set_reachable(NodeId(4), false);
+        model.settle();
+        assert_eq!(model.counts(), [12, 12, 12, 0], "{phase:?}");
+    }
+}
+
+#[test]
+fn cancel_abandons_copies_and_decommissions() {
+    let mut model = Model::of(4, 12, 3);
+    model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();
+    model.step_until(MovePhase::Copy);
+    model.edit(&[MapEdit::Cancel]).unwrap();
+    model.settle();
+    assert_eq!((model.counts(), model.leader_counts()), (vec![9; 4], vec![3; 4]));
+    assert!(model.map.moves.is_paused);
+}
+
+#[test]
+fn voters_change_one_at_a_time_and_only_with_a_majority() {
+    let mut model = Model::of(3, 12, 3);
+    (4..=7).for_each(|id| model.join(node(id, None)));
+    [2, 3].into_iter().for_each(|id| model.controller.set_reachable(NodeId(id), false));
+    (0..50).for_each(|_| _ = model.step());
+    assert_eq!(model.map.voters().count(), 3);
+    model.controller.set_reachable(NodeId(2), true);
+    let mut voters = 3;
+    while voters < 7 {
+        assert!(model.step());
+        let before = std::mem::replace(&mut voters, model.map.voters().count());
+        assert!(voters <= before + 1);
+    }
+}
+
+#[test]
+fn majority_of_the_nodes_can_leave_at_once() {
+    let mut model = Model::of(3, 12, 1);
+    model.edit(&[2, 3].map(|id| MapEdit::Decommission(NodeId(id)))).unwrap();
+    model.settle();
+    assert_eq!(model.counts(), [12]);
+}
+
+#[test]
+fn switch_is_abandoned_only_if_neither_node_can_lead() {
+    for is_viable in [true, false] {
+        let mut model = Model::of(1, 2, 1);
+        model.join(node(2, None));
+        model.step_until(MovePhase::Switch);
+        let viable = model.map.placement.partitions().filter(|_| is_viable).collect();
+        let report = NodeReport { revision: model.map.revision, ..NodeReport::default() };
+        model.controller.on_report(NodeId(1), report.clone());
+        model.controller.on_report(NodeId(2), NodeReport { viable, ..report });
+        model.controller.step(&model.map, 0);
+        let Action::Propose(next) = model.controller.step(&model.map, 60_000) else { panic!() };
+        assert_eq!(next.placement.iter().any(|(_, one)| one.moving.is_some()), is_viable);
+    }
+}
+
+#[test]
+fn drain_moves_only_leaders() {
+    let mut model = Model::of(3, 12, 3);
+    model.edit(&[MapEdit::Drain { node: NodeId(1), force: false }]).unwrap();
+    model.settle();
+    assert_eq!((model.counts(), model.leader_counts()), (vec![12; 3], vec![0, 6, 6]));
+    model.edit(&[MapEdit::Undrain(NodeId(1))]).unwrap();
+    model.settle();
+    assert_eq!(model.leader_counts(), [4; 3]);
+}
+
+#[test]
+fn unsafe_edits_are_refused_with_a_reason() {
+    let drain = |id| MapEdit::Drain { node: NodeId(id), force: false };
+    let remove = |id| MapEdit::Decommission(NodeId(id));
+    let moved = Node { host: "elsewhere".into(), ..node(2, None) };
+    let cases: [(u16, &[u16], Vec<MapEdit>, &str); 11] = [
+        (3, &[], vec![remove(3)], "needs 3 nodes, but only 2 would be available"),
+        (4, &[], vec![remove(3), remove(4)], "needs 3 nodes, but only 2 would be available"),
+        (4, &[2, 3], vec![remove(3)], "cannot move with 1 of the 3 replicas"),
+        (3, &[], vec![remove(9)], "unknown node 9: the nodes are 1, 2, 3"),
+        (3, &[2], vec![drain(1)], "would leave 1 of the 3 replicas of partition 0"),
+        (3, &[], vec![drain(1), drain(2)], "would leave 1 of the 3 replicas of partition 0"),
+        (3, &[], vec![MapEdit::SetReplicas(0, 5)], "needs 5 nodes"),
+        (3, &[], vec![MapEdit::SetReplicas(0, 2)], "use 1, 3, 5 or 7"),
+        (3, &[], vec![MapEdit::Join(moved)], "node 2 is running at node2:7101"),
+        (3, &[], vec![MapEdit::Join(Node { id: NodeId(4), ..node(1, None) })], "address of node 1"),
+        (3, &[], vec![MapEdit::Join(node(4, Some("a\r\nb")))], "invalid zone"),
+    ];
+    for (nodes, down, edits, reason) in cases {
+        let mut model = Model::of(nodes, 12, 3);
+        down.iter().for_each(|id| model.controller.set_reachable(NodeId(*id), false));
+        let refusal = model.edit(&edits).unwrap_err();
+        assert!(refusal.contains(reason), "{edits:?}: {refusal}");
+    }
+}
+
+#[test]
+fn removed_id_is_never_reused() {
+    let mut model = Model::of(4, 12, 3);
+    model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();
+    model.settle();
+    let refusal = model.edit(&[MapEdit::Join(node(4, None))]).unwrap_err();
+    assert!(refusal.ends_with("choose a new id, such as 5"), "{refusal}");
+}
+
+#[test]
+fn planner_converges_for_200_nodes_and_4096_partitions() {
+    let mut map = Model::new((1..=99).map(zoned), 4096, 3).map;
+    map.members
+        .extend((100..=200).map(|id| (NodeId(id), Member::new(zoned(id), MemberState::Active))));
+    let steps = planner::plan(&map).len();
+    let model = Model { map: planner::complete(&map), ..Model::of(1, 1, 1) };
+    assert_eq!(planner::plan(&model.map), []);
+    assert_survives_any_zone(&model.map);
+    // One zone has 66 nodes and the others have 67, for the same number of replicas.
+    assert!(spread(&model.counts()) <= 2 && spread(&model.leader_counts()) <= 1);
+    assert_eq!(steps, model.counts()[99..].iter().sum::<usize>());
+}
+
+#[test]
+fn parse_rejects_an_inconsistent_map() {
+    let map = Model::of(3, 4, 3).map;
+    assert_eq!(ClusterMap::parse(map.text().as_bytes()), Some(map.clone()));
+    let damages: [fn(&mut ClusterMap); 7] = [
+        |map| drop(map.members.remove(&NodeId(2))),
+        |map| _ = map.removed.insert(NodeId(2)),
+        |map| map.placement.assignments[1].replicas.clear(),
+        |map| map.classes.clear(),
+        |map| map.catalog = PartitionId(4),
+        |map| map.revision = u64::MAX,
+        |map| map.moves.rate = 0,
+    ];
+    for damage in damages {
+        let mut damaged = map.clone();
+        damage(&mut damaged);
+        assert_eq!(ClusterMap::parse(damaged.text().as_bytes()), None, "{damaged:?}");
+    }
+}

@@ -1,0 +1,303 @@
+//! The assignment of partitions to nodes, and the moves that are changing it.
+//!
+//! A partition's own Raft log decides its membership. The placement records the intent, and caches
+//! the result. A [`Move`] changes one replica:
+//!
+//! ```text
+//!  no move ──▶ Copy ── the learner has caught up ──▶ Switch ── the group has changed ──▶ no move
+//!               │                                      │
+//!               └─ cancelled ─▶ no move                └─ timed out ─▶ Abort ─▶ no move
+//! ```
+//!
+//! No leader promotes a learner during `Copy`, so that phase can be cancelled at once. Afterwards,
+//! only the group knows whether the learner votes, so its leader must report the outcome.
+
+use quorate_base::ids::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The assignment of every partition, indexed by partition id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Placement {
+    pub(crate) assignments: Vec<Assignment>,
+}
+
+/// The replicas of one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    /// The nodes of the voters, with the preferred leader first. The list changes after a move has
+    /// finished.
+    pub replicas: Vec<NodeId>,
+    /// For each node that received the partition in a move, the [`Move::id`]. It distinguishes a
+    /// replica from an earlier one on the same node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub since: BTreeMap<NodeId, u64>,
+    /// The move in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Move>,
+    /// The size of one replica in bytes, as of the last measurement.
+    #[serde(default)]
+    pub bytes: u64,
+}
+
+/// A change that adds a replica, removes one, or does both in one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// The revision of the cluster map that started the move.
+    pub id: u64,
+    /// The node that loses its replica.
+    pub from: Option<NodeId>,
+    /// The node that gains a replica.
+    pub to: Option<NodeId>,
+    /// The step that the partition's leader must carry out.
+    pub phase: MovePhase,
+    /// The generation of the new replica, once it has caught up. Until then it is 0.
+    pub generation: u32,
+}
+
+/// A step of a [`Move`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MovePhase {
+    /// The new replica joins as a learner, and receives the data.
+    Copy,
+    /// The new replica becomes a voter, and the old one leaves.
+    Switch,
+    /// The new replica is removed, unless it is already a voter.
+    Abort,
+}
+
+/// The result of a [`MovePhase`], as the partition's leader reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveResult {
+    /// The learner of this generation has caught up.
+    Copied(u32),
+    /// The group has committed its new voters.
+    Switched,
+    /// The group has its old voters, and no learner on the destination.
+    Aborted,
+}
+
+impl Assignment {
+    /// Returns the node that is receiving a replica, if any.
+    pub fn incoming(&self) -> Option<NodeId> {
+        self.moving?.to
+    }
+
+    /// Returns the revision that assigned the partition to a node, which is 0 for a founding
+    /// replica. Returns `None` if the node neither holds nor receives a replica.
+    pub fn since(&self, node: NodeId) -> Option<u64> {
+        match self.moving.filter(|moving| moving.to == Some(node)) {
+            Some(moving) => Some(moving.id),
+            None => self.replicas.contains(&node).then(|| *self.since.get(&node).unwrap_or(&0)),
+        }
+    }
+
+    /// Returns the voters that the partition has after the move in progress. A new replica takes the
+    /// position of the one that it replaces.
+    pub fn replicas_after_move(&self) -> Vec<NodeId> {
+        let Some(Move { from, to, .. }) = self.moving else { return self.replicas.clone() };
+        let replace = |node: &NodeId| if Some(*node) == from { to } else { Some(*node) };
+        self.replicas.iter().filter_map(replace).chain(to.filter(|_| from.is_none())).collect()
+    }
+
+    /// Returns whether the group is between two regular sizes, or is changing a replica. A replica
+    /// that lost unsynced entries could then block the group, so all entries are synced.
+    pub fn is_in_transition(&self) -> bool {
+        self.moving.is_some() || self.replicas.len().is_multiple_of(2)
+    }
+
+    /// Returns whether there is at least one replica, and the move fits the replicas.
+    pub(crate) fn is_valid(&self) -> bool {
+        let is_replica = |node: NodeId| self.replicas.contains(&node);
+        is_valid_replica_list(&self.replicas)
+            && is_valid_replica_list(&self.replicas_after_move())
+            && self.moving.is_none_or(|Move { from, to, .. }| {
+                from.is_none_or(is_replica) && !to.is_some_and(is_replica)
+            })
+    }
+}
+
+impl Placement {
+    /// Creates a placement from each partition's nodes, indexed by partition id.
+    ///
+    /// # Panics
+    /// Panics if a partition has no node, or lists a node twice.
+    pub fn new(replicas: Vec<Vec<NodeId>>) -> Placement {
+        let assign = |replicas| Assignment { replicas, ..Assignment::default() };
+        Placement::of(replicas.into_iter().map(assign).collect())
+    }
+
+    /// Creates a placement from each partition's assignment.
+    ///
+    /// # Panics
+    /// Panics if an assignment is invalid.
+    pub fn of(assignments: Vec<Assignment>) -> Placement {
+        assert!(
+            assignments.iter().all(Assignment::is_valid),
+            "a partition's nodes must be non-empty and distinct"
+        );
+        Placement { assignments }
+    }
+
+    /// Returns the number of partitions.
+    pub fn len(&self) -> usize {
+        self.assignments.len()
+    }
+
+    /// Returns whether there are no partitions.
+    pub fn is_empty(&self) -> bool {
+        self.assignments.is_empty()
+    }
+
+    /// Returns a partition's assignment, or `None` if the partition does not exist.
+    #[inline]
+    pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
+        self.assignments.get(partition.index())
+    }
+
+    /// Returns all partitions with their assignments, in order.
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
+        self.partitions().zip(&self.assignments)
+    }
+
+    /// Returns the nodes of a partition's voters, or an empty slice if it does not exist.
+    #[inline]
+    pub fn replicas(&self, partition: PartitionId) -> &[NodeId] {
+        self.assignment(partition).map_or(&[], |assignment| &assignment.replicas)
+    }
+
+    /// Returns whether a node holds or receives a replica of a partition.
+    #[inline]
+    pub fn holds(&self, partition: PartitionId, node: NodeId) -> bool {
+        let holds = |one: &Assignment| one.replicas.contains(&node) || one.incoming() == Some(node);
+        self.assignment(partition).is_some_and(holds)
+    }
+
+    /// Returns a partition's preferred leader.
+    pub fn preferred(&self, partition: PartitionId) -> Option<NodeId> {
+        self.replicas(partition).first().copied()
+    }
+
+    /// Returns whether a partition has several replicas, so that a lost leader can be replaced.
+    pub fn is_replicated(&self, partition: PartitionId) -> bool {
+        self.replicas(partition).len() > 1
+    }
+
+    /// Returns all partition ids in order.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + Clone + use<> {
+        (0..self.len() as u16).map(PartitionId)
+    }
+
+    /// Returns the partitions of which a node holds or receives a replica.
+    pub fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> + Clone {
+        self.partitions().filter(move |id| self.holds(*id, node))
+    }
+
+    /// Checks that this placement has the same partition count and replica counts as `expected`,
+    /// and names only existing nodes.
+    ///
+    /// # Errors
+    /// Returns a short description of the first mismatch.
+    pub fn check(
+        &self,
+        expected: &Placement,
+        is_node: impl Fn(NodeId) -> bool,
+    ) -> Result<(), String> {
+        if self.len() != expected.len() {
+            return Err(format!("found {} partitions, expected {}", self.len(), expected.len()));
+        }
+        for id in self.partitions() {
+            let (nodes, replicas) = (self.replicas(id), expected.replicas(id).len());
+            if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
+                return Err(format!("node {node} is not in cluster.yaml"));
+            }
+            if nodes.len() != replicas {
+                let found = nodes.len();
+                return Err(format!("partition {id} has {found} replicas, expected {replicas}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses the text that [`Placement`]'s `Display` implementation produces.
+    ///
+    /// # Errors
+    /// Returns a short description if the text is malformed.
+    pub fn parse(text: &str) -> Result<Placement, String> {
+        let node =
+            |word: &str| word.parse().map(NodeId).map_err(|_| format!("invalid node id {word:?}"));
+        let mut replicas = Vec::new();
+        for (partition, nodes) in text.split_whitespace().enumerate() {
+            let nodes: Vec<NodeId> = nodes.split(',').map(node).collect::<Result<_, _>>()?;
+            if !is_valid_replica_list(&nodes) {
+                return Err(format!("partition {partition} has two replicas on one node"));
+            }
+            replicas.push(nodes);
+        }
+        Ok(Placement::new(replicas))
+    }
+}
+
+fn is_valid_replica_list(nodes: &[NodeId]) -> bool {
+    !nodes.is_empty() && (1..nodes.len()).all(|at| !nodes[..at].contains(&nodes[at]))
+}
+
+/// Formats each partition's nodes as they are stored in the data directory: `1,2,3 2,3,1 3,1,2`.
+impl fmt::Display for Placement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, assignment) in self.assignments.iter().enumerate() {
+            let nodes: Vec<String> = assignment.replicas.iter().map(NodeId::to_string).collect();
+            let space = if index == 0 { "" } else { " " };
+            write!(f, "{space}{}", nodes.join(","))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const P: PartitionId = PartitionId(1);
+
+    fn placement() -> Placement {
+        Placement::parse("1,2,3 2,3,1 3").unwrap()
+    }
+
+    #[test]
+    fn placement_parses_and_formats() {
+        let placement = placement();
+        assert_eq!(placement.to_string(), "1,2,3 2,3,1 3");
+        assert_eq!(placement.replicas(P), [NodeId(2), NodeId(3), NodeId(1)]);
+        assert_eq!(placement.preferred(P), Some(NodeId(2)));
+        assert!(placement.is_replicated(P) && !placement.is_replicated(PartitionId(2)));
+        let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
+        assert_eq!(held, [0, 1]);
+        assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
+        for (text, reason) in [
+            ("1,x", "invalid node id \"x\""),
+            ("1 2,2", "partition 1 has two replicas on one node"),
+        ] {
+            assert_eq!(Placement::parse(text), Err(reason.to_owned()));
+        }
+    }
+
+    #[test]
+    fn check_rejects_mismatched_placement() {
+        let check = |text: &str| {
+            Placement::parse(text).unwrap().check(&placement(), |node| (1..=4).contains(&node.0))
+        };
+        assert_eq!(check("4,2,1 3,2,1 2"), Ok(()), "moved");
+        for (text, reason) in [
+            ("1,2,3 2,3,1", "found 2 partitions, expected 3"),
+            ("1,2,3 2,3,1 5", "node 5 is not in cluster.yaml"),
+            ("1,2,3 2,3 3", "partition 1 has 2 replicas, expected 3"),
+            ("1,2,3 2,3,1 3,1", "partition 2 has 2 replicas, expected 1"),
+        ] {
+            assert_eq!(check(text), Err(reason.to_owned()));
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Changes to the members of a Bucket's Raft groups, and to the set of its own replicas.
+//!
+//! A leader makes one change at a time, for one of two reasons:
+//!
+//! - A node has announced a new *generation* of its replica, because the old one lost acknowledged
+//!   state. See [`Group::replacement`].
+//! - The placement has a [`Move`] for the partition. The leader carries out the move's current phase,
+//!   and reports the result to the controller.
+//!
+//! A leader's placement may be out of date. It therefore adds a replica only if the node announced it
+//! for the same assignment, and promotes only the generation that the move names.
+
+use super::Bucket;
+use super::leadership::transferee;
+use crate::Partition;
+use crate::proposals::ProposalPipeline;
+use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
+use quorate_batch::machine::StateMachine;
+use quorate_cluster::map::controller::{LeaderReport, NodeReport};
+use quorate_cluster::placement::{Assignment, Move, MovePhase, MoveResult, Placement};
+use quorate_consensus::{Group, MemberChange, Members, Progress};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The latest replica that each other node has announced for each partition.
+#[derive(Debug, Default)]
+pub(super) struct Announcements(BTreeMap<(PartitionId, NodeId), AnnouncedReplica>);
+
+impl Announcements {
+    pub(super) fn record(&mut self, node: NodeId, replica: AnnouncedReplica) {
+        let known = self.0.entry((replica.partition, node)).or_insert(replica);
+        if replica.generation > known.generation {
+            *known = replica;
+        }
+    }
+
+    /// Returns whether a replica may still exist, because its node has announced no later one.
+    pub(super) fn is_current(&self, partition: PartitionId, id: ReplicaId) -> bool {
+        self.0.get(&(partition, id.node())).is_none_or(|known| id.generation() >= known.generation)
+    }
+
+    /// Returns the replica that a node has announced for its place in `assignment`.
+    fn of(
+        &self,
+        partition: PartitionId,
+        assignment: &Assignment,
+        node: NodeId,
+    ) -> Option<ReplicaId> {
+        let known = self.0.get(&(partition, node))?;
+        (assignment.since(node) == Some(known.since))
+            .then(|| ReplicaId::new(node, known.generation))
+    }
+}
+
+/// A leader's view of its group and of the intended members.
+struct Reconciler<'a> {
+    id: PartitionId,
+    group: &'a Group,
+    assignment: &'a Assignment,
+    announcements: &'a Announcements,
+}
+
+/// Returns the voter on a node, if there is one.
+fn voter_on(members: &Members, node: Option<NodeId>) -> Option<ReplicaId> {
+    members.voters.iter().copied().find(|voter| Some(voter.node()) == node)
+}
+
+impl Reconciler<'_> {
+    fn announced(&self, node: NodeId) -> Option<ReplicaId> {
+        self.announcements.of(self.id, self.assignment, node)
+    }
+
+    /// Returns whether a move can no longer be aborted, because its new replica votes or it has none.
+    fn is_decided(&self, moving: Move) -> bool {
+        let new = voter_on(self.group.members(), moving.to);
+        moving.phase != MovePhase::Copy
+            && (moving.to.is_none() || new.is_some_and(|new| new.generation() >= moving.generation))
+    }
+
+    /// Returns the next membership change, if one is due.
+    fn next_change(&self) -> Option<MemberChange> {
+        let (members, moving) = (self.group.members(), self.assignment.moving);
+        let is_decided = moving.is_some_and(|moving| self.is_decided(moving));
+        let voters = match is_decided {
+            true => self.assignment.replicas_after_move(),
+            false => self.assignment.replicas.clone(),
+        };
+        let incoming =
+            moving.filter(|moving| moving.phase != MovePhase::Abort).and_then(|one| one.to);
+        let is_wanted = |node: NodeId| voters.contains(&node) || Some(node) == incoming;
+        if let Some(unwanted) = members.learners.iter().find(|one| !is_wanted(one.node())) {
+            return Some(MemberChange::Remove(*unwanted));
+        }
+        let mut announced = voters.iter().filter_map(|node| self.announced(*node));
+        announced
+            .find_map(|replica| self.group.replacement(replica))
+            .or_else(|| self.move_step(moving?))
+    }
+
+    fn move_step(&self, moving: Move) -> Option<MemberChange> {
+        let members = self.group.members();
+        let old = voter_on(members, moving.from);
+        if self.is_decided(moving) {
+            return old.map(MemberChange::Remove);
+        }
+        let to = moving.to.filter(|to| voter_on(members, Some(*to)).is_none())?;
+        match moving.phase {
+            MovePhase::Copy => {
+                let new = self.announced(to)?;
+                match members.of_node(to).into_iter().find(|other| *other != new) {
+                    Some(lost) => (lost < new).then_some(MemberChange::Remove(lost)),
+                    None => Some(MemberChange::AddLearner(new)),
+                }
+            }
+            MovePhase::Switch => {
+                let new = ReplicaId::new(to, moving.generation);
+                let change = old
+                    .map_or(MemberChange::Promote(new), |old| MemberChange::Replace { old, new });
+                self.group.has_caught_up(new).then_some(change)
+            }
+            MovePhase::Abort => None,
+        }
+    }
+
+    /// Returns the result of the move's phase, once the phase is complete.
+    fn result(&self, moving: Move) -> Option<MoveResult> {
+        let members = Some(self.group.members()).filter(|_| self.group.has_stable_members())?;
+        let is_absent =
+            |node: Option<NodeId>| node.is_none_or(|node| members.of_node(node).is_empty());
+        match moving.phase {
+            MovePhase::Copy => {
+                let new =
+                    self.announced(moving.to?).filter(|new| self.group.has_caught_up(*new))?;
+                Some(MoveResult::Copied(new.generation()))
+            }
+            _ if self.is_decided(moving) => is_absent(moving.from).then_some(MoveResult::Switched),
+            MovePhase::Switch => None,
+            MovePhase::Abort => is_absent(moving.to).then_some(MoveResult::Aborted),
+        }
+    }
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Proposes the next membership change in each active partition that this node leads. A leader
+    /// that is being removed transfers its leadership instead.
+    pub(super) fn change_members(&mut self) {
+        let placement = self.balancer.placement().clone();
+        for partition in self.active.select(&mut self.partitions) {
+            let (id, announcements) = (partition.id(), &self.announcements);
+            let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads());
+            let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
+                continue;
+            };
+            let group = pipeline.group();
+            let change = Reconciler { id, group, assignment, announcements }.next_change();
+            let own = group.id();
+            if change != Some(MemberChange::Remove(own)) && group.members().voters.contains(&own) {
+                change.into_iter().for_each(|change| propose(id, pipeline, change));
+                continue;
+            }
+            let is_ready = |one: &Progress| {
+                !self.liveness.is_unavailable(one.id.node())
+                    && announcements.is_current(id, one.id)
+                    && group.has_caught_up(one.id)
+                    && group.knows_members(one.id)
+            };
+            if let Some(successor) =
+                transferee(group, is_ready).filter(|_| !group.is_transferring())
+            {
+                pipeline.transfer(successor.id);
+            }
+        }
+    }
+
+    /// Adds this Bucket's partitions to the report of node `own`.
+    pub fn report(&self, own: NodeId, report: &mut NodeReport) {
+        let is_viable = |partition: &&Partition<M>| {
+            let assignment = self.balancer.placement().assignment(partition.id());
+            let moving = assignment.filter(|assignment| assignment.moving.is_some());
+            let Some((&[source], pipeline)) =
+                moving.map(|one| &one.replicas[..]).zip(partition.pipeline())
+            else {
+                return false;
+            };
+            let members = pipeline.group().members();
+            source == own || !members.voters.is_empty() && members.of_node(source).is_empty()
+        };
+        report.viable.extend(self.partitions().filter(is_viable).map(Partition::id));
+        report.led.extend(self.leader_reports());
+    }
+
+    /// Returns the size of each partition that this node leads, and the result of its move.
+    fn leader_reports(&self) -> Vec<LeaderReport> {
+        let report = |partition: &Partition<M>| {
+            let (id, announcements) = (partition.id(), &self.announcements);
+            let result = || {
+                let assignment = self.balancer.placement().assignment(id)?;
+                let (moving, group) = (assignment.moving?, partition.pipeline()?.group());
+                Some((
+                    moving.id,
+                    Reconciler { id, group, assignment, announcements }.result(moving)?,
+                ))
+            };
+            LeaderReport {
+                partition: id,
+                bytes: partition.replica().tables().bytes() as u64,
+                result: result(),
+            }
+        };
+        self.partitions().filter(|partition| partition.is_led_here()).map(report).collect()
+    }
+
+    /// Adopts a new placement. It must have as many partitions as the previous one.
+    pub fn set_placement(&mut self, placement: Arc<Placement>) {
+        for (id, assignment) in placement.iter() {
+            if self.balancer.placement().assignment(id) != Some(assignment) {
+                self.active.insert(id);
+            }
+        }
+        self.balancer.set_placement(placement);
+    }
+
+    /// Deletes the local replicas of these partitions, and returns whether all are gone. A replica
+    /// that still leads or has waiting clients stays, so the caller must try again.
+    ///
+    /// The caller must have dispatched the outbox, so that no write of a deleted replica remains.
+    pub fn drop_replicas(&mut self, partitions: &[PartitionId]) -> bool {
+        let mut is_done = true;
+        for &id in partitions {
+            let Some(partition) = self.partition_mut(id) else { continue };
+            let has_resigned = partition.pipeline_mut().is_some_and(|one| one.group_mut().resign());
+            if has_resigned || partition.has_waiting_requests() {
+                is_done = false;
+                continue;
+            }
+            self.partitions[id.index()] = None;
+            self.suspects.remove(&id);
+            self.unverified.remove(&id);
+            self.balancer.forget(id);
+        }
+        is_done
+    }
+
+    /// Records that a node has been removed from the cluster. It counts as restarted for good, so the
+    /// partitions finish its transactions and discard their outcomes. Returns false if the removal
+    /// was already known.
+    pub fn node_removed(&mut self, node: NodeId, now: Now, out: &mut super::Outbox) -> bool {
+        let is_new = self.liveness.incarnations.get(&node) != Some(&Incarnation::REMOVED);
+        if is_new {
+            self.node_up(node, Incarnation::REMOVED, now, out);
+            self.node_down(node, None, now, out);
+        }
+        is_new
+    }
+}
+
+/// Proposes a change. Raft allows one at a time, so a rejected change is retried on a later tick.
+fn propose(id: PartitionId, pipeline: &mut ProposalPipeline, change: MemberChange) {
+    if pipeline.group_mut().change(change).is_none() {
+        return;
+    }
+    match change {
+        MemberChange::AddLearner(new) => {
+            log::info!(target: "raft", "partition {id}: replica {new} added as a learner");
+        }
+        MemberChange::Replace { old, new } => {
+            log::info!(target: "raft", "partition {id}: replica {new} replaces {old}");
+        }
+        MemberChange::Promote(_) | MemberChange::Remove(_) => {}
+    }
+}

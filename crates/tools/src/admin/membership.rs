@@ -1,0 +1,432 @@
+//! The commands that change the cluster map: `decommission`, `drain`, `undrain`, `moves` and `apply`.
+//!
+//! Each sends a list of edits with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and
+//! carries them out by itself, so interrupting the tool stops only its wait.
+
+use super::{Cluster, Node, call, show, unexpected_reply};
+use clap::Subcommand;
+use indicatif::{HumanBytes, HumanDuration};
+use quorate_base::ids::NodeId;
+use quorate_base::size::Size;
+use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::map::{ClusterMap, MemberState, planner};
+use quorate_config::{Config, Service};
+use quorate_console::health::numbered;
+use quorate_resp::Value;
+use serde_json::Value as Json;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The interval at which a waiting command reads the cluster's status.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The shortest interval between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time within which a drained node must have given up its leaders.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The number of replicas per node below which a placement counts as coarse. One replica more or
+/// less then changes a node's share by more than a quarter.
+const REPLICAS_PER_NODE_MIN: usize = 4;
+
+/// The subcommands of `admin moves`.
+#[derive(Debug, Subcommand)]
+pub(super) enum MovesCommand {
+    /// Start no further moves; those in progress finish
+    Pause,
+    /// Start moves again
+    Resume,
+    /// Pause, abandon the copies in progress, and cancel all decommissions
+    Cancel,
+    /// Set the maximum rate at which a node copies data to one other node
+    Rate {
+        /// Bytes per second, such as 64MiB
+        #[arg(value_parser = parse_rate)]
+        size: u64,
+    },
+    /// Wait until all nodes have joined or left, and all replicas and leaders are in place
+    Wait,
+}
+
+fn parse_rate(text: &str) -> Result<u64, String> {
+    match Size::parse(text) {
+        Some(Size::Bytes(bytes)) => Ok(bytes),
+        _ => Err("expected a size, such as 64MiB".into()),
+    }
+}
+
+/// Returns the cluster map in a node's status.
+pub(super) fn map_of(status: &Json) -> Option<ClusterMap> {
+    ClusterMap::parse(status["map"].to_string().as_bytes())
+}
+
+impl Cluster {
+    /// Returns the latest map that any node has reported.
+    pub(super) fn map(&self) -> Option<ClusterMap> {
+        let statuses = self.nodes.iter().filter_map(|node| node.status.as_ref());
+        // A node that is not formed reports only the map that its own file implies.
+        let rank = |status: &&Json| (status["formed"] == true, status["map"]["revision"].as_u64());
+        map_of(statuses.max_by_key(rank)?)
+    }
+
+    fn required_map(&self) -> Result<ClusterMap, String> {
+        self.map().ok_or_else(|| "no node reports a cluster map: check `admin status`".to_owned())
+    }
+
+    /// Sends edits to the first node that can store them, and returns the resulting map.
+    fn edit(&self, edits: &[MapEdit], is_dry_run: bool) -> Result<ClusterMap, String> {
+        let edits = serde_json::to_string(edits).map_err(|error| error.to_string())?;
+        let args = ["CLUSTER", "RECONFIGURE", &edits, "DRYRUN"];
+        let args = &args[..3 + usize::from(is_dry_run)];
+        let mut nodes: Vec<&Node> =
+            self.nodes.iter().filter(|node| node.status.is_some()).collect();
+        // A node that is cut off would judge the quorums wrongly.
+        nodes.sort_by_key(|node| {
+            node.status.as_ref().is_none_or(|status| status["health"] != "ready")
+        });
+        let mut problem = "no node is reachable".to_owned();
+        for node in nodes {
+            problem = match node.link().and_then(|mut link| call(&mut link, args)) {
+                Ok(Value::Bulk(map)) => {
+                    return ClusterMap::parse(&map).ok_or("invalid cluster map".into());
+                }
+                Ok(Value::Error(error)) if error.starts_with("ERR ") => {
+                    return Err(error[4..].into());
+                }
+                Ok(other) => format!("node {}: {}", node.id, unexpected_reply(&other)),
+                Err(error) => format!("node {}: {error}", node.id),
+            };
+        }
+        Err(problem)
+    }
+
+    /// Reads the status until `is_done` holds for a map of at least this revision, and prints the
+    /// progress meanwhile.
+    fn wait(
+        &mut self,
+        revision: u64,
+        mut is_done: impl FnMut(&Cluster, &ClusterMap) -> Result<bool, String>,
+    ) -> Result<(), String> {
+        let (mut printed, mut printed_at) = (String::new(), None::<Instant>);
+        loop {
+            self.follow_map();
+            let map = self.required_map()?;
+            if map.revision >= revision && is_done(self, &map)? {
+                return Ok(());
+            }
+            let progress = summary(&map).join("\n");
+            let is_due = printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL);
+            if is_due && progress != printed && !progress.is_empty() {
+                show(&progress)?;
+                (printed, printed_at) = (progress, Some(Instant::now()));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+            self.refresh_statuses();
+        }
+    }
+}
+
+/// Runs `admin decommission`.
+pub(super) fn decommission(mut cluster: Cluster, nodes: &[u16], waits: bool) -> Result<(), String> {
+    let edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
+    let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
+    if !waits {
+        return show(&format!("decommissioning {named}: `admin status` shows the progress"));
+    }
+    cluster.wait(map.revision, |_, map| {
+        let mut remaining =
+            nodes.iter().filter_map(|node| map.members.get(&NodeId(*node))).peekable();
+        let is_done = remaining.peek().is_none();
+        match remaining.find(|member| member.state != MemberState::Leaving) {
+            Some(member) => {
+                Err(format!("the decommission of node {} was cancelled", member.node.id))
+            }
+            None => Ok(is_done),
+        }
+    })?;
+    show(&format!("removed {named}: update the configuration file, and delete the old data"))
+}
+
+/// Runs `admin drain`.
+pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), String> {
+    if !force {
+        check_rebuilding(&cluster, NodeId(node))?;
+    }
+    let map = cluster.edit(&[MapEdit::Drain { node: NodeId(node), force }], false)?;
+    let begun = Instant::now();
+    cluster.wait(map.revision, |cluster, map| {
+        let shared = map.placement.partitions().filter(|id| map.placement.is_replicated(*id));
+        let led = shared.filter(|id| cluster.leader(id.0) == Some(node)).count();
+        match led > 0 && begun.elapsed() > DRAIN_TIMEOUT {
+            true => Err(format!("node {node} still leads {led} partitions: check `admin status`")),
+            false => Ok(led == 0),
+        }
+    })?;
+    show(&format!("node {node} is drained; `admin undrain {node}` returns it to service"))
+}
+
+/// Refuses to drain a node whose partitions need it because other replicas are still being rebuilt.
+/// The cluster's own check knows only which nodes are reachable.
+fn check_rebuilding(cluster: &Cluster, node: NodeId) -> Result<(), String> {
+    let placement = cluster.required_map()?.placement;
+    for partition in placement.held_by(node) {
+        let voters = placement.replicas(partition);
+        let is_rebuilding = |other: &&Node| {
+            let replicas = other.status.iter().filter_map(|status| status["replicas"].as_array());
+            replicas.flatten().any(|one| one["id"] == partition.0 && one["rebuilding"] == true)
+        };
+        let others = cluster.nodes.iter().filter(|one| one.id != node.0);
+        let others = others.filter(|one| voters.contains(&NodeId(one.id)));
+        let rebuilding: Vec<u16> = others.clone().filter(is_rebuilding).map(|one| one.id).collect();
+        let running = others.filter(|one| one.status.is_some()).count();
+        if !rebuilding.is_empty() && 2 * (running - rebuilding.len()) <= voters.len() {
+            return Err(format!(
+                "partition {partition} is still being rebuilt on {}: wait until `admin status` is \
+                 healthy, or pass --force",
+                numbered("node", rebuilding)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Runs `admin undrain`.
+pub(super) fn undrain(cluster: &Cluster, node: u16) -> Result<(), String> {
+    cluster.edit(&[MapEdit::Undrain(NodeId(node))], false)?;
+    show(&format!("node {node} is in service"))
+}
+
+/// Runs `admin moves`.
+pub(super) fn moves(mut cluster: Cluster, command: &MovesCommand) -> Result<(), String> {
+    let (edit, done) = match *command {
+        MovesCommand::Pause => (MapEdit::Pause(true), "moves are paused".to_owned()),
+        MovesCommand::Resume => (MapEdit::Pause(false), "moves are resumed".to_owned()),
+        MovesCommand::Cancel => (
+            MapEdit::Cancel,
+            "moves are cancelled, and paused until `admin moves resume`".to_owned(),
+        ),
+        MovesCommand::Rate { size } => (
+            MapEdit::SetRate(size),
+            format!("a node sends at most {}/s to each other", HumanBytes(size)),
+        ),
+        MovesCommand::Wait => {
+            cluster.wait(0, |cluster, map| Ok(is_settled(cluster, map)))?;
+            return show("all replicas and leaders are in place");
+        }
+    };
+    cluster.edit(&[edit], false)?;
+    show(&done)
+}
+
+/// Returns whether no node is joining or leaving, no move remains, and each partition is led by the
+/// node that a balanced placement prefers.
+fn is_settled(cluster: &Cluster, map: &ClusterMap) -> bool {
+    let planned = planner::complete(map).placement;
+    let is_placed = |(id, assignment): (_, &quorate_cluster::placement::Assignment)| {
+        assignment.moving.is_none()
+            && assignment.replicas == planned.replicas(id)
+            && cluster.leader(id.0) == Some(assignment.replicas[0].0)
+    };
+    let mut states = map.members.values().map(|member| member.state);
+    !states.any(|state| matches!(state, MemberState::Joining | MemberState::Leaving))
+        && map.placement.iter().all(is_placed)
+}
+
+/// Runs `admin apply`: makes the cluster match a configuration file.
+pub(super) fn apply(
+    cluster: &Cluster,
+    config: &Config,
+    is_dry_run: bool,
+    force: bool,
+) -> Result<(), String> {
+    let map = cluster.required_map()?;
+    check_shared_settings(cluster, config)?;
+    let (edits, mut lines) = differences(&map, config);
+    // The default of `replicas` depends on the number of nodes, so this can happen by accident.
+    let lowers_replicas = |edit: &MapEdit| matches!(edit, MapEdit::SetReplicas(class, count) if *count < map.classes[*class].replicas);
+    if !is_dry_run && !force && edits.iter().any(lowers_replicas) {
+        show(&lines.join("\n"))?;
+        return Err("nothing was changed: pass --force to lower the number of replicas".into());
+    }
+    if !edits.is_empty() {
+        let mut next = cluster.edit(&edits, is_dry_run)?;
+        let joining: Vec<u16> = nodes_in(&next, MemberState::Joining).collect();
+        for member in next.members.values_mut().filter(|one| one.state == MemberState::Joining) {
+            member.state = MemberState::Active;
+        }
+        lines.extend(remaining_moves(&next));
+        lines.push(match (is_dry_run, joining.is_empty()) {
+            (true, _) => "nothing was changed, because of --dry-run".into(),
+            (false, true) => "applied: `admin moves wait` waits for the moves".into(),
+            (false, false) => {
+                format!("applied: start {} with this file and --join", numbered("node", joining))
+            }
+        });
+    } else if lines.is_empty() {
+        lines.push("the cluster matches the file".into());
+    }
+    show(&lines.join("\n"))
+}
+
+/// Refuses a file that differs in a setting which cannot change while the cluster serves.
+fn check_shared_settings(cluster: &Cluster, config: &Config) -> Result<(), String> {
+    let Some(status) = cluster.nodes.iter().find_map(|node| node.status.as_ref()) else {
+        return Ok(());
+    };
+    let running: BTreeMap<String, String> = status["shared_settings"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|pair| Some((pair[0].as_str()?.to_owned(), pair[1].as_str()?.to_owned())))
+        .collect();
+    for (field, value) in config.shared_settings() {
+        let Some(old) = running.get(&field).filter(|old| **old != value) else { continue };
+        let restore = "make a backup, and restore it into a new cluster";
+        let remedy = match field.split(" of ").next().unwrap_or_default() {
+            "storage class" => format!(
+                "tables with equal settings share their partitions, and can change only together. \
+                 Change all of them, or {restore}"
+            ),
+            "durability" if old == "none" || value == "none" => restore.to_owned(),
+            "durability" | "read" | "write" | "replication.election_timeout" => {
+                "stop all nodes, and start them with this file".to_owned()
+            }
+            _ => restore.to_owned(),
+        };
+        return Err(format!(
+            "{field} cannot change from {old} to {value} while the cluster serves: {remedy}"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the edits that make a map match a configuration, and a description of each difference.
+fn differences(map: &ClusterMap, config: &Config) -> (Vec<MapEdit>, Vec<String>) {
+    let (mut edits, mut lines) = (Vec::new(), Vec::new());
+    let mut add = |edit: Option<MapEdit>, line: String| {
+        edits.extend(edit);
+        lines.push(line);
+    };
+    for node in config.nodes() {
+        let id = node.id;
+        let Some(member) = map.members.get(&id) else {
+            add(
+                Some(MapEdit::Join(node.clone())),
+                format!("add node {id} at {}", node.address(Service::Peer)),
+            );
+            continue;
+        };
+        if member.state == MemberState::Leaving {
+            add(
+                Some(MapEdit::Undrain(id)),
+                format!("keep node {id}, which is being decommissioned"),
+            );
+        }
+        if member.node.zone != node.zone {
+            let zone = node.zone.as_deref().unwrap_or("none");
+            add(
+                Some(MapEdit::SetZone(id, node.zone.clone())),
+                format!("set the zone of node {id} to {zone}"),
+            );
+        }
+        if !member.node.has_addresses_of(node) {
+            add(
+                None,
+                format!("node {id} has other addresses: restart it with this file to change them"),
+            );
+        }
+    }
+    for (id, member) in map.members.iter().filter(|(id, _)| config.node(**id).is_none()) {
+        if member.state != MemberState::Leaving {
+            add(Some(MapEdit::Decommission(*id)), format!("decommission node {id}"));
+        }
+    }
+    for (index, (class, policy)) in config.classes().iter().zip(&map.classes).enumerate() {
+        if class.is_movable() && class.replicas != policy.replicas {
+            let tables =
+                config.tables().iter().filter(|table| config.class_of_table(table.index) == index);
+            let tables = numbered("table", tables.map(|table| table.index.index() as u16));
+            let line = format!(
+                "change the replicas of {tables} from {} to {}",
+                policy.replicas, class.replicas
+            );
+            add(Some(MapEdit::SetReplicas(index, class.replicas)), line);
+        }
+    }
+    let (rate, rebuild_after) = (config.moves.rate, config.moves.rebuild_after);
+    if rate != map.moves.rate {
+        add(Some(MapEdit::SetRate(rate)), format!("set moves.rate to {}/s", HumanBytes(rate)));
+    }
+    if rebuild_after != Duration::from_millis(map.moves.rebuild_after_ms) {
+        let edit = MapEdit::SetRebuildAfter(rebuild_after.as_millis() as u64);
+        add(Some(edit), format!("set moves.rebuild_after to {} s", rebuild_after.as_secs()));
+    }
+    (edits, lines)
+}
+
+fn nodes_in(map: &ClusterMap, state: MemberState) -> impl Iterator<Item = u16> {
+    map.members.values().filter(move |member| member.state == state).map(|member| member.node.id.0)
+}
+
+/// Returns the lines of `admin status` about nodes that are not simply active, and about moves.
+pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (state, label) in [
+        (MemberState::Joining, "Joining"),
+        (MemberState::Drained, "Drained"),
+        (MemberState::Leaving, "Decommissioning"),
+    ] {
+        let nodes: Vec<u16> = nodes_in(map, state).collect();
+        lines.extend((!nodes.is_empty()).then(|| format!("{label}: {}.", numbered("node", nodes))));
+    }
+    let dead: Vec<u16> =
+        map.members.values().filter(|one| one.is_dead).map(|one| one.node.id.0).collect();
+    lines.extend((!dead.is_empty()).then(|| format!("Dead: {}.", numbered("node", dead))));
+    lines.extend(remaining_moves(map));
+    let planned = planner::complete(map);
+    let is_stuck = |(node, member): &(&NodeId, &quorate_cluster::map::Member)| {
+        !member.may_hold() && planned.placement.held_by(**node).next().is_some()
+    };
+    let stuck: Vec<u16> = map.members.iter().filter(is_stuck).map(|(node, _)| node.0).collect();
+    if !stuck.is_empty() {
+        lines.push(format!(
+            "Some replicas of {} have nowhere to go: add or replace a node.",
+            numbered("node", stuck)
+        ));
+    }
+    if map.moves.is_paused {
+        lines.push("Moves are paused until `admin moves resume`.".into());
+    }
+    let replicas = map.partitions_per_class() * usize::from(map.class_of(map.catalog).replicas);
+    let nodes = map.members.values().filter(|member| member.may_hold()).count().max(1);
+    if replicas < REPLICAS_PER_NODE_MIN * nodes && !replicas.is_multiple_of(nodes) && nodes > 3 {
+        lines.push(format!(
+            "{} partitions spread unevenly over {nodes} nodes: restore a backup into a cluster with more.",
+            map.partitions_per_class()
+        ));
+    }
+    lines
+}
+
+/// Describes the moves in progress and in the plan, if there are any.
+fn remaining_moves(map: &ClusterMap) -> Option<String> {
+    let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
+    let planned = planner::plan(map).into_iter().map(|step| (step.partition, step.to));
+    let (mut count, mut incoming) = (0, BTreeMap::<NodeId, u64>::new());
+    for (partition, to) in moving.chain(planned) {
+        count += 1;
+        if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
+            let bytes = incoming.entry(to).or_default();
+            *bytes = bytes.saturating_add(assignment.bytes);
+        }
+    }
+    let bytes = incoming.values().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
+    // The nodes receive in parallel, so the one with the most data determines the time.
+    let seconds = incoming.values().max().map_or(0, |bytes| bytes.div_ceil(map.moves.rate));
+    let time = HumanDuration(Duration::from_secs(seconds.max(1)));
+    (count > 0).then(|| match bytes {
+        0 => format!("Moves left: {count}."),
+        _ => format!("Moves left: {count}, with {}; about {time}.", HumanBytes(bytes)),
+    })
+}

@@ -1,0 +1,366 @@
+//! The MapStore: a node's copy of the cluster map.
+//!
+//! It exchanges revisions with the other nodes. It persists each new one, and only then passes it to
+//! the node's other actors. [`changes`] creates new revisions, and [`joins`] admits nodes.
+
+mod changes;
+mod joins;
+
+use self::changes::Changes;
+use super::env::NodeEnv;
+use super::maps;
+use super::thread::Thread;
+use crate::actors::messages::bucket::{DisconnectClients, ReportLeaders};
+use crate::actors::messages::coordinator::ForStartup;
+use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed};
+use crate::actors::router::Router;
+use crate::net::credentials::LatestCredentials;
+use actix::fut::{ActorFutureExt, WrapFuture};
+use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
+use futures::future::join_all;
+use quorate_base::ids::{ClusterId, NodeId};
+use quorate_cluster::map::controller::{Controller, NodeReport};
+use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
+use quorate_commands::node_query::ShutdownMode;
+use quorate_config::{Config, Node};
+use quorate_wire::Packet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The interval between two rounds while no move is in progress.
+const IDLE_ROUND: Duration = Duration::from_secs(1);
+
+/// How long a drained or vacated node keeps its clients, so that the Sentinels can redirect them.
+const REDIRECT_TIME: Duration = Duration::from_secs(1);
+
+/// The fixed parts of a MapStore.
+#[derive(Debug)]
+pub struct MapStoreSetup {
+    /// The node's configuration.
+    pub config: Arc<Config>,
+    /// The node's own entry.
+    pub own: Node,
+    /// The node's clocks and hooks.
+    pub env: NodeEnv,
+    /// The thread on which file I/O runs.
+    pub disk: Thread,
+    /// The credentials with which the node announces a new address.
+    pub credentials: LatestCredentials,
+    /// The channel that stops the process.
+    pub shutdown: mpsc::Sender<ShutdownMode>,
+}
+
+/// The actor that keeps a node's cluster map up to date.
+pub struct MapStore {
+    setup: MapStoreSetup,
+    router: Option<Arc<Router>>,
+    /// The latest revision known to this node.
+    known: Arc<ClusterMap>,
+    /// Whether `known` is a map of the cluster. A node with a new data directory has only a guess.
+    is_confirmed: bool,
+    /// The revision on disk, or 0 if there is none.
+    stored: u64,
+    /// The revision that the other actors have received, or 0 if they have only their initial map.
+    published: u64,
+    is_storing: bool,
+    /// The revision that each other node has last announced.
+    announced: BTreeMap<NodeId, u64>,
+    /// The latest revision at the first read of the catalog.
+    first_read: Option<u64>,
+    /// Whether `published` has been found to include every revision from before this process.
+    is_current: bool,
+    /// The cluster's id, once it is settled.
+    cluster_id: Option<ClusterId>,
+    is_formed: bool,
+    /// Whether any peer has been connected since this process started.
+    has_linked: bool,
+    controller: Controller,
+    changes: Changes,
+    /// The nodes whose polls are being answered.
+    polling: BTreeSet<NodeId>,
+    /// The number of times that the node has announced its addresses.
+    announcements: usize,
+    timer: Option<SpawnHandle>,
+}
+
+/// Provides the router at startup.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Wire(pub Arc<Router>);
+
+impl MapStore {
+    /// Creates the actor with the map that the node starts with. `cluster_id` is set if the data
+    /// directory belongs to a formed cluster, and `is_stored` if the map is on disk.
+    pub fn new(
+        setup: MapStoreSetup,
+        map: Arc<ClusterMap>,
+        cluster_id: Option<ClusterId>,
+        is_stored: bool,
+    ) -> MapStore {
+        let mut controller = Controller::default();
+        controller.set_reachable(setup.own.id, true);
+        MapStore {
+            is_confirmed: cluster_id.is_some() && maps::is_stored(&setup.config),
+            stored: if is_stored && cluster_id.is_some() { map.revision } else { 0 },
+            setup,
+            router: None,
+            known: map,
+            published: 0,
+            is_storing: false,
+            announced: BTreeMap::new(),
+            first_read: None,
+            is_current: false,
+            cluster_id,
+            is_formed: false,
+            has_linked: false,
+            controller,
+            changes: Changes::default(),
+            polling: BTreeSet::new(),
+            announcements: 0,
+            timer: None,
+        }
+    }
+
+    fn own(&self) -> NodeId {
+        self.setup.own.id
+    }
+
+    /// Returns the revision that this node reports to its peers.
+    fn revision(&self) -> u64 {
+        if self.is_confirmed { self.known.revision } else { 0 }
+    }
+
+    fn send(&self, node: NodeId, message: MapMessage) {
+        if let Some(router) = self.router.as_ref().filter(|_| maps::is_stored(&self.setup.config)) {
+            router.send_to_link(node, Packet::Map(message));
+        }
+    }
+
+    fn broadcast(&self, message: &MapMessage) {
+        let others = self.known.members.keys().filter(|node| **node != self.own());
+        others.for_each(|node| self.send(*node, message.clone()));
+    }
+
+    /// Adopts a map if it is newer than the known one.
+    fn adopt(&mut self, map: ClusterMap, ctx: &mut Context<Self>) {
+        if map.revision <= self.revision() {
+            return;
+        }
+        if map.removed.contains(&self.own()) {
+            return self.leave(ctx);
+        }
+        if !map.members.contains_key(&self.own()) || !map.has_layout_of(&self.known) {
+            return log::warn!(target: "map", "ignoring revision {}, which does not fit this node", map.revision);
+        }
+        (self.known, self.is_confirmed) = (Arc::new(map), true);
+        self.broadcast(&MapMessage::Has(self.revision()));
+        self.install(ctx);
+    }
+
+    /// Persists the latest revision, and then publishes it.
+    fn install(&mut self, ctx: &mut Context<Self>) {
+        if self.is_storing || self.published >= self.revision() {
+            return;
+        }
+        let map = self.known.clone();
+        if self.stored == map.revision {
+            return self.publish(&map, ctx);
+        }
+        self.is_storing = true;
+        let (dir, copy) = (self.setup.config.data_dir(self.own()), map.clone());
+        let written = self.setup.disk.run(move || maps::write(&dir, &copy));
+        ctx.spawn(written.into_actor(self).map(move |written, store, ctx| {
+            store.is_storing = false;
+            if let Err(error) = written {
+                return log::warn!(target: "map", "{error}; trying again");
+            }
+            store.stored = map.revision;
+            store.publish(&map, ctx);
+            store.install(ctx);
+        }));
+    }
+
+    fn publish(&mut self, map: &Arc<ClusterMap>, ctx: &mut Context<Self>) {
+        let Some(router) = self.router.clone() else { return };
+        let (earlier, own) = (router.map(), self.own());
+        let is_fixed = |id: &_| !map.class_of(*id).is_movable;
+        let mut fixed = map.placement.partitions().filter(is_fixed);
+        if fixed.any(|id| map.placement.replicas(id) != earlier.placement.replicas(id)) {
+            // These partitions are created only at startup.
+            return (self.setup.env.stop)(
+                "the cluster places its eventual or in-memory tables on other nodes than the \
+                 configuration file implies, and this node has stored its map: restart this node",
+            );
+        }
+        self.published = map.revision;
+        changes::log_differences(&earlier, map);
+        router.set_map(map, maps::configure(&self.setup.config, own, map));
+        let is_drained = |map: &ClusterMap| map.members[&own].state == MemberState::Drained;
+        if is_drained(map) && !is_drained(&earlier) {
+            ctx.run_later(REDIRECT_TIME, move |_, _| {
+                router.buckets.iter().for_each(|bucket| bucket.do_send(DisconnectClients));
+            });
+        }
+        if map.is_vacated(own) {
+            ctx.run_later(REDIRECT_TIME, |store, _| store.exit_if_vacated());
+        }
+        self.schedule(Duration::ZERO, ctx);
+    }
+
+    /// Tells the Coordinator once the map is current. Either the catalog or all members can prove that.
+    fn check_current(&mut self) {
+        let Some(router) = self.router.as_ref().filter(|_| !self.is_current) else { return };
+        let is_published =
+            |revision: Option<&u64>| revision.is_some_and(|one| *one <= self.published);
+        let mut others = self.known.members.keys().filter(|node| **node != router.node);
+        self.is_current = self.published == self.known.revision
+            && (is_published(self.first_read.as_ref())
+                || others.all(|node| is_published(self.announced.get(node))));
+        if self.is_current {
+            router.first_coordinator().do_send(ForStartup::MapIsCurrent);
+        }
+    }
+
+    fn exit_if_vacated(&self) {
+        if self.known.is_vacated(self.own()) {
+            log::warn!(target: "map", "this node has been decommissioned, and is shutting down");
+            // The send fails only if the process is already stopping.
+            let _ = self.setup.shutdown.try_send(ShutdownMode::HandOver);
+        }
+    }
+
+    /// Marks the data directory and stops the node, because it is no longer a member.
+    fn leave(&mut self, ctx: &mut Context<Self>) {
+        let dir = self.setup.config.data_dir(self.own());
+        let advice = maps::removal_advice(self.own(), &dir);
+        let marked = self.setup.disk.run(move || maps::mark_removed(&dir));
+        // If the marker cannot be written, the peers refuse the node again at its next start.
+        ctx.spawn(marked.into_actor(self).map(move |_, store, _| {
+            match store.has_linked && store.known.is_vacated(store.own()) {
+                true => store.exit_if_vacated(),
+                false => (store.setup.env.stop)(&advice),
+            }
+        }));
+    }
+
+    /// Replaces the timer of the next round.
+    fn schedule(&mut self, delay: Duration, ctx: &mut Context<Self>) {
+        let timer = ctx.run_later(delay, |store, ctx| {
+            store.timer = None;
+            store.schedule(IDLE_ROUND, ctx);
+            store.install(ctx);
+            store.check_current();
+            store.announce_addresses(ctx);
+            store.control(ctx);
+        });
+        self.timer.replace(timer).into_iter().for_each(|earlier| _ = ctx.cancel_future(earlier));
+    }
+
+    /// Requests the reports of all nodes, including this one.
+    fn poll(&mut self, ctx: &mut Context<Self>) {
+        self.broadcast(&MapMessage::Poll);
+        self.report_to(self.own(), ctx);
+    }
+
+    fn report_to(&mut self, node: NodeId, ctx: &mut Context<Self>) {
+        let Some(router) = self.router.as_ref().filter(|_| self.is_formed) else { return };
+        // A busy Bucket must not cause requests to pile up.
+        if !self.polling.insert(node) {
+            return;
+        }
+        let mut report = NodeReport { revision: self.published, ..NodeReport::default() };
+        let parts =
+            join_all(router.buckets.iter().map(|bucket| bucket.send(ReportLeaders(router.node))));
+        ctx.spawn(parts.into_actor(self).map(move |parts, store, _| {
+            store.polling.remove(&node);
+            for part in parts.into_iter().flatten() {
+                report.capacity = part.capacity;
+                report.led.extend(part.led);
+                report.viable.extend(part.viable);
+            }
+            match node == store.own() {
+                true => store.controller.on_report(node, report),
+                false => store.send(node, MapMessage::Report(report)),
+            }
+        }));
+    }
+}
+
+impl Actor for MapStore {
+    type Context = Context<Self>;
+}
+
+impl Handler<Wire> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, Wire(router): Wire, ctx: &mut Context<Self>) {
+        self.router = Some(router);
+        self.schedule(Duration::ZERO, ctx);
+    }
+}
+
+impl Handler<Formed> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, Formed(cluster_id): Formed, ctx: &mut Context<Self>) {
+        (self.cluster_id, self.is_formed) = (cluster_id, true);
+        // Only a founding node can form without a map from its peers.
+        if !self.is_confirmed && maps::is_stored(&self.setup.config) {
+            self.adopt(ClusterMap::clone(&self.known), ctx);
+        }
+        self.schedule(Duration::ZERO, ctx);
+    }
+}
+
+impl Handler<Reachable> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, Reachable(node, is_reachable): Reachable, ctx: &mut Context<Self>) {
+        self.controller.set_reachable(node, is_reachable);
+        if is_reachable {
+            self.has_linked = true;
+            self.send(node, MapMessage::Has(self.revision()));
+        }
+        // The node may have stored a revision that it could not announce.
+        self.changes.may_be_behind |= !is_reachable;
+        self.schedule(Duration::ZERO, ctx);
+    }
+}
+
+impl Handler<MapReceived> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, MapReceived(node, message): MapReceived, ctx: &mut Context<Self>) {
+        if let MapMessage::Has(revision) = message {
+            self.announced.insert(node, revision);
+            self.check_current();
+        }
+        match message {
+            MapMessage::Has(revision) if revision < self.revision() => {
+                self.send(node, MapMessage::Map(self.known.text()));
+            }
+            MapMessage::Has(revision) if revision > self.revision() => {
+                self.send(node, MapMessage::Has(self.revision()));
+            }
+            MapMessage::Has(_) => {}
+            MapMessage::Map(text) => match ClusterMap::parse(text.as_bytes()) {
+                Some(map) => self.adopt(map, ctx),
+                None => log::warn!(target: "map", "node {node} sent an invalid cluster map"),
+            },
+            MapMessage::Poll => self.report_to(node, ctx),
+            MapMessage::Report(report) => self.controller.on_report(node, report),
+        }
+    }
+}
+
+impl Handler<Removed> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, Removed(cluster): Removed, ctx: &mut Context<Self>) {
+        if self.cluster_id.is_none() || self.cluster_id == cluster.settled() {
+            self.leave(ctx);
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! New revisions of the map: the edits of operators and joining nodes, and the controller's steps.
+//!
+//! A node writes one revision at a time, with a compare-and-swap. After a conflict, it applies the
+//! edit again to the revision that won.
+
+use super::MapStore;
+use crate::actors::catalog::query_catalog;
+use crate::actors::maps;
+use crate::actors::messages::map_store::{Edit, EditError};
+use actix::fut::{ActorFutureExt, WrapFuture};
+use actix::{AsyncContext, Context, Handler};
+use quorate_base::ids::Term;
+use quorate_cluster::map::controller::Action;
+use quorate_cluster::map::edit::{self, MapEdit};
+use quorate_cluster::map::{ClusterMap, MemberState};
+use quorate_commands::catalog::CatalogQuery;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The interval between two rounds while moves are in progress, and between two attempts to write.
+const BUSY_ROUND: Duration = Duration::from_millis(50);
+
+/// How long an edit that depends on the sizes of the partitions waits for the nodes' reports.
+const POLL_TIME: Duration = Duration::from_millis(200);
+
+/// The time after which an edit is no longer retried.
+const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum number of waiting edits.
+const WAITING_MAX: usize = 64;
+
+const NOT_FORMED: &str = "LOADING the cluster is not formed yet";
+const BUSY: &str = "TRYAGAIN too many changes of the cluster map are waiting";
+const NOT_CHANGED: &str =
+    "CLUSTERDOWN the partition that stores the cluster map is unavailable: nothing was changed";
+const IN_DOUBT: &str = "UNKNOWN a node was lost during the change: it may have been applied";
+const NO_MAP: &str = "no table is durable, so the cluster stores no map: edit the configuration \
+     file, and restart all nodes";
+const ONE_PROCESS: &str = "all nodes of a local cluster share one process, so none can leave: run \
+     the nodes with --role node";
+
+/// A node's pending changes of the map.
+#[derive(Default)]
+pub(super) struct Changes {
+    waiting: VecDeque<PendingEdit>,
+    /// Whether a request to the catalog is in flight.
+    is_busy: bool,
+    /// Whether the catalog may hold a revision that no reachable node knows.
+    pub(super) may_be_behind: bool,
+    /// The catalog's term in the last round in which this node was the controller.
+    term: Option<Term>,
+}
+
+struct PendingEdit {
+    request: Edit,
+    not_before: Instant,
+    until: Instant,
+    is_in_doubt: bool,
+}
+
+impl Changes {
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && !self.is_busy
+    }
+}
+
+impl MapStore {
+    /// Starts the next edit. If there is none, takes the controller's next step if this node leads
+    /// the catalog.
+    pub(super) fn control(&mut self, ctx: &mut Context<Self>) {
+        let Some(router) = self.router.clone().filter(|_| self.is_formed) else { return };
+        if self.changes.is_busy || !self.is_confirmed || self.start_edit(ctx) {
+            return;
+        }
+        let leader = router.topology.leader_and_term(self.known.catalog);
+        let term = leader.filter(|(node, _)| *node == router.node).map(|(_, term)| term);
+        self.changes.may_be_behind |= std::mem::replace(&mut self.changes.term, term) != term;
+        if term.is_none() {
+            // The catalog stands in for the members that have not announced their revision.
+            if !self.is_current && self.first_read.is_none() && leader.is_some() {
+                self.read(ctx);
+            }
+            return self.controller.stand_by();
+        }
+        if self.changes.may_be_behind {
+            return self.read(ctx);
+        }
+        match self.controller.step(&self.known, (self.setup.env.clock)().mono) {
+            Action::Propose(map) => self.write(*map, None, ctx),
+            Action::Poll => {
+                self.poll(ctx);
+                self.schedule(BUSY_ROUND, ctx);
+            }
+            Action::Watch => self.poll(ctx),
+            Action::Wait => {}
+        }
+    }
+
+    /// Answers waiting edits until one needs a write or must wait. Returns whether one does.
+    fn start_edit(&mut self, ctx: &mut Context<Self>) -> bool {
+        while let Some(pending) = self.changes.waiting.pop_front() {
+            let now = Instant::now();
+            if now < pending.not_before {
+                self.schedule(pending.not_before - now, ctx);
+                self.changes.waiting.push_front(pending);
+                return true;
+            }
+            let mut map = ClusterMap::clone(&self.known);
+            self.controller.measure(&mut map);
+            let outcome =
+                match edit::apply(&map, &pending.request.edits, self.controller.reachable()) {
+                    Err(reason) => Err(EditError::Refused(reason)),
+                    Ok(next) if next.revision == map.revision => Ok(self.known.clone()),
+                    Ok(next) if pending.request.is_dry_run => Ok(Arc::new(next)),
+                    Ok(_) if now >= pending.until => {
+                        Err(EditError::Unavailable(if pending.is_in_doubt {
+                            IN_DOUBT
+                        } else {
+                            NOT_CHANGED
+                        }))
+                    }
+                    Ok(next) => {
+                        self.write(next, Some(pending), ctx);
+                        return true;
+                    }
+                };
+            // The requester may have gone.
+            let _ = pending.request.reply.send(outcome);
+        }
+        false
+    }
+
+    fn read(&mut self, ctx: &mut Context<Self>) {
+        let Some(router) = &self.router else { return };
+        (self.changes.is_busy, self.changes.may_be_behind) = (true, false);
+        let read = query_catalog(router, CatalogQuery::Map(self.known.revision), ClusterMap::parse);
+        ctx.spawn(read.into_actor(self).map(|read, store, ctx| {
+            store.changes.is_busy = false;
+            store.changes.may_be_behind |= read.is_err();
+            let is_due = read.is_ok() || !store.changes.waiting.is_empty();
+            if let Ok(newer) = read {
+                let latest = newer.as_ref().map_or(store.known.revision, |map| map.revision);
+                store.first_read.get_or_insert(latest);
+                newer.into_iter().for_each(|map| store.adopt(map, ctx));
+            }
+            if is_due {
+                store.schedule(Duration::ZERO, ctx);
+            }
+        }));
+    }
+
+    /// Writes a revision. The edit that made it waits for another attempt, which finds it applied
+    /// unless the write has failed.
+    fn write(&mut self, map: ClusterMap, pending: Option<PendingEdit>, ctx: &mut Context<Self>) {
+        let Some(router) = &self.router else { return };
+        self.changes.is_busy = true;
+        let text = map.text();
+        let query = CatalogQuery::PutMap(map.revision, text.as_bytes());
+        let written = query_catalog(router, query, ClusterMap::parse);
+        ctx.spawn(written.into_actor(self).map(|written, store, ctx| {
+            store.changes.is_busy = false;
+            let is_in_doubt = written.as_ref().is_err_and(|failure| failure.may_have_written);
+            if let Some(mut pending) = pending {
+                pending.is_in_doubt |= is_in_doubt;
+                store.changes.waiting.push_front(pending);
+            }
+            store.schedule(if written.is_ok() { Duration::ZERO } else { BUSY_ROUND }, ctx);
+            written.into_iter().flatten().for_each(|map| store.adopt(map, ctx));
+        }));
+    }
+}
+
+impl Handler<Edit> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, request: Edit, ctx: &mut Context<Self>) {
+        let removes = request.edits.iter().any(|edit| matches!(edit, MapEdit::Decommission(_)));
+        let error = if !maps::is_stored(&self.setup.config) {
+            Some(EditError::Refused(NO_MAP.into()))
+        } else if removes && self.setup.config.is_local {
+            Some(EditError::Refused(ONE_PROCESS.into()))
+        } else if !self.is_formed {
+            Some(EditError::Unavailable(NOT_FORMED))
+        } else {
+            (self.changes.waiting.len() >= WAITING_MAX).then_some(EditError::Unavailable(BUSY))
+        };
+        if let Some(error) = error {
+            return drop(request.reply.send(Err(error)));
+        }
+        let mut not_before = Instant::now();
+        if request.edits.iter().any(MapEdit::needs_plan) {
+            self.poll(ctx);
+            not_before += POLL_TIME;
+        }
+        let until = not_before + EDIT_TIMEOUT;
+        self.changes.waiting.push_back(PendingEdit {
+            request,
+            not_before,
+            until,
+            is_in_doubt: false,
+        });
+        self.control(ctx);
+    }
+}
+
+/// Logs the changes of the members, and the moves that have finished.
+pub(super) fn log_differences(earlier: &ClusterMap, map: &ClusterMap) {
+    for (node, member) in &map.members {
+        let before = earlier.members.get(node);
+        if before.is_none_or(|before| before.state != member.state) {
+            let state = match member.state {
+                MemberState::Joining => "joining",
+                MemberState::Active => "active",
+                MemberState::Drained => "drained",
+                MemberState::Leaving => "being decommissioned",
+            };
+            log::info!(target: "map", "node {node} is {state}");
+        }
+        if before.is_some_and(|before| !before.node.has_addresses_of(&member.node)) {
+            let address = member.node.address(quorate_config::Service::Peer);
+            log::info!(target: "map", "node {node} has new addresses, with its peer port at {address}");
+        }
+        if member.is_dead && before.is_some_and(|before| !before.is_dead) {
+            log::warn!(target: "map", "node {node} counts as dead: nodes with room will rebuild its replicas");
+        }
+    }
+    for node in map.removed.iter().filter(|node| earlier.members.contains_key(node)) {
+        log::info!(target: "map", "node {node} has been removed");
+    }
+    for (id, assignment) in map.placement.iter() {
+        let before = earlier.placement.replicas(id);
+        let is_kept = |node| before.contains(node);
+        if assignment.replicas.len() != before.len() || !assignment.replicas.iter().all(is_kept) {
+            let nodes: Vec<String> = assignment.replicas.iter().map(ToString::to_string).collect();
+            log::info!(target: "map", "partition {id} is now on nodes {}", nodes.join(", "));
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Requests to be listed in the map: those of other nodes, and this node's own after its addresses
+//! have changed.
+
+use super::MapStore;
+use crate::actors::link::{Address, request_join};
+use crate::actors::messages::map_store::{Edit, EditError, JoinRequested};
+use actix::fut::{ActorFutureExt, WrapFuture};
+use actix::{AsyncContext, Context, Handler};
+use quorate_cluster::barrier::{PROTOCOL_VERSION, printable};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::edit::MapEdit;
+use quorate_wire::{JoinRequest, JoinResponse};
+use tokio::sync::oneshot;
+
+impl MapStore {
+    /// Tries to correct this node's entry in the map, if its addresses differ.
+    ///
+    /// Peers connect only to an address that they know, so the catalog may be unreachable. The node
+    /// therefore also asks one of the peers, a different one each time.
+    pub(super) fn announce_addresses(&mut self, ctx: &mut Context<Self>) {
+        let own = self.setup.own.clone();
+        if !self.is_confirmed || self.known.members[&own.id].node.has_addresses_of(&own) {
+            return;
+        }
+        if self.changes.is_idle() {
+            let (edits, reply) = (vec![MapEdit::Relocate(own.clone())], oneshot::channel().0);
+            self.handle(Edit { edits, is_dry_run: false, reply }, ctx);
+        }
+        let reachable = self.controller.reachable();
+        let others = self.known.members.values().filter(|one| !reachable.contains(&one.node.id));
+        let Some(other) = others.cycle().nth(self.announcements % self.known.members.len()) else {
+            return;
+        };
+        self.announcements += 1;
+        let address = Address::of(&other.node, self.setup.credentials.clone());
+        let response = request_join(address, &self.setup.config, own, self.cluster_id);
+        ctx.spawn(response.into_actor(self).map(|response, store, ctx| match response {
+            JoinResponse::Accepted(text) => {
+                ClusterMap::parse(text.as_bytes())
+                    .into_iter()
+                    .for_each(|map| store.adopt(map, ctx));
+            }
+            JoinResponse::Postponed(reason) | JoinResponse::Refused(reason) => {
+                log::debug!(target: "map", "cannot announce this node's addresses: {reason}");
+            }
+        }));
+    }
+
+    /// Checks that a joining node belongs to this cluster, and has the same shared settings.
+    fn check_request(&self, request: &JoinRequest) -> Result<(), String> {
+        let (config, version) = (&self.setup.config, request.version);
+        if version != PROTOCOL_VERSION {
+            return Err(format!(
+                "the cluster uses protocol version {PROTOCOL_VERSION}, not {version}: run the same \
+                 release on all nodes"
+            ));
+        }
+        if request.cluster != config.cluster() {
+            return Err("the cluster has another name: check `cluster` in the configuration".into());
+        }
+        if request.cluster_id.is_some_and(|id| Some(id) != self.cluster_id) {
+            return Err("the data directory belongs to another cluster".into());
+        }
+        for (field, ours) in config.shared_settings() {
+            let theirs = request.settings.iter().find(|(name, _)| *name == field);
+            let theirs = theirs.map_or("", |(_, value)| value);
+            if theirs != ours {
+                return Err(format!(
+                    "cluster.yaml differs in {field}: '{}' on the new node, '{ours}' in the cluster; \
+                     use the cluster's file",
+                    printable(theirs)
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Handler<JoinRequested> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, JoinRequested(request, response): JoinRequested, ctx: &mut Context<Self>) {
+        if let Some(reason) = self.check_request(&request).err().filter(|_| self.is_formed) {
+            return drop(response.send(JoinResponse::Refused(reason)));
+        }
+        let (reply, outcome) = oneshot::channel();
+        self.handle(
+            Edit { edits: vec![MapEdit::Join(request.node)], is_dry_run: false, reply },
+            ctx,
+        );
+        actix_rt::spawn(async move {
+            let Ok(outcome) = outcome.await else { return };
+            // The requester may have gone.
+            let _ = response.send(match outcome {
+                Ok(map) => JoinResponse::Accepted(map.text()),
+                Err(EditError::Refused(reason)) => JoinResponse::Refused(reason),
+                Err(EditError::Unavailable(reason)) => JoinResponse::Postponed(reason.into()),
+            });
+        });
+    }
+}

@@ -1,0 +1,91 @@
+//! The cluster map on one node: its file, the first map that `cluster.yaml` creates, and the
+//! configuration that results from a map.
+
+use quorate_base::error::{Error, Result};
+use quorate_base::ids::{NodeId, PartitionId};
+use quorate_cluster::map::{ClassPolicy, ClusterMap, Member, MovePolicy, planner};
+use quorate_cluster::placement::Placement;
+use quorate_config::{Class, Config, Durability};
+use quorate_wal::directory::MAP;
+use quorate_wal::{Disk, NodeDisk, private};
+use std::path::Path;
+
+/// An empty file that marks the data directory of a removed node. The node does not start while the
+/// file exists.
+const REMOVED: &str = "removed";
+
+/// Returns whether the cluster's nodes persist a map. Without a log, a cluster forms again from its
+/// file after every full restart, so its members cannot change.
+pub fn is_stored(config: &Config) -> bool {
+    config.classes().iter().any(|class| class.durability != Durability::None)
+}
+
+/// Returns the first map of a cluster with this placement.
+pub fn first(config: &Config, placement: Placement) -> ClusterMap {
+    let policy = |class: &Class| ClassPolicy {
+        // Each replica of an eventual table is a class of its own.
+        replicas: if class.is_eventual() { 1 } else { class.replicas },
+        is_movable: class.is_movable(),
+    };
+    let moves = MovePolicy {
+        rate: config.moves.rate,
+        rebuild_after_ms: config.moves.rebuild_after.as_millis() as u64,
+        is_paused: false,
+    };
+    let classes = config.classes().iter().map(policy).collect();
+    ClusterMap::new(config.nodes(), classes, config.catalog(), placement, moves)
+}
+
+/// Returns the balanced placement of a new cluster.
+pub fn new_placement(config: &Config) -> Placement {
+    let replicas = (0..config.groups()).map(|id| config.replicas_of(PartitionId(id)));
+    planner::complete(&first(config, Placement::new(replicas.collect()))).placement
+}
+
+/// Returns the configuration of node `own` under a map. The node's own addresses stay as they are
+/// configured, because it listens on them.
+pub fn configure(config: &Config, own: NodeId, map: &ClusterMap) -> Config {
+    let entry = |member: &Member| match config.node(own).filter(|_| member.node.id == own) {
+        Some(own) => quorate_config::Node { zone: member.node.zone.clone(), ..own.clone() },
+        None => member.node.clone(),
+    };
+    let nodes = map.members.values().map(entry).collect();
+    config.clone().with_map(nodes, map.catalog, |class| map.current_replicas(class))
+}
+
+/// Reads the map in a node's data directory. Returns `None` if there is none.
+///
+/// # Errors
+/// When the file is damaged, or the node has been removed from its cluster.
+pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
+    let dir = config.data_dir(node);
+    if NodeDisk.open(&dir.join(REMOVED)).is_ok() {
+        return Err(Error::Directory(removal_advice(node, &dir)));
+    }
+    private::read_checksummed(&NodeDisk, &dir.join(MAP), ClusterMap::parse)
+}
+
+/// Replaces the map in the data directory `dir`, atomically and durably.
+///
+/// # Errors
+/// Any I/O error.
+pub fn write(dir: &Path, map: &ClusterMap) -> Result<()> {
+    private::write_checksummed(&NodeDisk, &dir.join(MAP), map.text().as_bytes())
+}
+
+/// Records in the data directory `dir` that its node has been removed.
+///
+/// # Errors
+/// Any I/O error.
+pub fn mark_removed(dir: &Path) -> Result<()> {
+    private::replace(&NodeDisk, &dir.join(REMOVED), b"")
+}
+
+/// Returns the message with which a removed node exits.
+pub fn removal_advice(node: NodeId, dir: &Path) -> String {
+    format!(
+        "node {node} has been removed from the cluster; to use this machine again, delete {} and \
+         start a node with a new --id and --join",
+        dir.display()
+    )
+}

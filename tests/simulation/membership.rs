@@ -1,0 +1,185 @@
+//! Changes of a cluster's nodes and replica counts, which `--resize` adds to a run.
+//!
+//! The cluster forms from any subset of the machines. An operator then starts the others with
+//! `--join`, and requests random changes while the faults occur. After the faults, the cluster must
+//! reach its final shape, in which nodes 1 to `shape.nodes` are the only members.
+
+use crate::client::{Checked, Client, Request, ensure, status};
+use crate::machine::Machine;
+use crate::run::Context;
+use crate::scenario::{Shape, pick};
+use fastrand::Rng;
+use quorate_base::ids::NodeId;
+use quorate_cluster::map::edit::MapEdit;
+use serde_json::Value as Json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The time within which a repaired cluster must reach its final shape.
+const SETTLE_MAX: Duration = Duration::from_secs(180);
+
+/// The time after which the operator restarts a node that has not joined, with another address to join
+/// through.
+const JOIN_MAX: Duration = Duration::from_secs(8);
+
+/// The machines of a run, and the shape in which its cluster forms.
+#[derive(Clone, Debug)]
+pub struct Membership {
+    /// The number of machines. The nodes above `shape.nodes` are removed before the run ends.
+    pub machines: u16,
+    /// The nodes that form the cluster.
+    pub founders: Vec<u16>,
+    /// The number of replicas of table 0 when the cluster forms.
+    pub replicas: u16,
+    /// Whether the operator changes anything.
+    pub is_resized: bool,
+}
+
+impl Membership {
+    /// Returns the membership of a cluster that never changes.
+    pub fn fixed(shape: &Shape) -> Membership {
+        let (machines, replicas) = (shape.nodes, shape.replicas);
+        Membership { machines, founders: (1..=machines).collect(), replicas, is_resized: false }
+    }
+
+    /// Returns a random membership. With `has_fixed_tables`, the final nodes found the cluster, because
+    /// the partitions of such tables cannot move.
+    pub fn random(rng: &mut Rng, shape: &Shape, has_fixed_tables: bool) -> Membership {
+        let machines = shape.nodes + rng.u16(1..=3);
+        let mut membership = Membership { machines, is_resized: true, ..Membership::fixed(shape) };
+        if !has_fixed_tables {
+            let count = rng.u16(1..=machines);
+            membership.founders = rng.choose_multiple(1..=machines, count.into());
+            membership.founders.sort_unstable();
+            membership.replicas = if count < shape.replicas { 1 } else { shape.replicas };
+        }
+        membership
+    }
+}
+
+/// Changes the cluster until `faults_ended` returns true, and then brings it into its final shape.
+pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Checked {
+    if !context.scenario.membership.is_resized {
+        return Ok(());
+    }
+    let mut operator = Operator { context, rng: context.rng(), restarted: Instant::now() };
+    while !faults_ended() {
+        let longest_ms = pick(&mut operator.rng, &[300, 1_500, 5_000]);
+        sleep(Duration::from_millis(operator.rng.u64(..longest_ms))).await;
+        operator.guide_joining_nodes();
+        let machine = operator.random_machine();
+        if !machine.is_installed() {
+            machine.install();
+        } else {
+            let edit = operator.random_edit(machine);
+            operator.request(edit).await?;
+        }
+    }
+    operator.settle().await
+}
+
+struct Operator<'a> {
+    context: &'a Context,
+    rng: Rng,
+    /// The last time at which nodes that had not joined were restarted.
+    restarted: Instant,
+}
+
+impl<'a> Operator<'a> {
+    fn random_machine(&mut self) -> &'a Machine {
+        let machines = self.context.machines();
+        &machines[self.rng.usize(..machines.len())]
+    }
+
+    fn random_serving_node(&mut self) -> Option<u16> {
+        let serving = self.context.machines().iter().filter(|machine| machine.is_serving());
+        self.rng.choice(serving.map(|machine| machine.id).collect::<Vec<_>>())
+    }
+
+    fn random_edit(&mut self, machine: &Machine) -> MapEdit {
+        let may_set_replicas = self.context.scenario.may_set_replicas();
+        let (rng, node) = (&mut self.rng, NodeId(machine.id));
+        match rng.u8(..12) {
+            0..=4 if machine.id > self.context.scenario.shape.nodes => MapEdit::Decommission(node),
+            0 | 5 => MapEdit::Drain { node, force: rng.bool() },
+            1 | 6 => MapEdit::Undrain(node),
+            2 | 7 if may_set_replicas => MapEdit::SetReplicas(0, pick(rng, &[1, 3, 3, 5])),
+            8 if rng.u8(..3) == 0 => MapEdit::Cancel,
+            9 => MapEdit::SetRebuildAfter(pick(rng, &[1_000, 3_000, 300_000])),
+            10 => MapEdit::SetRate(pick(rng, &[64 << 10, 64 << 20])),
+            _ => MapEdit::Pause(false),
+        }
+    }
+
+    /// Sends an edit to a random node. The cluster may refuse it.
+    async fn request(&mut self, edit: MapEdit) -> Checked {
+        let Some(through) = self.random_serving_node() else { return Ok(()) };
+        if let MapEdit::Drain { node, .. } | MapEdit::Decommission(node) = edit {
+            let is_removal = matches!(edit, MapEdit::Decommission(_));
+            self.context.machines()[usize::from(node.0) - 1].expect_retirement(is_removal);
+        }
+        let edits = serde_json::to_string(&[edit]).unwrap();
+        let request =
+            Request::of(["CLUSTER", "RECONFIGURE", &edits]).allowing(&["ERR", "TRYAGAIN"]);
+        Client::new(self.context, "membership").at(through).call(request).await.map(drop)
+    }
+
+    /// Gives each machine a serving node to join through. A node that is still waiting for an earlier
+    /// one is restarted, because that one may have been removed.
+    fn guide_joining_nodes(&mut self) {
+        let is_overdue = self.restarted.elapsed() > JOIN_MAX;
+        for machine in self.context.machines() {
+            let through = self.random_serving_node().filter(|node| *node != machine.id);
+            through.into_iter().for_each(|node| machine.join_through(node, is_overdue));
+        }
+        if is_overdue {
+            self.restarted = Instant::now();
+        }
+    }
+
+    async fn settle(&mut self) -> Checked {
+        let (shape, begun) = (self.context.scenario.shape, Instant::now());
+        self.context.machines().iter().for_each(|machine| machine.install());
+        let mut map = Json::Null;
+        loop {
+            ensure!(begun.elapsed() < SETTLE_MAX, "membership changes finish", "the map is {map}");
+            self.guide_joining_nodes();
+            sleep(Duration::from_millis(500)).await;
+            let Some(node) = self.random_serving_node() else { continue };
+            let Ok(mut status) = status(node).await else { continue };
+            map = status["map"].take();
+            let edits = remaining_edits(&map, &shape, self.context.scenario.membership.machines);
+            let placement = map["placement"].as_array().into_iter().flatten();
+            if edits.is_empty() && !placement.into_iter().any(|one| one["moving"].is_object()) {
+                trace!("membership", "the cluster has its final shape: {map}");
+                return Ok(());
+            }
+            for edit in edits {
+                self.request(edit).await?;
+            }
+        }
+    }
+}
+
+/// Returns the edits that `map` still needs to reach the final shape.
+fn remaining_edits(map: &Json, shape: &Shape, machines: u16) -> Vec<MapEdit> {
+    let mut edits = Vec::new();
+    if map["moves"]["is_paused"] != false {
+        edits.push(MapEdit::Pause(false));
+    }
+    let is_removed =
+        |id: u16| map["removed"].as_array().is_some_and(|all| all.contains(&id.into()));
+    for id in (1..=machines).filter(|id| !is_removed(*id)) {
+        match id <= shape.nodes {
+            true if map["members"][id.to_string()]["state"] == "active" => {}
+            true => edits.push(MapEdit::Undrain(NodeId(id))),
+            false => edits.push(MapEdit::Decommission(NodeId(id))),
+        }
+    }
+    let mut classes = map["classes"].as_array().into_iter().flatten();
+    let table_class = classes.position(|class| class["is_movable"] == true).unwrap_or_default();
+    if map["classes"][table_class]["replicas"] != shape.replicas {
+        edits.push(MapEdit::SetReplicas(table_class, shape.replicas as u8));
+    }
+    edits
+}
