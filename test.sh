@@ -2,7 +2,7 @@
 # Runs the tests. CONTRIBUTING.md describes each suite.
 #
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
-#   ./test.sh all          also the six suites below
+#   ./test.sh all          also the seven suites below
 #   ./test.sh redis        compares replies with Redis 8 and Valkey 9; needs .ci/install
 #   ./test.sh clients      redis-py, two browsers and Prometheus; needs Python 3.11 with venv,
 #                          Chromium, prometheus and promtool
@@ -10,6 +10,8 @@
 #                          Go with go-redis, and HAProxy
 #   ./test.sh examples     the examples in the README and the manual; needs Python 3.11,
 #                          redis-server, redis-cli and curl
+#   ./test.sh kubernetes   the Helm chart, in network namespaces; needs Python 3.11 with venv, helm
+#                          and curl
 #   ./test.sh simulation   whole clusters in simulated time, under faults; needs Python 3.11 and git
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
@@ -63,6 +65,12 @@ examples() {
         python3 -B -m unittest discover --start-directory tests/examples
 }
 
+kubernetes() {
+    step "the Helm chart"
+    require helm curl ip
+    python_tests kubernetes
+}
+
 # The first seed is derived from the sources. Every change therefore gets new seeds, and a failure in
 # CI can be repeated.
 simulation() {
@@ -111,18 +119,19 @@ python_tests() {
 }
 
 case ${1:-rust} in
-    rust | redis | clients | frameworks | examples | simulation | memory) "${1:-rust}" ;;
+    rust | redis | clients | frameworks | examples | kubernetes | simulation | memory) "${1:-rust}" ;;
     all)
         rust
         redis
         clients
         frameworks
         examples
+        kubernetes
         simulation
         memory
         ;;
     *)
-        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|simulation|memory]" >&2
+        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|simulation|memory]" >&2
         exit 2
         ;;
 esac

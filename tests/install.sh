@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-from=tests/${1:?usage: tests/install.sh clients|frameworks}
+from=tests/${1:?usage: tests/install.sh clients|frameworks|kubernetes}
 into=${CARGO_TARGET_DIR:-target}/$1
 python=${PYTHON:-python3}
 

@@ -1,0 +1,27 @@
+{{- if lt (int .Values.nodes) (int .Values.founders) }}
+{{- fail "`nodes` must be at least `founders`" }}
+{{- end }}
+{{- $nodes := list }}
+{{- range until (int .Values.founders) }}
+{{- $host := printf "%s-%d.%s" $.Release.Name . (include "quorate.peerDomain" $) }}
+{{- $nodes = append $nodes (dict "id" (add1 .) "host" $host "client" 7001 "peer" 7101 "http" 7201 "sentinel" 7301) }}
+{{- end }}
+{{- $admin := dict "name" "admin" "password" (dict "file" "/run/quorate/auth/admin-password") "rules" "~* &* +@all" }}
+{{- $metrics := dict "name" "metrics" "password" (dict "file" "/run/quorate/auth/metrics-password") "rules" "+info" }}
+{{- $config := dict "cluster" .Release.Name "nodes" $nodes "bind" "0.0.0.0" "data" "/var/lib/quorate" }}
+{{- $_ := set $config "users" (concat (list $admin $metrics) (.Values.config.users | default list)) }}
+{{- $_ := set $config "secret" (dict "file" "/run/quorate/auth/peer-secret") }}
+{{- if .Values.tlsSecret }}
+{{- $_ := set $config "tls" (dict "ca" "/run/quorate/tls/ca.crt" "cert" "/run/quorate/tls/tls.crt" "key" "/run/quorate/tls/tls.key") }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name | quote }}
+data:
+  cluster.yaml: |
+    {{- merge $config .Values.config | toYaml | nindent 4 }}
+  {{- (.Files.Glob "files/*").AsConfig | nindent 2 }}
+  {{- range $ordinal, $id := .Values.nodeIds }}
+  id-{{ $ordinal }}: {{ int $id | quote }}
+  {{- end }}
