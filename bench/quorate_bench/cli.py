@@ -14,7 +14,8 @@ from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
 SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "eventual", "cache",
-               "cores", "amplification", "migrate", "keys", "chat", "instructions", "budgets"]
+               "cores", "amplification", "migrate", "resize", "keys", "chat", "instructions",
+               "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 
 # A suite has the options for which it declares a default.

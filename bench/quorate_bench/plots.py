@@ -131,3 +131,25 @@ def timelines(title, note, panels, rate, fault_at):
                   for second in range(0, len(values) + 1, math.ceil(len(values) / 10))]
         parts.append(text(left + fault_at * step, y + 34, "failure", MIDDLE))
     return document(parts, y + 34 + MARGIN)
+
+
+def curves(title, note, panels, events):
+    """Draws {panel: one value per second}, with a vertical line at each of {event: second}."""
+    left, width, height, y = MARGIN + 50, WIDTH - 2 * MARGIN - 50, 110, 60
+    parts, step = _heading(title, note), width / max(map(len, panels.values()))
+    for name, values in panels.items():
+        parts.append(text(MARGIN, y + 24, name, BOLD))
+        y += height + 40
+        peak = max(1, *values)
+        points = " ".join(f"{left + (second + 0.5) * step:.1f} {y - value / peak * height:.1f}"
+                          for second, value in enumerate(values))
+        parts += [_path(f"M{left + second * step:.1f} {y + 4}v{-height - 4}", GRID)
+                  for second in events.values()]
+        parts += [_path(f"M{left} {y}h{width}"),
+                  _path(f"M{points}", COLOURS["Quorate"], 'stroke-width="2"'),
+                  text(left - 5, y - height + 4, f"{peak:,.0f}", f"{END} {SMALL}"),
+                  text(left - 5, y + 4, "0", f"{END} {SMALL}")]
+    for name, second in events.items():
+        parts += [text(left + second * step, y + 18, f"{second:.0f} s", f"{MIDDLE} {SMALL}"),
+                  text(left + second * step, y + 34, name, MIDDLE)]
+    return document(parts, y + 34 + MARGIN)
