@@ -17,8 +17,8 @@ cluster: quorate
 # The nodes, with their ports for Redis clients, peers, HTTP (health and metrics), Sentinel clients
 # (optional) and cluster-mode clients (optional). A cluster forms only from equal lists. Afterwards,
 # nodes can join and leave (docs/operating/scaling.md). `zone: NAME` spreads replicas over failure
-# domains. Behind NAT, add the addresses at which clients reach each node, such as
-# `advertise: { host: db.example.com, client: 17001 }`.
+# domains. Behind NAT, add the addresses at which clients reach each node, such
+# as `advertise: { host: db.example.com, client: 17001 }`.
 nodes:
   - { id: 1, host: 127.0.0.1, client: 7001, peer: 7101, http: 7201, sentinel: 7301, cluster_client: 7401 }
   - { id: 2, host: 127.0.0.1, client: 7002, peer: 7102, http: 7202, sentinel: 7302, cluster_client: 7402 }

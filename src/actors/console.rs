@@ -11,7 +11,7 @@ use crate::actors::messages::console::{ConsoleReceived, LinkChanged, Occurred, S
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
-use quorate_cluster::placement::Placement;
+use quorate_cluster::map::{ClusterMap, planner};
 use quorate_cluster::slots::SlotRanges;
 use quorate_config::{Config, Mode, Node, Service};
 use quorate_console::collector::{Collector, RoundStep};
@@ -41,10 +41,10 @@ pub struct Console {
 
 impl Console {
     /// Creates the actor for node `own`.
-    pub fn new(config: &Config, own: NodeId, placement: &Placement, clock: fn() -> Now) -> Console {
+    pub fn new(config: &Config, own: NodeId, map: &ClusterMap, clock: fn() -> Now) -> Console {
         let started = clock();
         Console {
-            layout: layout(config, own, placement),
+            layout: layout(config, own, map),
             clock,
             started,
             recorder: Recorder::new(own.0, started.wall.0),
@@ -120,7 +120,8 @@ impl Console {
     }
 }
 
-fn layout(config: &Config, own: NodeId, placement: &Placement) -> ClusterLayout {
+fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
+    let placement = &map.placement;
     let slot_ranges = SlotRanges::new(config.partitions());
     let partition = |id: PartitionId| {
         let class = config.class_of(id);
@@ -153,6 +154,7 @@ fn layout(config: &Config, own: NodeId, placement: &Placement) -> ClusterLayout 
         nodes: config.nodes().iter().map(addresses).collect(),
         partitions: (0..config.groups()).map(PartitionId).filter(is_first).map(partition).collect(),
         tables: super::layout::layout(config, placement),
+        moves: serde_json::json!(planner::remaining(map)),
     }
 }
 
@@ -163,8 +165,8 @@ impl Actor for Console {
 impl Handler<SetMap> for Console {
     type Result = ();
 
-    fn handle(&mut self, SetMap { map, placement, config }: SetMap, _: &mut Context<Self>) {
-        self.layout = layout(&config, NodeId(self.layout.own), &placement);
+    fn handle(&mut self, SetMap { map, config, .. }: SetMap, _: &mut Context<Self>) {
+        self.layout = layout(&config, NodeId(self.layout.own), &map);
         self.collector.set_nodes(&map.members.keys().map(|node| node.0).collect());
     }
 }

@@ -19,7 +19,7 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use futures::future::join_all;
 use quorate_base::ids::{ClusterId, NodeId};
-use quorate_cluster::map::controller::{Controller, NodeReport};
+use quorate_cluster::map::controller::{Controller, PollReport};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Node};
@@ -44,6 +44,8 @@ pub struct MapStoreSetup {
     pub own: Node,
     /// The node's clocks and hooks.
     pub env: NodeEnv,
+    /// The nodes in the configuration file, which may be newer than the node's map.
+    pub listed: Vec<Node>,
     /// The thread on which file I/O runs.
     pub disk: Thread,
     /// The credentials with which the node announces a new address.
@@ -80,8 +82,8 @@ pub struct MapStore {
     changes: Changes,
     /// The nodes whose polls are being answered.
     polling: BTreeSet<NodeId>,
-    /// The number of times that the node has announced its addresses.
-    announcements: usize,
+    /// The number of requests that the node has sent for itself.
+    requests: usize,
     timer: Option<SpawnHandle>,
 }
 
@@ -118,7 +120,7 @@ impl MapStore {
             controller,
             changes: Changes::default(),
             polling: BTreeSet::new(),
-            announcements: 0,
+            requests: 0,
             timer: None,
         }
     }
@@ -253,6 +255,7 @@ impl MapStore {
             store.install(ctx);
             store.check_current();
             store.announce_addresses(ctx);
+            store.find_cluster(ctx);
             store.control(ctx);
         });
         self.timer.replace(timer).into_iter().for_each(|earlier| _ = ctx.cancel_future(earlier));
@@ -270,7 +273,7 @@ impl MapStore {
         if !self.polling.insert(node) {
             return;
         }
-        let mut report = NodeReport { revision: self.published, ..NodeReport::default() };
+        let mut report = PollReport { revision: self.published, ..PollReport::default() };
         let parts =
             join_all(router.buckets.iter().map(|bucket| bucket.send(ReportLeaders(router.node))));
         ctx.spawn(parts.into_actor(self).map(move |parts, store, _| {

@@ -652,7 +652,7 @@ mod tests {
             let quorum = "[-]quorum failed: no quorum is reachable, see /health\n";
             let disk = "[-]disk failed: the log is waiting for the disk\n";
             let expired = "[-]certificate failed: it has expired: renew it and send SIGHUP\n";
-            let shutdown = "[-]shutdown failed: the node is shutting down\n";
+            let shutdown = "[+]drain ok\n[-]shutdown failed: the node is shutting down\n";
             for (path, status, body) in [
                 ("/livez", ok, "ok\n"),
                 ("/livez?verbose", ok, "[+]workers ok\nok\n"),

@@ -111,6 +111,20 @@ def load(client, hot_key):
         thread.join()
 
 
+def test_remaining_moves_are_shown():
+    with running(replicas=1, durability="sync") as cluster, Console(cluster) as page:
+        with cluster.connect(1) as client:
+            def reconfigure(*edits):
+                client.execute_command("CLUSTER", "RECONFIGURE", json.dumps(edits))
+
+            reconfigure({"pause": True}, {"set_replicas": [0, 3]})
+            page.expect("#moves", "24 moves left")
+            page.expect("#moves", "paused")
+            reconfigure({"pause": False})
+            page.wait("the moves have finished", lambda: not page.texts("#moves"))
+        page.check_harmless()
+
+
 def test_operator_follows_a_node_failure():
     with running(replicas=3, durability="sync") as cluster, Console(cluster) as page:
         page.expect("#health", "Healthy")

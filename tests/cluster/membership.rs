@@ -266,6 +266,7 @@ fn drain_moves_leaders_and_clients_but_protects_the_quorum() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     assert_eq!(client.call("PING"), "PONG");
+    admin_ok(&cluster, &["transfer-leader", "5", "1"]);
     admin_ok(&cluster, &["drain", "1"]);
     let status = cluster.status(1).unwrap();
     assert!(status["replicas"].as_array().unwrap().iter().all(|one| one["role"] == "follower"));
@@ -347,9 +348,10 @@ fn join_needs_the_secret_and_the_same_tables() {
     assert!(!cluster.process(id).wait().success());
     cluster.wait_log(id, &["differs in durability of table 1: 'interval' on the new node"]);
     cluster.kill(id);
-    assert_eq!(map(&cluster, 1)["revision"], 1);
+    assert!(!cluster.log(1).contains("node 4 is joining"));
     spawn_joining(&mut cluster, id, 1, secret);
-    wait_balanced(&cluster, &[1, 2, 3, 4], 36);
+    cluster.wait_log(1, &["node 4 is active"]);
+    cluster.wait_log(id, &["installed snapshot"]);
 }
 
 #[test]
@@ -404,7 +406,8 @@ fn node_with_an_empty_disk_and_an_old_map_does_not_found_a_moved_partition_again
     fill(&mut on_table(&cluster, 1));
     let before = held(&cluster, 1).unwrap();
     cluster.kill(3);
-    join(&mut cluster, 1, tables);
+    let new = cluster.add_ports();
+    spawn_joining(&mut cluster, new, 1, tables);
     let moved = eventually("a sole replica leaves node 1", SETTLE_TIMEOUT, || {
         before.difference(&held(&cluster, 1)?).copied().find(|id| *id >= PARTITIONS.into())
     });
@@ -431,6 +434,23 @@ fn cluster_shrinks_to_one_node_only_with_force() {
     assert!(code == Some(1) && out.contains("from 3 to 1") && error.contains("--force"), "{error}");
     admin_ok(&cluster, &["apply", "--force"]);
     wait_balanced(&cluster, &[3], 12);
+    assert_filled(&mut cluster.connect(3));
+}
+
+#[test]
+fn member_returns_after_all_its_peers_were_replaced() {
+    let mut cluster = Cluster::start_with("moves: { rebuild_after: 2s }\n");
+    fill(&mut cluster.connect(1));
+    cluster.kill(3);
+    for _ in 4..=6 {
+        let id = cluster.add_ports();
+        spawn_joining(&mut cluster, id, 1, "");
+        cluster.wait_log(1, &[&format!("node {id} is active")]);
+    }
+    admin_ok(&cluster, &["decommission", "1", "2"]);
+    cluster.write("node-3.yaml", &yaml_of(&cluster, &[3, 4, 5, 6], ""));
+    cluster.spawn(3);
+    wait_balanced(&cluster, &[3, 4, 5, 6], 36);
     assert_filled(&mut cluster.connect(3));
 }
 

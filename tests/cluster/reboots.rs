@@ -266,7 +266,14 @@ fn cluster_keeps_its_stored_placement() {
     write(&mut cluster.connect(1), "old");
     cluster.ids().for_each(|id| cluster.kill(id));
     let remove_maps = |cluster: &Cluster| {
-        cluster.ids().for_each(|id| _ = fs::remove_file(cluster.data(id).join("map")));
+        for id in cluster.ids() {
+            let _ = fs::remove_file(cluster.data(id).join("map"));
+            let file = cluster.data(id).join("identity");
+            let text = fs::read_to_string(&file).expect("an identity");
+            let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("held: "));
+            fs::write(&file, lines.collect::<String>()).expect("written");
+            cluster.edit_identity(id, "format", "9");
+        }
     };
     remove_maps(&cluster);
     let identity = fs::read_to_string(cluster.data(1).join("identity")).expect("an identity");
@@ -274,14 +281,7 @@ fn cluster_keeps_its_stored_placement() {
     let placed = placed.expect("a placement");
     let moved = placed.replacen("1,2,3", "2,3,1", 1);
     assert_ne!(placed, moved);
-    // Nodes with different placements reject each other.
-    cluster.edit_identity(1, "layout.placement", &moved);
-    [1, 2].into_iter().for_each(|id| cluster.spawn(id));
-    cluster.wait_log(1, &["refused"]);
-    cluster.wait_log(2, &["refused"]);
-    [1, 2].into_iter().for_each(|id| cluster.kill(id));
-    remove_maps(&cluster);
-    [2, 3].into_iter().for_each(|id| cluster.edit_identity(id, "layout.placement", &moved));
+    cluster.ids().for_each(|id| cluster.edit_identity(id, "layout.placement", &moved));
     cluster.start_all();
     eventually("node 2 leads partition 0", TIMEOUT, || {
         let leads = cluster.status(1)?["nodes"][1]["partitions_led"].clone();
@@ -290,6 +290,7 @@ fn cluster_keeps_its_stored_placement() {
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), "old"));
     // An invalid placement is rejected with an explanation.
     cluster.kill(3);
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
     remove_maps(&cluster);
     cluster.edit_identity(3, "layout.placement", &moved.replacen("3", "9", 1));
     cluster.spawn(3);

@@ -238,6 +238,10 @@ impl Machine {
         self.may_be_removed.update(|may| may || is_removal);
     }
 
+    pub fn may_be_drained(&self) -> bool {
+        self.may_be_drained.get()
+    }
+
     /// Returns whether the node may turn clients away without any fault.
     pub fn may_refuse_clients(&self) -> bool {
         let is_starting = self.is_disturbed(trace::now().saturating_sub(Duration::from_secs(1)));

@@ -10,7 +10,7 @@ use std::time::Duration;
 thread_local! {
     static IS_ON: Cell<bool> = const { Cell::new(false) };
     static LEVEL: Cell<LevelFilter> = const { Cell::new(LevelFilter::Off) };
-    static LINK_RETURNED: [Cell<Duration>; 8] = const { [const { Cell::new(Duration::ZERO) }; 8] };
+    static LINK_RETURNED: [Cell<Duration>; 11] = const { [const { Cell::new(Duration::ZERO) }; 11] };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 

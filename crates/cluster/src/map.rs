@@ -26,7 +26,7 @@ pub mod planner;
 #[cfg(test)]
 mod tests;
 
-use self::controller::NodeReport;
+use self::controller::PollReport;
 use crate::placement::{Assignment, Placement};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::node::Node;
@@ -114,7 +114,7 @@ pub enum MapMessage {
     /// A request for a report.
     Poll,
     /// The response to a poll.
-    Report(NodeReport),
+    Report(PollReport),
 }
 
 impl Member {

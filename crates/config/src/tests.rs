@@ -118,7 +118,7 @@ fn digests_cover_only_shared_settings() {
     };
     let [shared, founding] = digests(&local(3));
     // Nodes running different builds compare the digests, so they may change only with the protocol.
-    assert_eq!([shared, founding], [0, 0]);
+    assert_eq!([shared, founding], [2_709_967_915_126_631_179, 3_858_312_685_996_474_821]);
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),
@@ -167,12 +167,7 @@ fn layout_covers_only_data_placement() {
     let layout = local(3).layout();
     // These strings are stored on disk, so they may change only with the on-disk format.
     let tables = ["0"; 16].join(" ");
-    let expected = [
-        ("partitions", "12"),
-        ("nodes", "1 2 3"),
-        ("classes", "strong,3,disk"),
-        ("tables", &tables),
-    ];
+    let expected = [("partitions", "12"), ("classes", "strong,3,disk"), ("tables", &tables)];
     assert_eq!(layout, expected.map(|(name, value)| (name, value.to_owned())));
 
     let mut moved = local(3);
@@ -184,7 +179,7 @@ fn layout_covers_only_data_placement() {
     let weaker = local(3).with_class(None, Some(Durability::Interval)).expect("valid");
     assert_eq!(weaker.layout(), layout, "same partitions and placement");
 
-    assert_ne!(local(5).layout(), layout);
+    assert_eq!(local(5).layout(), layout);
     assert_ne!(Config { partitions: 13, ..local(3) }.layout(), layout);
     let cache = local(3).with_class(Some(1), Some(Durability::None)).expect("valid");
     assert_eq!(cache.layout(), [], "nothing is stored on disk");

@@ -1075,8 +1075,7 @@ fn replacement_proposes_only_needed_changes() {
     cluster.run(300);
     assert_eq!(cluster[1].replacement(of(3, 5)), Some(MemberChange::Remove(of(3, 2))));
     // A leader does not propose its own removal.
-    let own = MemberChange::Replace { old: replica_id(1), new: of(3, 5) };
-    assert_eq!(cluster[1].change(own), None);
+    assert_eq!(cluster[1].change(MemberChange::Remove(replica_id(1))), None);
 }
 
 /// A machine crash loses the tail of a log, including acknowledged entries.

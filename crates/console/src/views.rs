@@ -23,7 +23,7 @@ pub enum ClusterView {
     },
 }
 
-/// The parts of the cluster that the configuration fixes.
+/// The parts of the cluster that the configuration and the cluster map determine.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterLayout {
     /// The cluster's name.
@@ -36,6 +36,8 @@ pub struct ClusterLayout {
     pub partitions: Vec<PartitionLayout>,
     /// The tables, for the assessment of health.
     pub tables: Vec<TableLayout>,
+    /// The remaining moves of replicas as the overview shows them, or null.
+    pub moves: Value,
 }
 
 /// The addresses of a node.
@@ -112,6 +114,7 @@ impl CurrentReports<'_> {
                 "under_replicated": known(&health.under_replicated),
             },
             "health": health,
+            "moves": self.layout.moves,
             "keys": tables.values().copied().fold(0, u64::saturating_add),
             "tables": tables.iter().map(table).collect::<Vec<_>>(),
             "nodes": self.layout.nodes.iter().map(|node| self.node(node)).collect::<Vec<_>>(),

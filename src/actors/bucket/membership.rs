@@ -6,7 +6,7 @@ use crate::actors::messages::bucket::{
 };
 use crate::actors::recovery::per_partition_limit;
 use actix::{Context, Handler, MessageResult};
-use quorate_cluster::map::controller::NodeReport;
+use quorate_cluster::map::controller::PollReport;
 
 impl Handler<SetMap> for Bucket {
     type Result = ();
@@ -67,7 +67,7 @@ impl Handler<ReportLeaders> for Bucket {
     fn handle(&mut self, ReportLeaders(own): ReportLeaders, _: &mut Context<Self>) -> Self::Result {
         let limit =
             self.worker.as_ref().map_or(0, |one| one.node.stats().settings.size("maxmemory"));
-        let mut report = NodeReport { capacity: limit as u64, ..NodeReport::default() };
+        let mut report = PollReport { capacity: limit as u64, ..PollReport::default() };
         self.core.report(own, &mut report);
         MessageResult(report)
     }

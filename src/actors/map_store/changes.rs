@@ -10,7 +10,7 @@ use crate::actors::messages::map_store::{Edit, EditError};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::Term;
-use quorate_cluster::map::controller::Action;
+use quorate_cluster::map::controller::ControllerAction;
 use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_commands::catalog::CatalogQuery;
@@ -88,13 +88,13 @@ impl MapStore {
             return self.read(ctx);
         }
         match self.controller.step(&self.known, (self.setup.env.clock)().mono) {
-            Action::Propose(map) => self.write(*map, None, ctx),
-            Action::Poll => {
+            ControllerAction::Propose(map) => self.write(*map, None, ctx),
+            ControllerAction::Poll => {
                 self.poll(ctx);
                 self.schedule(BUSY_ROUND, ctx);
             }
-            Action::Watch => self.poll(ctx),
-            Action::Wait => {}
+            ControllerAction::Watch => self.poll(ctx),
+            ControllerAction::Wait => {}
         }
     }
 

@@ -1,7 +1,7 @@
 //! Requests to be listed in the map: those of other nodes, and this node's own after its addresses
-//! have changed.
+//! or all its peers have changed.
 
-use super::MapStore;
+use super::{MapStore, MapStoreSetup};
 use crate::actors::link::{Address, request_join};
 use crate::actors::messages::map_store::{Edit, EditError, JoinRequested};
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -28,20 +28,43 @@ impl MapStore {
         }
         let reachable = self.controller.reachable();
         let others = self.known.members.values().filter(|one| !reachable.contains(&one.node.id));
-        let Some(other) = others.cycle().nth(self.announcements % self.known.members.len()) else {
+        let others = others.map(|other| Address::of(&other.node, self.setup.credentials.clone()));
+        self.request_listing(others.collect(), ctx);
+    }
+
+    /// Asks for the map outside the known members, as long as none of them is connected. They may all
+    /// have been replaced while this node was down.
+    pub(super) fn find_cluster(&mut self, ctx: &mut Context<Self>) {
+        if !self.is_confirmed || self.has_linked || self.is_current {
             return;
-        };
-        self.announcements += 1;
-        let address = Address::of(&other.node, self.setup.credentials.clone());
-        let response = request_join(address, &self.setup.config, own, self.cluster_id);
+        }
+        let credentials = &self.setup.credentials;
+        let unknown =
+            self.setup.listed.iter().filter(|one| !self.known.members.contains_key(&one.id));
+        let named = self.setup.config.join.clone();
+        let named =
+            named.map(|(host, port)| Address { host, port, credentials: credentials.clone() });
+        let addresses = unknown.map(|node| Address::of(node, credentials.clone())).chain(named);
+        self.request_listing(addresses.collect(), ctx);
+    }
+
+    /// Sends this node's entry to the next one of `addresses`, and adopts the map in the response.
+    fn request_listing(&mut self, addresses: Vec<Address>, ctx: &mut Context<Self>) {
+        let Some(index) = self.requests.checked_rem(addresses.len()) else { return };
+        self.requests += 1;
+        let MapStoreSetup { config, own, .. } = &self.setup;
+        let response = request_join(addresses[index].clone(), config, own.clone(), self.cluster_id);
         ctx.spawn(response.into_actor(self).map(|response, store, ctx| match response {
             JoinResponse::Accepted(text) => {
                 ClusterMap::parse(text.as_bytes())
                     .into_iter()
                     .for_each(|map| store.adopt(map, ctx));
             }
-            JoinResponse::Postponed(reason) | JoinResponse::Refused(reason) => {
-                log::debug!(target: "map", "cannot announce this node's addresses: {reason}");
+            JoinResponse::Postponed(reason) => {
+                log::debug!(target: "map", "cannot announce this node yet: {reason}");
+            }
+            JoinResponse::Refused(reason) => {
+                log::warn!(target: "map", "cannot announce this node: {reason}");
             }
         }));
     }
@@ -82,6 +105,10 @@ impl Handler<JoinRequested> for MapStore {
     fn handle(&mut self, JoinRequested(request, response): JoinRequested, ctx: &mut Context<Self>) {
         if let Some(reason) = self.check_request(&request).err().filter(|_| self.is_formed) {
             return drop(response.send(JoinResponse::Refused(reason)));
+        }
+        // The map tells a former member that it has been removed.
+        if request.cluster_id.is_some() && self.known.removed.contains(&request.node.id) {
+            return drop(response.send(JoinResponse::Accepted(self.known.text())));
         }
         let (reply, outcome) = oneshot::channel();
         self.handle(

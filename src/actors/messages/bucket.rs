@@ -15,7 +15,7 @@ use quorate_base::ids::AnnouncedReplica;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::map::controller::NodeReport;
+use quorate_cluster::map::controller::PollReport;
 use quorate_cluster::placement::Placement;
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
@@ -123,7 +123,7 @@ pub struct SetMap {
 /// Requests the memory limit of the node's tables in bytes, and a report on each partition that the
 /// Bucket leads.
 #[derive(Message)]
-#[rtype(result = "NodeReport")]
+#[rtype(result = "PollReport")]
 pub struct ReportLeaders(pub NodeId);
 
 /// Closes the current client connections after they have received their replies.

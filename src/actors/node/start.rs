@@ -148,6 +148,7 @@ pub async fn start(
         config: config.clone(),
         own: own.clone(),
         env,
+        listed: file.nodes().to_vec(),
         disk: layout.files.clone(),
         credentials: credentials.clone(),
         shutdown: setup.shutdown.clone(),
@@ -167,7 +168,7 @@ pub async fn start(
 
     let (connected, clients_max) = (plan.setup.connected.clone(), plan.setup.clients_max.clone());
     let sentinel = Sentinel::new(&plan.config, &map, id, connected, clients_max);
-    let console = Console::new(&plan.config, id, &map.placement, env.clock);
+    let console = Console::new(&plan.config, id, &map, env.clock);
     let (users, console) = (users.start(), console.start());
     let local = LocalActors {
         buckets: actors.buckets.iter().cloned().map(BucketAddress::from).collect(),

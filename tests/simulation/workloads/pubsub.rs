@@ -96,8 +96,10 @@ async fn publish(
     for (id, calls) in ids.iter().zip(calls.chunks(2)) {
         let (is_stored, is_refused) =
             (calls[0].reply().is_some(), calls[1].outcome == Outcome::Refused);
-        let must_arrive =
-            context.is_running() && context.is_calm_for(DELIVERY) && calls[1].reply().is_some();
+        // A drained node disconnects its subscribers.
+        let is_calm = context.is_calm_for(DELIVERY)
+            && !context.machines().iter().any(|one| one.may_be_drained());
+        let must_arrive = context.is_running() && is_calm && !is_refused;
         let sent = Sent { connection, is_refused, is_stored, must_arrive };
         history.borrow_mut().sent.insert(*id, sent);
     }

@@ -4,7 +4,7 @@
 //! a successor needs none of this controller's state. Two controllers can run at once, because only
 //! one of their revisions passes the compare-and-swap.
 
-use super::planner::{self, Step};
+use super::planner::{self, PlannedMove};
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::{Assignment, Move, MovePhase, MoveResult};
 use quorate_base::ids::{NodeId, PartitionId};
@@ -20,7 +20,7 @@ const BLOCKED_MS_MAX: u64 = 10_000;
 
 /// A node's response to a poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct PollReport {
     /// The revision that the node has persisted and acts on.
     pub revision: u64,
     /// The memory limit of the node's tables in bytes, or 0 for none.
@@ -44,7 +44,7 @@ pub struct LeaderReport {
 
 /// The controller's next action.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum ControllerAction {
     /// Write this revision to the catalog.
     Propose(Box<ClusterMap>),
     /// Poll all nodes, and take another step soon.
@@ -61,7 +61,7 @@ pub enum Action {
 pub struct Controller {
     /// The nodes that are connected and not suspected, including this one.
     reachable: BTreeSet<NodeId>,
-    reports: BTreeMap<NodeId, NodeReport>,
+    reports: BTreeMap<NodeId, PollReport>,
     /// The monotonic time in ms since which each other member has been unreachable.
     unreachable_since: BTreeMap<NodeId, u64>,
     /// The moves that could not advance in the last step, each with the time at which that began.
@@ -89,7 +89,7 @@ impl Controller {
     }
 
     /// Records a node's report.
-    pub fn on_report(&mut self, node: NodeId, report: NodeReport) {
+    pub fn on_report(&mut self, node: NodeId, report: PollReport) {
         if self.reachable.contains(&node) {
             self.reports.insert(node, report);
         }
@@ -115,9 +115,9 @@ impl Controller {
     }
 
     /// Returns the next action for `map`, at the monotonic time `now_ms`.
-    pub fn step(&mut self, map: &ClusterMap, now_ms: u64) -> Action {
+    pub fn step(&mut self, map: &ClusterMap, now_ms: u64) -> ControllerAction {
         if self.settled_revision == map.revision {
-            return Action::Wait;
+            return ControllerAction::Wait;
         }
         let mut next = map.clone();
         self.measure(&mut next);
@@ -131,19 +131,19 @@ impl Controller {
         let is_moving = next.placement.iter().any(|(_, assignment)| assignment.moving.is_some());
         planner::choose_leaders(&mut next, !is_moving && !awaits_reports);
         if next != unchanged {
-            return Action::Propose(Box::new(next));
+            return ControllerAction::Propose(Box::new(next));
         }
         if is_moving || awaits_voters || awaits_reports {
-            return Action::Poll;
+            return ControllerAction::Poll;
         }
         let is_complete =
             self.unreachable_since.is_empty() && map.members.values().all(Member::may_hold);
         if !is_complete || !plan.is_empty() {
-            return Action::Watch;
+            return ControllerAction::Watch;
         }
         self.settled_revision = map.revision;
         self.reports.clear();
-        Action::Wait
+        ControllerAction::Wait
     }
 
     fn mark_dead(&mut self, map: &mut ClusterMap, now_ms: u64) {
@@ -248,7 +248,7 @@ impl Controller {
     }
 
     /// Starts the steps of the plan that are safe now. Returns whether a step waits for reports.
-    fn start_moves(&self, map: &mut ClusterMap, plan: &[Step], revision: u64) -> bool {
+    fn start_moves(&self, map: &mut ClusterMap, plan: &[PlannedMove], revision: u64) -> bool {
         // A plan without a node that is about to be activated would move some replicas twice.
         let is_joining =
             |node| map.members.get(node).is_some_and(|one| one.state == MemberState::Joining);
@@ -268,7 +268,7 @@ impl Controller {
         first_steps.dedup_by_key(|step| step.partition);
         first_steps.sort_by_key(|step| !step.from.is_some_and(|from| map.members[&from].is_dead));
         let mut is_waiting = false;
-        for Step { partition, from, to } in first_steps {
+        for PlannedMove { partition, from, to } in first_steps {
             let assignment = &mut map.placement.assignments[partition.index()];
             let phase = if to.is_some() { MovePhase::Copy } else { MovePhase::Switch };
             let moving = Move { id: map.revision, from, to, phase, generation: 0 };

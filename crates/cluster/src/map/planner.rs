@@ -14,6 +14,7 @@
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
 use quorate_base::ids::{NodeId, PartitionId};
+use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -23,7 +24,7 @@ const FILL_PERCENT_MAX: u64 = 90;
 
 /// A change of one replica that the plan needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct PlannedMove {
     /// The partition whose replicas change.
     pub partition: PartitionId,
     /// The node that loses its replica.
@@ -34,14 +35,48 @@ pub struct Step {
 
 /// Returns the steps that remain after the moves in progress. The steps of one partition are
 /// adjacent, and must be taken in order.
-pub fn plan(map: &ClusterMap) -> Vec<Step> {
-    let draft = Draft::planned(map);
+pub fn plan(map: &ClusterMap) -> Vec<PlannedMove> {
+    let draft = PlanDraft::planned(map);
     (0..draft.planned.len()).flat_map(|partition| draft.steps(partition)).collect()
+}
+
+/// The moves in progress and in the plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct RemainingMoves {
+    /// The number of moves.
+    pub count: usize,
+    /// The size of the replicas that they copy, in bytes.
+    pub bytes: u64,
+    /// The time that the copies take at the rate limit, in seconds.
+    pub seconds: u64,
+    /// Whether no further move may start.
+    pub is_paused: bool,
+}
+
+/// Returns the moves that remain, if there are any.
+pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
+    let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
+    let planned = plan(map).into_iter().map(|step| (step.partition, step.to));
+    let (mut count, mut incoming) = (0, BTreeMap::<NodeId, u64>::new());
+    for (partition, to) in moving.chain(planned) {
+        count += 1;
+        if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
+            let bytes = incoming.entry(to).or_default();
+            *bytes = bytes.saturating_add(assignment.bytes);
+        }
+    }
+    (count > 0).then(|| RemainingMoves {
+        count,
+        bytes: incoming.values().copied().fold(0, u64::saturating_add),
+        // The nodes receive in parallel, so the one with the most data determines the time.
+        seconds: incoming.values().max().map_or(0, |bytes| bytes.div_ceil(map.moves.rate)).max(1),
+        is_paused: map.moves.is_paused,
+    })
 }
 
 /// Returns the map as it is after all moves and the whole plan.
 pub fn complete(map: &ClusterMap) -> ClusterMap {
-    let (draft, mut map) = (Draft::planned(map), map.clone());
+    let (draft, mut map) = (PlanDraft::planned(map), map.clone());
     for (assignment, nodes) in map.placement.assignments.iter_mut().zip(&draft.planned) {
         let replicas = nodes.iter().map(|node| draft.nodes[*node].id).collect();
         *assignment = Assignment { replicas, bytes: assignment.bytes, ..Assignment::default() };
@@ -51,7 +86,7 @@ pub fn complete(map: &ClusterMap) -> ClusterMap {
 }
 
 /// A node and its planned load. The planner identifies it by its index.
-struct Holder {
+struct NodeLoad {
     id: NodeId,
     /// The index of the node's zone. A node without a zone has one of its own.
     zone: usize,
@@ -65,9 +100,9 @@ struct Holder {
 }
 
 /// A placement that is being planned.
-struct Draft<'a> {
+struct PlanDraft<'a> {
     map: &'a ClusterMap,
-    nodes: Vec<Holder>,
+    nodes: Vec<NodeLoad>,
     /// The number of zones. A dead node's zone counts, because the node may return.
     zones: usize,
     /// The nodes of each partition after the moves in progress, and in the plan.
@@ -75,9 +110,9 @@ struct Draft<'a> {
     planned: Vec<Vec<usize>>,
 }
 
-impl Draft<'_> {
-    fn planned(map: &ClusterMap) -> Draft<'_> {
-        let mut draft = Draft::new(map);
+impl PlanDraft<'_> {
+    fn planned(map: &ClusterMap) -> PlanDraft<'_> {
+        let mut draft = PlanDraft::new(map);
         let count = map.partitions_per_class();
         for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.is_movable) {
             draft.plan_class(index * count..(index + 1) * count, class.replicas.into());
@@ -85,12 +120,12 @@ impl Draft<'_> {
         draft
     }
 
-    fn new(map: &ClusterMap) -> Draft<'_> {
+    fn new(map: &ClusterMap) -> PlanDraft<'_> {
         let members: Vec<&Member> = map.members.values().collect();
         let holder = |(index, member): (usize, &&Member)| {
             let zone = &member.node.zone;
             let first = members.iter().position(|other| zone.is_some() && other.node.zone == *zone);
-            Holder {
+            NodeLoad {
                 id: member.node.id,
                 zone: first.unwrap_or(index),
                 may_hold: member.may_hold(),
@@ -103,7 +138,7 @@ impl Draft<'_> {
                 partitions: BTreeSet::new(),
             }
         };
-        let mut nodes: Vec<Holder> = members.iter().enumerate().map(holder).collect();
+        let mut nodes: Vec<NodeLoad> = members.iter().enumerate().map(holder).collect();
         let stays =
             |member: &Member| matches!(member.state, MemberState::Active | MemberState::Drained);
         let staying = nodes.iter().zip(&members).filter(|(_, member)| stays(member));
@@ -119,7 +154,7 @@ impl Draft<'_> {
             }
             current.push(held);
         }
-        Draft { map, nodes, zones, planned: current.clone(), current }
+        PlanDraft { map, nodes, zones, planned: current.clone(), current }
     }
 
     fn plan_class(&mut self, partitions: Range<usize>, replicas: usize) {
@@ -156,7 +191,7 @@ impl Draft<'_> {
 
     fn repair(&mut self, partition: usize) {
         let replicas = self.planned[partition].len();
-        let is_misplaced = |draft: &Draft<'_>, node: usize| {
+        let is_misplaced = |draft: &PlanDraft<'_>, node: usize| {
             !draft.nodes[node].may_hold
                 || draft.in_zone(&draft.planned[partition], node) > draft.zone_max(replicas)
         };
@@ -283,7 +318,7 @@ impl Draft<'_> {
 
     /// Returns the steps from a partition's current replicas to its planned ones. A dead replica is
     /// replaced first. A replica stays in its zone if it can, so that no step crowds a zone.
-    fn steps(&self, partition: usize) -> Vec<Step> {
+    fn steps(&self, partition: usize) -> Vec<PlannedMove> {
         let (mut current, planned) = (self.current[partition].clone(), &self.planned[partition]);
         let mut steps = Vec::new();
         loop {
@@ -298,7 +333,7 @@ impl Draft<'_> {
             }
             current.extend(to);
             let [from, to] = [from, to].map(|node| node.map(|node| self.nodes[node].id));
-            steps.push(Step { partition: PartitionId(partition as u16), from, to });
+            steps.push(PlannedMove { partition: PartitionId(partition as u16), from, to });
         }
     }
 }

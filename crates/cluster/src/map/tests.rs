@@ -1,4 +1,4 @@
-use super::controller::{Action, Controller, LeaderReport};
+use super::controller::{Controller, ControllerAction, LeaderReport};
 use super::edit::{self, MapEdit};
 use super::*;
 use crate::placement::{MovePhase, MoveResult};
@@ -87,7 +87,7 @@ impl Model {
             let capacity = self.capacity.get(&node).copied().unwrap_or(0);
             let led = led.remove(&node).unwrap_or_default();
             let viable = led.iter().map(|one| one.partition).collect();
-            let report = NodeReport { revision: self.map.revision, capacity, led, viable };
+            let report = PollReport { revision: self.map.revision, capacity, led, viable };
             self.controller.on_report(node, report);
         }
     }
@@ -98,13 +98,13 @@ impl Model {
         let vacated = self.map.members.keys().filter(|node| self.map.is_vacated(**node));
         vacated.for_each(|node| self.controller.set_reachable(*node, false));
         match self.controller.step(&self.map, self.now_ms) {
-            Action::Wait => return false,
-            Action::Watch => {
+            ControllerAction::Wait => return false,
+            ControllerAction::Watch => {
                 self.poll();
                 return false;
             }
-            Action::Poll => self.poll(),
-            Action::Propose(next) => {
+            ControllerAction::Poll => self.poll(),
+            ControllerAction::Propose(next) => {
                 assert!(next.is_valid() && next.revision == self.map.revision + 1);
                 let moves = next.placement.iter().filter_map(|(_, one)| one.moving);
                 self.copies +=
@@ -357,11 +357,13 @@ fn switch_is_abandoned_only_if_neither_node_can_lead() {
         model.join(node(2, None));
         model.step_until(MovePhase::Switch);
         let viable = model.map.placement.partitions().filter(|_| is_viable).collect();
-        let report = NodeReport { revision: model.map.revision, ..NodeReport::default() };
+        let report = PollReport { revision: model.map.revision, ..PollReport::default() };
         model.controller.on_report(NodeId(1), report.clone());
-        model.controller.on_report(NodeId(2), NodeReport { viable, ..report });
+        model.controller.on_report(NodeId(2), PollReport { viable, ..report });
         model.controller.step(&model.map, 0);
-        let Action::Propose(next) = model.controller.step(&model.map, 60_000) else { panic!() };
+        let ControllerAction::Propose(next) = model.controller.step(&model.map, 60_000) else {
+            panic!()
+        };
         assert_eq!(next.placement.iter().any(|(_, one)| one.moving.is_some()), is_viable);
     }
 }

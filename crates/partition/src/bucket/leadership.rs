@@ -73,12 +73,14 @@ impl LeaderBalancer {
         &self.placement
     }
 
-    /// Adopts a new placement. A new preferred leader replaces an override, and has no backoff.
+    /// Adopts a new placement. A new preferred leader has no backoff. It also ends all overrides,
+    /// because they could keep a leader on a drained node.
     pub(super) fn set_placement(&mut self, placement: Arc<Placement>) {
         let earlier = std::mem::replace(&mut self.placement, placement);
         let is_unchanged =
             |id: &PartitionId| earlier.preferred(*id) == self.placement.preferred(*id);
-        self.overrides.retain(|id, node| is_unchanged(id) && self.placement.holds(*id, *node));
+        let are_unchanged = self.placement.partitions().all(|id| is_unchanged(&id));
+        self.overrides.retain(|id, node| are_unchanged && self.placement.holds(*id, *node));
         self.failbacks.retain(|id, _| is_unchanged(id));
     }
 

@@ -16,7 +16,7 @@ use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
 use quorate_batch::machine::StateMachine;
-use quorate_cluster::map::controller::{LeaderReport, NodeReport};
+use quorate_cluster::map::controller::{LeaderReport, PollReport};
 use quorate_cluster::placement::{Assignment, Move, MovePhase, MoveResult, Placement};
 use quorate_consensus::{Group, MemberChange, Members, Progress};
 use std::collections::BTreeMap;
@@ -173,7 +173,7 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Adds this Bucket's partitions to the report of node `own`.
-    pub fn report(&self, own: NodeId, report: &mut NodeReport) {
+    pub fn report(&self, own: NodeId, report: &mut PollReport) {
         let is_viable = |partition: &&Partition<M>| {
             let assignment = self.balancer.placement().assignment(partition.id());
             let moving = assignment.filter(|assignment| assignment.moving.is_some());

@@ -6,9 +6,11 @@ use crate::bucket::{Bucket, Executed, Outbox};
 use crate::replica::Replica;
 use crate::snapshot::Restorer;
 use bytes::Bytes;
-use quorate_base::ids::AnnouncedReplica;
-use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
+use quorate_base::ids::{
+    AnnouncedReplica, Incarnation, Millis, NodeId, Now, PartitionId, TableIndex,
+};
 use quorate_batch::{Batch, OpCode, OpHead, Replies};
+use quorate_cluster::placement::Placement;
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
 use quorate_consensus::{
@@ -16,6 +18,7 @@ use quorate_consensus::{
 };
 use quorate_store::tables::KeyHasher;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 const SECOND_GENERATION: AnnouncedReplica =
     AnnouncedReplica { partition: PARTITION, since: 0, generation: 2 };
@@ -56,7 +59,7 @@ impl Nodes {
             let mut bucket = Bucket::new(
                 *id,
                 incarnation,
-                Topology::of_leaders([NodeId(1)]),
+                Arc::new(Topology::new(Arc::new(Placement::new(vec![ids.clone()])))),
                 &[],
                 hasher,
                 0,

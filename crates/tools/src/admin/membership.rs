@@ -23,8 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time within which a drained node must have given up its leaders.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time within which leaders should have reached their preferred nodes.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of replicas per node below which a placement counts as coarse. One replica more or
 /// less then changes a node's share by more than a quarter.
@@ -158,7 +158,7 @@ pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), 
     cluster.wait(map.revision, |cluster, map| {
         let shared = map.placement.partitions().filter(|id| map.placement.is_replicated(*id));
         let led = shared.filter(|id| cluster.leader(id.0) == Some(node)).count();
-        match led > 0 && begun.elapsed() > DRAIN_TIMEOUT {
+        match led > 0 && begun.elapsed() > LEADERS_TIMEOUT {
             true => Err(format!("node {node} still leads {led} partitions: check `admin status`")),
             false => Ok(led == 0),
         }
@@ -198,7 +198,7 @@ pub(super) fn undrain(cluster: &Cluster, node: u16) -> Result<(), String> {
 }
 
 /// Runs `admin moves`.
-pub(super) fn moves(mut cluster: Cluster, command: &MovesCommand) -> Result<(), String> {
+pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), String> {
     let (edit, done) = match *command {
         MovesCommand::Pause => (MapEdit::Pause(true), "moves are paused".to_owned()),
         MovesCommand::Resume => (MapEdit::Pause(false), "moves are resumed".to_owned()),
@@ -211,26 +211,36 @@ pub(super) fn moves(mut cluster: Cluster, command: &MovesCommand) -> Result<(), 
             format!("a node sends at most {}/s to each other", HumanBytes(size)),
         ),
         MovesCommand::Wait => {
-            cluster.wait(0, |cluster, map| Ok(is_settled(cluster, map)))?;
-            return show("all replicas and leaders are in place");
+            return wait_until_settled(cluster);
         }
     };
     cluster.edit(&[edit], false)?;
     show(&done)
 }
 
-/// Returns whether no node is joining or leaving, no move remains, and each partition is led by the
-/// node that a balanced placement prefers.
-fn is_settled(cluster: &Cluster, map: &ClusterMap) -> bool {
+/// Runs `admin moves wait`. A leader may stay away from its preferred node for good, for example after
+/// `transfer-leader`, so the wait for leaders is limited.
+fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
+    let (mut placed_at, mut are_led) = (None, false);
+    cluster.wait(0, |cluster, map| {
+        placed_at = is_placed(map).then(|| placed_at.unwrap_or_else(Instant::now));
+        let mut partitions = map.placement.iter();
+        are_led = partitions.all(|(id, one)| cluster.leader(id.0) == Some(one.replicas[0].0));
+        Ok(placed_at.is_some_and(|at| are_led || at.elapsed() > LEADERS_TIMEOUT))
+    })?;
+    show(match are_led {
+        true => "all replicas and leaders are in place",
+        false => "all replicas are in place, but some leaders are not: see `admin status`",
+    })
+}
+
+/// Returns whether no node is joining or leaving, and no move remains.
+fn is_placed(map: &ClusterMap) -> bool {
     let planned = planner::complete(map).placement;
-    let is_placed = |(id, assignment): (_, &quorate_cluster::placement::Assignment)| {
-        assignment.moving.is_none()
-            && assignment.replicas == planned.replicas(id)
-            && cluster.leader(id.0) == Some(assignment.replicas[0].0)
-    };
-    let mut states = map.members.values().map(|member| member.state);
+    let (mut states, mut partitions) =
+        (map.members.values().map(|member| member.state), map.placement.iter());
     !states.any(|state| matches!(state, MemberState::Joining | MemberState::Leaving))
-        && map.placement.iter().all(is_placed)
+        && partitions.all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
 }
 
 /// Runs `admin apply`: makes the cluster match a configuration file.
@@ -411,21 +421,9 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
 
 /// Describes the moves in progress and in the plan, if there are any.
 fn remaining_moves(map: &ClusterMap) -> Option<String> {
-    let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
-    let planned = planner::plan(map).into_iter().map(|step| (step.partition, step.to));
-    let (mut count, mut incoming) = (0, BTreeMap::<NodeId, u64>::new());
-    for (partition, to) in moving.chain(planned) {
-        count += 1;
-        if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
-            let bytes = incoming.entry(to).or_default();
-            *bytes = bytes.saturating_add(assignment.bytes);
-        }
-    }
-    let bytes = incoming.values().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
-    // The nodes receive in parallel, so the one with the most data determines the time.
-    let seconds = incoming.values().max().map_or(0, |bytes| bytes.div_ceil(map.moves.rate));
-    let time = HumanDuration(Duration::from_secs(seconds.max(1)));
-    (count > 0).then(|| match bytes {
+    let planner::RemainingMoves { count, bytes, seconds, .. } = planner::remaining(map)?;
+    let time = HumanDuration(Duration::from_secs(seconds));
+    Some(match bytes {
         0 => format!("Moves left: {count}."),
         _ => format!("Moves left: {count}, with {}; about {time}.", HumanBytes(bytes)),
     })

@@ -53,10 +53,10 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 9\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 10\n\
          cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\n\
          layout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
-         replica: 1700000000\nready: yes\nformed: yes\n\
+         replica: 1700000000\nheld: none\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
     );
 }
@@ -237,13 +237,13 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 9", "format: 10");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 10", "format: 11");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 10; upgrade Quorate");
+    let expected = format!("{DIR}/identity has unknown format 11; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 10", "format: 3");
+    let fields = fields.replace("format: 11", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(refusal(open(&disk)).contains("has unsupported format 3"));
@@ -385,8 +385,7 @@ fn layout_mismatch_names_the_changed_field() {
     assert!(text.contains("partitions was 12") && text.contains("is now 6"), "{text}");
     let mut more = layout("12");
     more[1].1 += " 4 5";
-    let text = refusal(open_as(&more));
-    assert!(text.contains("nodes was 1 2 3") && text.contains("now 1 2 3 4 5"), "{text}");
+    open_as(&more).expect("the cluster map decides the nodes");
     assert!(refusal(open_as(&[])).contains("--durability"));
     let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(
@@ -451,7 +450,7 @@ fn identity_file_of_an_earlier_build_is_read_and_upgraded() {
     assert!(has_valid_checksum(EARLIER_IDENTITY));
     let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
     let (fields, _) = EARLIER_IDENTITY.split_once("crc: ").expect("a checksum");
-    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 9")));
+    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 10")));
     assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
     assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }

@@ -473,7 +473,12 @@ impl CrashTest {
 
     fn check_recovered(&mut self, recovered: Recovered) {
         let seed = self.seed;
-        let found = self.states.iter().rposition(|groups| *groups == recovered.groups);
+        // A dropped group may be absent or empty.
+        let is_used = |(_, log): &(&PartitionId, &GroupLog)| **log != GroupLog::default();
+        let matches = |groups: &Groups| {
+            groups.iter().filter(is_used).eq(recovered.groups.iter().filter(is_used))
+        };
+        let found = self.states.iter().rposition(matches);
         let Some(found) = found else {
             panic!("seed {seed}: {:#?}\nmatches no written state", recovered.groups)
         };

@@ -115,12 +115,19 @@ function waitChart(title, hint) {
   return new Chart({ title, hint, unit: format.micros, scale: linear(1000) });
 }
 
-function healthBanner({ health, missing }, failure) {
+function healthBanner({ health, missing, moves }, failure) {
   const sentence = failure ? `Last known state. ${health.sentence}` : health.sentence;
   return banner(
     failure ? "info" : HEALTH_TONES[health.level],
     { key: "health" },
     h("h1", { id: "health" }, sentence),
+    moves !== null &&
+      h(
+        "p",
+        { id: "moves" },
+        `${format.plural(moves.count, "move")} left, with ${format.bytes(moves.bytes)}. `,
+        moves.is_paused ? "Moves are paused." : `About ${format.duration(moves.seconds)} to go.`,
+      ),
     missing.length > 0 &&
       h(
         "p",
