@@ -19,6 +19,8 @@ tlsSecret: ""
 # Further settings of cluster.yaml. Entries of `users` are added to the chart's own.
 config:
   partitions: 60
+  # Match this to the requested CPUs. By default, a node would count the cores of the whole machine.
+  threads: 1
   defaults: { replicas: 3, durability: sync }
 
 storage:
@@ -27,7 +29,7 @@ storage:
 
 # The nodes derive their memory budgets from the limit.
 resources:
-  requests: { cpu: "1", memory: 2Gi }
+  requests: { cpu: "2", memory: 2Gi }
   limits: { memory: 2Gi }
 
 # ScheduleAnyway prefers an even spread of the pods over the zones. DoNotSchedule requires it.
@@ -47,3 +49,6 @@ backup:
   claim: ""
   # The number of backups to keep.
   keep: 7
+  timeoutSeconds: 14400
+  resources:
+    requests: { cpu: 500m, memory: 256Mi }

@@ -21,7 +21,7 @@ DOMAIN = "shop-peers.default.svc"
 PASSWORDS = {"admin-password": "a" * 32, "metrics-password": "m" * 32, "peer-secret": "p" * 32}
 VALUES = {"image": "quorate:test", "authSecret": "auth", "serviceMonitor": {"enabled": True},
           "backup": {"schedule": "@daily", "claim": "backups", "keep": 1},
-          "config": {"partitions": 12, "threads": 1}}
+          "config": {"partitions": 12}}
 PODS_MAX = 5
 
 
@@ -148,6 +148,7 @@ def test_services_and_the_disruption_budget_select_the_pods():
 
 @pytest.mark.parametrize("values, error", [
     ({"nodes": 2}, "at least `founders`"),
+    ({"founders": 1}, "at least 3 `founders`"),
     ({"authSecret": ""}, "set `authSecret`"),
     ({"backup": {"schedule": "@daily", "claim": "backups", "keep": 0}}, "at least 1"),
 ])

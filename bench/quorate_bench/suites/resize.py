@@ -113,7 +113,7 @@ def clients(bench):
     bench.fill([server], keys, value_size)
     load = Load("get:50,set:50", keys=keys, value_size=value_size, all_nodes=True)
     peak = bench.generate(server, load)["ops_per_second"]
-    load = replace(load, extra=("--rate", round(peak / 2)))
+    load = replace(load, pipeline=None, extra=("--rate", round(peak / 2)))
 
     command = [bench.generator.path, "--role", "bench", "--csv", "-",
                *load.arguments(server, 2 * MOVE_TIMEOUT, seed=2)]

@@ -12,6 +12,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A stuck job would block all later ones.
+      activeDeadlineSeconds: {{ int .Values.backup.timeoutSeconds }}
       template:
         spec:
           {{- include "quorate.pod" . | nindent 10 }}
@@ -23,6 +25,7 @@ spec:
               env:
                 - { name: BACKUPS, value: /var/lib/backups }
                 - { name: KEEP, value: {{ .Values.backup.keep | quote }} }
+              resources: {{ toJson .Values.backup.resources }}
               volumeMounts:
                 {{- include "quorate.mounts" . | nindent 16 }}
                 - { name: backups, mountPath: /var/lib/backups }

@@ -1,6 +1,9 @@
 {{- if lt (int .Values.nodes) (int .Values.founders) }}
 {{- fail "`nodes` must be at least `founders`" }}
 {{- end }}
+{{- if and (lt (int .Values.founders) 3) (gt (int .Values.nodes) (int .Values.founders)) }}
+{{- fail "a cluster that grows needs at least 3 `founders`" }}
+{{- end }}
 {{- $nodes := list }}
 {{- range until (int .Values.founders) }}
 {{- $host := printf "%s-%d.%s" $.Release.Name . (include "quorate.peerDomain" $) }}

@@ -8,7 +8,8 @@ spec:
   replicas: {{ .Values.nodes }}
   # No founder becomes ready before all of them run.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # A rollout would ignore the disruption budget, and would not wait for a node to catch up.
+  updateStrategy: { type: OnDelete }
   selector:
     matchLabels: {{- include "quorate.selector" . | nindent 6 }}
   template:
