@@ -15,7 +15,8 @@ use quorate_console::health::numbered;
 use quorate_resp::Value;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The interval at which a waiting command reads the cluster's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
