@@ -279,7 +279,8 @@ fn cluster_keeps_its_stored_placement() {
     let identity = fs::read_to_string(cluster.data(1).join("identity")).expect("an identity");
     let placed = identity.lines().find_map(|line| line.strip_prefix("layout.placement: "));
     let placed = placed.expect("a placement");
-    let moved = placed.replacen("1,2,3", "2,3,1", 1);
+    // Two partitions exchange their leaders, because the cluster would correct an imbalance.
+    let moved = placed.replacen("2,3,1", "1,2,3", 1).replacen("1,2,3", "2,3,1", 1);
     assert_ne!(placed, moved);
     cluster.ids().for_each(|id| cluster.edit_identity(id, "layout.placement", &moved));
     cluster.start_all();
@@ -289,8 +290,7 @@ fn cluster_keeps_its_stored_placement() {
     });
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), "old"));
     // An invalid placement is rejected with an explanation.
-    cluster.kill(3);
-    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    cluster.ids().for_each(|id| cluster.kill(id));
     remove_maps(&cluster);
     cluster.edit_identity(3, "layout.placement", &moved.replacen("3", "9", 1));
     cluster.spawn(3);

@@ -19,7 +19,7 @@ from transcript import Example, Shell, extract
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 # The first three digits of a documented port, as in 7001, 7103 or 720$1.
-PORT_PREFIX = re.compile(r"\b7([0-4])0(?=[1-3]\b|\$)")
+PORT_PREFIX = re.compile(r"\b7([0-4])0(?=[1-4]\b|\$)")
 # The ports of real Redis servers, each with the last digit of its replacement.
 REDIS_PORTS = {"6379": 4, "6380": 5}
 REDIS_PORT = re.compile(rf"\b({'|'.join(REDIS_PORTS)})\b")
