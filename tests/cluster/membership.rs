@@ -454,6 +454,19 @@ fn member_returns_after_all_its_peers_were_replaced() {
     assert_filled(&mut cluster.connect(3));
 }
 
+#[test]
+fn drain_is_refused_while_another_replica_is_being_rebuilt() {
+    let mut cluster = Cluster::start_with("moves: { rate: 64KiB }\n");
+    let keys: Vec<String> = (0..240).map(|key| format!("large:{key}")).collect();
+    cluster.connect(1).mset_all(&keys, &"x".repeat(100_000)).unwrap();
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    cluster.spawn(3);
+    cluster.wait_log(3, &["receiving partition"]);
+    let (code, _, error) = admin(&cluster, &["drain", "2"]);
+    assert!(code == Some(1) && error.contains("still being rebuilt on node 3"), "{error}");
+}
+
 const ACCOUNTS: usize = 16;
 
 /// Connects to a random node among `ports`, until one accepts.

@@ -107,7 +107,8 @@ impl Handler<JoinRequested> for MapStore {
             return drop(response.send(JoinResponse::Refused(reason)));
         }
         // The map tells a former member that it has been removed.
-        if request.cluster_id.is_some() && self.known.removed.contains(&request.node.id) {
+        let is_same_cluster = self.cluster_id.is_some() && request.cluster_id == self.cluster_id;
+        if is_same_cluster && self.known.removed.contains(&request.node.id) {
             return drop(response.send(JoinResponse::Accepted(self.known.text())));
         }
         let (reply, outcome) = oneshot::channel();
