@@ -62,7 +62,8 @@ data: ./data
 
 # The number of partitions per storage class. Leadership is spread evenly over the nodes. The number is
 # fixed once a node has data. To change it, make a backup and restore it into a new cluster.
-partitions: 12
+# 60 spread evenly over up to 30 nodes. A cluster that stays at three nodes writes faster with 12.
+partitions: 60
 
 # Default settings for tables 0 to 15, which clients choose with SELECT. If omitted, tables are synced
 # and have 3 replicas, or 1 in a cluster of fewer than three nodes.
@@ -85,8 +86,8 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # Named tables, and tables that override the defaults. Tables with the same mode, replicas and
 # durability (a storage class) share partitions. By default all 16 tables are strong and durable. This
 # example adds a cache and an eventual table. `memory` is the cache's budget on each node. With
-# `failover`, the keys of a failed node become misses. Decide before the first start, because the
-# layout is fixed once a node has data.
+# `failover`, the keys of a failed node become misses. To change the tables of a running
+# cluster, run `admin apply` (docs/operating/tables.md).
 # tables:
 #   - { index: 1, name: cache, replicas: 1, durability: none, failover: true, eviction: allkeys-lru, memory: 25% }
 #   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
@@ -108,7 +109,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 
 # Moves of replicas between nodes. To change these in a running cluster, run `admin apply`.
 # moves:
-#   rate: 64MiB             # bytes per second that a node copies to one other node
+#   rate: 64MiB             # bytes per second that each node sends, and that it receives
 #   rebuild_after: 300s     # time after which the replicas of a dead node are rebuilt elsewhere
 
 # Worker threads per node. The default is the number of cores minus one, and at least one.

@@ -16,6 +16,8 @@ mod scripts;
 mod table_counts;
 mod workload;
 
+pub use self::membership::configure_core;
+
 use self::commit_timer::CommitTimer;
 use self::leader_history::LeaderHistory;
 use self::linger::Linger;

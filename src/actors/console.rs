@@ -152,7 +152,7 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
         name: config.cluster().to_owned(),
         own: own.0,
         nodes: config.nodes().iter().map(addresses).collect(),
-        partitions: (0..config.groups()).map(PartitionId).filter(is_first).map(partition).collect(),
+        partitions: config.used_partitions().filter(is_first).map(partition).collect(),
         tables: super::layout::layout(config, placement),
         moves: serde_json::json!(planner::remaining(map)),
     }

@@ -22,8 +22,11 @@ use crate::actors::messages::coordinator::{
 use crate::actors::router::Router;
 use actix::{Actor, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Now;
+use quorate_base::ids::PartitionId;
 use quorate_batch::retry::WaitLimits;
+use quorate_config::{Class, Config, Durability};
 use quorate_txn::coordinator::{self, ClientId, Transactions};
+use quorate_txn::coordinator::{DurabilityLevel, Persistence};
 use quorate_txn::protocol::TxnResult;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -239,12 +242,39 @@ impl Handler<BumpIncarnation> for Coordinator {
 impl Handler<SetMap> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, SetMap { map, placement, .. }: SetMap, ctx: &mut Context<Self>) {
+    fn handle(&mut self, SetMap { map, placement, config }: SetMap, ctx: &mut Context<Self>) {
         self.transactions.set_placement(placement);
+        set_durability_levels(&mut self.transactions, &config);
         if let Some(startup) = &mut self.startup {
-            startup.set_map(&map, ctx);
+            startup.set_map(&map, &config, ctx);
         }
     }
+}
+
+/// Tells a Coordinator's core the durability level of each partition.
+pub fn set_durability_levels(
+    transactions: &mut Transactions<quorate_commands::Redis>,
+    config: &Config,
+) {
+    for id in (0..config.groups()).map(PartitionId) {
+        transactions.set_durability_level(id, durability_level(config.class_of(id)));
+    }
+}
+
+/// Returns the durability level of the partitions of a storage class, for the commit protocol:
+/// their number of replicas, and the kind of failure that their writes survive.
+fn durability_level(class: Class) -> DurabilityLevel {
+    let survives = match class.durability {
+        Durability::None => Persistence::Nothing,
+        // A replica that lost a prepared FLUSHALL in a power failure would send the flushed keys to
+        // the other replicas.
+        Durability::Interval if class.is_eventual() => Persistence::Power,
+        Durability::Interval => Persistence::Process,
+        Durability::Sync => Persistence::Power,
+    };
+    // Each replica of an eventual table has its own log, which is unavailable while its node is
+    // down.
+    DurabilityLevel { replicas: if class.is_eventual() { 1 } else { class.replicas }, survives }
 }
 
 impl Handler<NodeBusy> for Coordinator {

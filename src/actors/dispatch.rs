@@ -32,7 +32,7 @@ pub struct Dispatch {
 impl Dispatch {
     /// Queues a message for a partition's leader, local or remote.
     pub fn to_partition(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
-        if to.index() >= router.topology.partition_count() {
+        if router.topology.leader(to).is_none() {
             return;
         }
         self.to_replica(router, router.leader(to), to, message);
@@ -55,7 +55,7 @@ impl Dispatch {
     /// Queues a message for the local replica of a partition. If this node has no replica, the
     /// message is dropped, not forwarded.
     pub fn to_partition_here(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
-        if to.index() < router.topology.partition_count() {
+        if to.index() < router.topology.capacity() {
             let bucket = router.bucket_of(to);
             self.buckets.entry(bucket).or_default().push((to, message));
         }

@@ -24,6 +24,9 @@ pub struct NodeEnv {
     pub boot: fn() -> String,
     /// Terminates the process after a fatal error, with the given reason.
     pub stop: Stop,
+    /// The newest cluster version that the node supports. The simulator lowers it to run an older
+    /// release.
+    pub newest_version: u32,
     /// The point at which a test crashes the node.
     pub failpoint: Failpoint,
 }

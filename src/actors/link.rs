@@ -24,7 +24,8 @@ use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::link::{
-    DataChange, DataEvent, Retire, Seen, SetAddresses, SetClusterId, SetIncarnation, UpdateHello,
+    DataChange, DataEvent, Retire, Seen, SetAddresses, SetClusterId, SetIncarnation, SetVersion,
+    UpdateHello,
 };
 use crate::actors::messages::peer::{LinkEvent, PeerAddress, SendPacket};
 use crate::actors::router::Router;
@@ -388,6 +389,16 @@ impl Handler<SetClusterId> for PeerLink {
     fn handle(&mut self, SetClusterId(state): SetClusterId, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         self.link.set_cluster_id(state, now, &mut self.effects);
+        self.apply_effects(ctx);
+    }
+}
+
+impl Handler<SetVersion> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, SetVersion { version, digest }: SetVersion, ctx: &mut Context<Self>) {
+        let now = self.now_ms();
+        self.link.set_version(version, digest, now, &mut self.effects);
         self.apply_effects(ctx);
     }
 }

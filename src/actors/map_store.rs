@@ -12,14 +12,16 @@ use super::maps;
 use super::thread::Thread;
 use crate::actors::messages::bucket::{DisconnectClients, ReportLeaders};
 use crate::actors::messages::coordinator::ForStartup;
-use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed};
+use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed, Supports};
+use crate::actors::metrics::LatestDiskUsage;
 use crate::actors::router::Router;
+use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::LatestCredentials;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use futures::future::join_all;
 use quorate_base::ids::{ClusterId, NodeId};
-use quorate_cluster::map::controller::{Controller, PollReport};
+use quorate_cluster::map::controller::{Controller, PollReport, ReportDetails};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Node};
@@ -35,6 +37,10 @@ const IDLE_ROUND: Duration = Duration::from_secs(1);
 /// How long a drained or vacated node keeps its clients, so that the Sentinels can redirect them.
 const REDIRECT_TIME: Duration = Duration::from_secs(1);
 
+/// The disk space that a node needs, as a multiple of its tables' size: a snapshot, and a log of up to
+/// twice that size.
+const DISK_FACTOR: u64 = 3;
+
 /// The fixed parts of a MapStore.
 #[derive(Debug)]
 pub struct MapStoreSetup {
@@ -48,6 +54,8 @@ pub struct MapStoreSetup {
     pub listed: Vec<Node>,
     /// The thread on which file I/O runs.
     pub disk: Thread,
+    /// The size of the data directory, and the free space of its disk.
+    pub disk_usage: LatestDiskUsage,
     /// The credentials with which the node announces a new address.
     pub credentials: LatestCredentials,
     /// The channel that stops the process.
@@ -103,6 +111,7 @@ impl MapStore {
     ) -> MapStore {
         let mut controller = Controller::default();
         controller.set_reachable(setup.own.id, true);
+        controller.set_version(setup.own.id, setup.env.newest_version);
         MapStore {
             is_confirmed: cluster_id.is_some() && maps::is_stored(&setup.config),
             stored: if is_stored && cluster_id.is_some() { map.revision } else { 0 },
@@ -153,9 +162,16 @@ impl MapStore {
         if map.removed.contains(&self.own()) {
             return self.leave(ctx);
         }
-        if !map.members.contains_key(&self.own()) || !map.has_layout_of(&self.known) {
-            return log::warn!(target: "map", "ignoring revision {}, which does not fit this node", map.revision);
-        }
+        let revision = map.revision;
+        // A guess can have other tables than the cluster. The node then restarts with the map.
+        let fits = |map: &ClusterMap| {
+            map.members.contains_key(&self.own())
+                && map.version <= self.setup.env.newest_version
+                && (map.extends(&self.known) || map.defines_tables && !self.is_confirmed)
+        };
+        let Some(map) = map.with_configured(self.setup.config.schema()).filter(fits) else {
+            return log::warn!(target: "map", "ignoring revision {revision}, which does not fit this node");
+        };
         (self.known, self.is_confirmed) = (Arc::new(map), true);
         self.broadcast(&MapMessage::Has(self.revision()));
         self.install(ctx);
@@ -187,13 +203,10 @@ impl MapStore {
     fn publish(&mut self, map: &Arc<ClusterMap>, ctx: &mut Context<Self>) {
         let Some(router) = self.router.clone() else { return };
         let (earlier, own) = (router.map(), self.own());
-        let is_fixed = |id: &_| !map.class_of(*id).is_movable;
-        let mut fixed = map.placement.partitions().filter(is_fixed);
-        if fixed.any(|id| map.placement.replicas(id) != earlier.placement.replicas(id)) {
-            // These partitions are created only at startup.
+        if !map.extends(&earlier) {
             return (self.setup.env.stop)(
-                "the cluster places its eventual or in-memory tables on other nodes than the \
-                 configuration file implies, and this node has stored its map: restart this node",
+                "the cluster has changed its tables, and this new node has now stored them: restart \
+                 this node, or use --join to avoid this step",
             );
         }
         self.published = map.revision;
@@ -273,15 +286,27 @@ impl MapStore {
         if !self.polling.insert(node) {
             return;
         }
-        let mut report = PollReport { revision: self.published, ..PollReport::default() };
+        let details = ReportDetails { is_drained: true, ..ReportDetails::default() };
+        let details = self.known.has_flexible_tables().then_some(details);
+        let mut report = PollReport { revision: self.published, details, ..PollReport::default() };
         let parts =
             join_all(router.buckets.iter().map(|bucket| bucket.send(ReportLeaders(router.node))));
+        let log = router.log.clone().filter(|_| router.map().table_change.is_some());
+        let parts = async move {
+            let parts: Result<Vec<_>, _> = parts.await.into_iter().collect();
+            // A class that is becoming `sync` may still have unsynced entries.
+            let is_synced = match log {
+                Some(log) => log.send(SyncLog).await.unwrap_or(false),
+                None => true,
+            };
+            parts.ok().filter(|_| is_synced)
+        };
         ctx.spawn(parts.into_actor(self).map(move |parts, store, _| {
             store.polling.remove(&node);
-            for part in parts.into_iter().flatten() {
-                report.capacity = part.capacity;
-                report.led.extend(part.led);
-                report.viable.extend(part.viable);
+            let Some(parts) = parts else { return };
+            parts.into_iter().for_each(|part| report.merge(part));
+            if let Some(disk) = *store.setup.disk_usage.borrow() {
+                report.limit_capacity(disk.used.saturating_add(disk.available) / DISK_FACTOR);
             }
             match node == store.own() {
                 true => store.controller.on_report(node, report),
@@ -329,6 +354,14 @@ impl Handler<Reachable> for MapStore {
         // The node may have stored a revision that it could not announce.
         self.changes.may_be_behind |= !is_reachable;
         self.schedule(Duration::ZERO, ctx);
+    }
+}
+
+impl Handler<Supports> for MapStore {
+    type Result = ();
+
+    fn handle(&mut self, Supports(node, newest): Supports, _: &mut Context<Self>) {
+        self.controller.set_version(node, newest);
     }
 }
 

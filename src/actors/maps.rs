@@ -3,9 +3,11 @@
 
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, PartitionId};
-use quorate_cluster::map::{ClassPolicy, ClusterMap, Member, MovePolicy, planner};
+use quorate_cluster::barrier::TABLES_IN_MAP;
+use quorate_cluster::map::{ClusterMap, Member, MovePolicy, planner};
 use quorate_cluster::placement::Placement;
-use quorate_config::{Class, Config, Durability};
+use quorate_cluster::version::{NEWEST_FIELD, OLDEST};
+use quorate_config::{Config, digest};
 use quorate_wal::directory::MAP;
 use quorate_wal::{Disk, NodeDisk, private};
 use std::path::Path;
@@ -17,29 +19,30 @@ const REMOVED: &str = "removed";
 /// Returns whether the cluster's nodes persist a map. Without a log, a cluster forms again from its
 /// file after every full restart, so its members cannot change.
 pub fn is_stored(config: &Config) -> bool {
-    config.classes().iter().any(|class| class.durability != Durability::None)
+    config.classes().iter().any(|class| class.is_logged())
 }
 
-/// Returns the first map of a cluster with this placement.
-pub fn first(config: &Config, placement: Placement) -> ClusterMap {
-    let policy = |class: &Class| ClassPolicy {
-        // Each replica of an eventual table is a class of its own.
-        replicas: if class.is_eventual() { 1 } else { class.replicas },
-        is_movable: class.is_movable(),
-    };
+/// Returns the first map of a cluster with this placement and version.
+pub fn first(config: &Config, placement: Placement, version: u32) -> ClusterMap {
     let moves = MovePolicy {
         rate: config.moves.rate,
         rebuild_after_ms: config.moves.rebuild_after.as_millis() as u64,
         is_paused: false,
     };
-    let classes = config.classes().iter().map(policy).collect();
-    ClusterMap::new(config.nodes(), classes, config.catalog(), placement, moves)
+    ClusterMap::new(
+        config.nodes(),
+        config.schema().clone(),
+        config.catalog(),
+        placement,
+        moves,
+        version,
+    )
 }
 
 /// Returns the balanced placement of a new cluster.
 pub fn new_placement(config: &Config) -> Placement {
     let replicas = (0..config.groups()).map(|id| config.replicas_of(PartitionId(id)));
-    planner::complete(&first(config, Placement::new(replicas.collect()))).placement
+    planner::complete(&first(config, Placement::new(replicas.collect()), OLDEST)).placement
 }
 
 /// Returns the configuration of node `own` under a map. The node's own addresses stay as they are
@@ -50,7 +53,19 @@ pub fn configure(config: &Config, own: NodeId, map: &ClusterMap) -> Config {
         None => member.node.clone(),
     };
     let nodes = map.members.values().map(entry).collect();
-    config.clone().with_map(nodes, map.catalog, |class| map.current_replicas(class))
+    let mut schema = map.schema.clone();
+    schema.set_replicas(|class| map.current_replicas(class));
+    config.clone().with_map(nodes, map.catalog).with_schema(schema)
+}
+
+/// Returns the digest of the shared settings for the handshake. `config` results from `map`.
+pub fn shared_digest(config: &Config, map: &ClusterMap) -> u64 {
+    if map.defines_tables { TABLES_IN_MAP } else { digest(&config.shared_settings()) }
+}
+
+/// Returns the entry that tells other nodes the newest version of this one, among its settings.
+pub fn version_setting(newest: u32) -> (String, String) {
+    (NEWEST_FIELD.to_owned(), newest.to_string())
 }
 
 /// Reads the map in a node's data directory. Returns `None` if there is none.

@@ -384,23 +384,22 @@ impl Metrics {
     /// Returns the storage classes: the groups of tables with the same mode, replica count and
     /// durability. An eventual class, which the configuration lists once per replica, appears once.
     fn classes(&self) -> Vec<StorageClassInfo> {
-        let stats = |class: &Class| StorageClassInfo {
-            tables: self.tables_of(*class),
+        let stats = |(range, class): (usize, Class)| StorageClassInfo {
+            tables: self.tables_of(range),
             is_eventual: class.is_eventual(),
             has_failover: class.mode == Mode::LeaderOnly,
             replicas: usize::from(class.of_keys().replicas),
             durability: class.of_keys().durability.name(),
         };
-        let is_first = |class: &&Class| !matches!(class.mode, Mode::Eventual { copy: 1.. });
-        self.config.classes().iter().filter(is_first).map(stats).collect()
+        let is_first =
+            |(_, class): &(_, Class)| !matches!(class.mode, Mode::Eventual { copy: 1.. });
+        let all = self.config.schema().classes().filter(is_first).map(stats);
+        all.filter(|class| !class.tables.is_empty()).collect()
     }
 
-    /// Returns the indexes of the tables with the same mode, replica count and durability as
-    /// `class`. All replicas of an eventual class give the same tables.
-    fn tables_of(&self, class: Class) -> Vec<u8> {
-        let key = |class: Class| (class.mode.name(), class.replicas, class.durability);
-        let tables = self.config.tables().iter().filter(|table| key(table.class) == key(class));
-        tables.map(|table| table.index.into()).collect()
+    /// Returns the indexes of the tables that a range of partitions stores.
+    fn tables_of(&self, range: usize) -> Vec<u8> {
+        self.config.schema().tables_of(range).iter().map(Into::into).collect()
     }
 
     /// Returns whether a table's values are CRDTs.
@@ -420,9 +419,13 @@ impl Metrics {
                 // Internally, each replica of an eventual table leads a partition of its own.
                 reason = format!("its replica on node {} is unavailable", self.router.leader(id));
             }
-            Some(UnavailablePartition { partition: id.0, tables: self.tables_of(class), reason })
+            Some(UnavailablePartition {
+                partition: id.0,
+                tables: self.tables_of(self.config.schema().range_of(id)),
+                reason,
+            })
         };
-        (0..self.config.groups()).map(PartitionId).filter_map(describe).collect()
+        self.config.used_partitions().filter_map(describe).collect()
     }
 
     /// Returns whether clients can use the partition. One replica of an eventual table is enough.
@@ -442,7 +445,7 @@ impl Metrics {
             (class.is_eventual(), class.replicas)
         };
         let strongest = level(self.config.catalog());
-        let mut all = (0..self.config.groups()).map(PartitionId);
+        let mut all = self.config.used_partitions();
         if all.any(|id| level(id) == strongest && self.is_served(id, details)) {
             self.quorum_seen_at = Some((self.env.clock)().mono);
         }
@@ -452,7 +455,11 @@ impl Metrics {
     /// failover takes.
     fn log_outage(&mut self, details: &NodeDetails) {
         let has_lost_nodes = !details.unreachable.is_empty() || !details.suspected.is_empty();
-        let all = (0..self.config.groups()).filter(|_| has_lost_nodes && !self.is_stopping);
+        let all = self
+            .config
+            .used_partitions()
+            .map(|id| id.0)
+            .filter(|_| has_lost_nodes && !self.is_stopping);
         let unavailable = runs(all.filter(|id| !self.is_served(PartitionId(*id), details)));
         self.outage_samples = if unavailable.is_empty() { 0 } else { self.outage_samples + 1 };
         let grace = self.config.replication.election_timeout * GRACE_ELECTIONS;
@@ -503,7 +510,7 @@ impl Metrics {
     ) -> serde_json::Value {
         let health = self.health(details, readiness);
         let led = |node: NodeId| -> Vec<usize> {
-            let all = (0..self.config.groups()).map(PartitionId);
+            let all = self.config.used_partitions();
             all.filter(|id| self.router.leader(*id) == node).map(PartitionId::index).collect()
         };
         let nodes = self.config.nodes().iter().map(|node| {
@@ -532,6 +539,7 @@ impl Metrics {
             "cluster_id": details.cluster_id.map(|id| id.to_string()),
             "node": self.own.id.0,
             "version": env!("CARGO_PKG_VERSION"),
+            "newest_version": self.env.newest_version,
             "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
             "memory": memory,
             "layout": layout(&self.config, &map.placement),

@@ -8,8 +8,9 @@ use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Placement;
+use quorate_cluster::version;
 use quorate_commands::Redis;
-use quorate_config::{Config, Durability};
+use quorate_config::{Class, Config, Durability};
 use quorate_consensus::{
     Group, GroupConfig, Recovered as RecoveredGroup, ReplicaId, SnapshotMeta, UnsafeRecovery,
     plan_unsafe_recovery,
@@ -20,7 +21,7 @@ use quorate_partition::replica::Replica;
 use quorate_partition::snapshot::Restorer;
 use quorate_store::tables::KeyHasher;
 use quorate_sys::memory::release_free_memory;
-use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT};
+use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT, layout_field};
 use quorate_wal::reserve;
 use quorate_wal::{
     Directory, Disk, GroupLog, Identity, NodeDisk, Options, ReadOnlyDisk, Records, SegmentLog,
@@ -67,17 +68,23 @@ pub struct RecoveredState {
 }
 
 /// Opens a node's data directory and reads its log. If the disk is full, releases the reserved
-/// space and retries.
+/// space and retries. `newest` is the version with which a new cluster starts.
 ///
 /// # Errors
 /// When the directory belongs to another node, is in use, is corrupt or is not writable. The error
 /// names the file.
-pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<RecoveredState> {
+pub fn open(
+    config: &Config,
+    node: NodeId,
+    boot: &str,
+    clock: Millis,
+    newest: u32,
+) -> Result<RecoveredState> {
     let dir = config.data_dir(node);
-    let found = match try_open(config, node, boot, clock) {
+    let found = match try_open(config, node, boot, clock, newest) {
         Err(error @ Error::DiskFull(_)) if reserve::release(&NodeDisk, &dir) => {
             log::warn!(target: "node", "{error}; starting with the reserved disk space");
-            try_open(config, node, boot, clock)
+            try_open(config, node, boot, clock, newest)
         }
         outcome => outcome,
     }?;
@@ -88,16 +95,24 @@ pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     Ok(found)
 }
 
-fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<RecoveredState> {
+fn try_open(
+    config: &Config,
+    node: NodeId,
+    boot: &str,
+    clock: Millis,
+    newest: u32,
+) -> Result<RecoveredState> {
     let begun = Instant::now();
     let owner = owner(config, node);
     let mut directory =
-        Directory::open(NodeDisk, &config.data_dir(node), owner.clone(), &layout(config))?;
-    let (map, is_map_stored) = load_map(config, node, directory.placement())?;
-    let (placement, held) =
-        (&map.placement, held_replicas(config, node, &directory, &map, is_map_stored)?);
-    directory.set_held(held.clone())?;
+        Directory::open(NodeDisk, &config.data_dir(node), owner.clone(), &layout(config, node))?;
+    let version = if directory.needs_upgrade() { version::OLDEST } else { newest };
+    let (map, is_map_stored) = load_map(config, node, directory.placement(), version)?;
+    let (config, placement) = (&maps::configure(config, node, &map), &map.placement);
+    directory.set_held(held_replicas(config, node, &directory, &map, is_map_stored)?)?;
     let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
+    directory.release(&obsolete_logs(&map, &directory, &snapshots.all()?))?;
+    let held = directory.held().cloned().unwrap_or_default();
     snapshots.remove_all(|id| !held.contains_key(&id))?;
     let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
@@ -120,10 +135,7 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     if directory.was_interrupted() {
         // Other replicas may hold writes that this log has lost. Under the old writer id, the
         // watermark would pass those writes and delete them everywhere.
-        let replicas = placement.held_by(node).filter(|id| {
-            let class = config.class_of(*id);
-            class.is_eventual() && is_logged(class.durability)
-        });
+        let replicas = held.keys().copied().filter(|id| config.class_of(*id).is_eventual());
         let term = |id: PartitionId| -> Result<_> {
             let next = log.next_index(id);
             let last = log.read_entries(id, next.saturating_sub(1), next, usize::MAX)?;
@@ -176,7 +188,8 @@ pub fn plan_new_cluster(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ForcedReplica>> {
     let (disk, owner) = (ReadOnlyDisk, owner(config, node));
-    let directory = Directory::open(disk, &config.data_dir(node), owner.clone(), &layout(config))?;
+    let directory =
+        Directory::open(disk, &config.data_dir(node), owner.clone(), &layout(config, node))?;
     let snapshots = Snapshots::open(disk, &directory.snapshots_dir())?;
     let latest = choose_snapshots(config, &snapshots)?;
     let options = Options {
@@ -206,7 +219,7 @@ pub fn force_new_cluster(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ForcedReplica>> {
     let RecoveredState { mut directory, mut log, snapshots, latest, mut groups, .. } =
-        open(config, node, boot, clock)?;
+        open(config, node, boot, clock, version::NEWEST)?;
     // Opening leaves the entries on disk. The forced changes must follow them, not replace them.
     let total = groups.len() as u64;
     for (done, (id, group)) in (1..).zip(&mut groups) {
@@ -244,11 +257,15 @@ fn plan_forced_replicas<D: Disk + Clone>(
         let problem = format!("node {node} was never part of a formed cluster");
         return Err(Error::Directory(problem));
     }
-    let (map, is_stored) = load_map(config, node, directory.placement())?;
+    let (map, is_stored) = load_map(config, node, directory.placement(), version::OLDEST)?;
+    let config = &maps::configure(config, node, &map);
     let mut held = held_replicas(config, node, directory, &map, is_stored)?;
-    // A replica that is still being copied may have no data, and a single replica needs no quorum.
+    // A replica that is still being copied may have no data, and a single replica needs no quorum
+    // unless it is moving.
     held.retain(|id, _| {
-        map.placement.replicas(*id).contains(&node) && map.placement.is_replicated(*id)
+        let is_moving = map.placement.assignment(*id).is_some_and(|one| one.moving.is_some());
+        map.placement.replicas(*id).contains(&node)
+            && (map.placement.is_replicated(*id) || is_moving && config.class_of(*id).is_logged())
     });
     let mut all = Vec::new();
     for (id, held) in held {
@@ -258,8 +275,7 @@ fn plan_forced_replicas<D: Disk + Clone>(
             None => None,
         };
         let replica = describe(directory, id, held);
-        let setup =
-            setup(config, &map.placement, node, &replica, Incarnation(0), KeyHasher::new(0));
+        let setup = setup(config, &map, node, &replica, Incarnation(0), KeyHasher::new(0));
         let recovered = RecoveredGroup {
             state: log.state.map(Into::into),
             snapshot,
@@ -285,10 +301,23 @@ pub fn open_record(
     boot: &str,
     clock: Millis,
 ) -> Result<(Directory, Incarnation)> {
-    let mut directory =
-        Directory::open(NodeDisk, &config.data_dir(node), owner(config, node), &layout(config))?;
+    let mut directory = Directory::open(
+        NodeDisk,
+        &config.data_dir(node),
+        owner(config, node),
+        &layout(config, node),
+    )?;
     let incarnation = directory.mark_running(boot, clock, [])?;
     Ok((directory, incarnation))
+}
+
+/// Returns the configuration with the partition count of the node's data, unless the file sets one.
+pub fn with_stored_partitions(config: Config, node: NodeId) -> Config {
+    let stored = layout_field(&NodeDisk, &config.data_dir(node), "partitions");
+    match stored.and_then(|count| count.parse().ok()) {
+        Some(count) => config.with_default_partitions(count),
+        None => config,
+    }
 }
 
 /// Checks that the node's data directory matches the configuration, without changing it. Returns the
@@ -298,21 +327,27 @@ pub fn open_record(
 /// The errors of [`open`] that do not require reading the log or the snapshots.
 pub fn check(config: &Config, node: NodeId) -> Result<(Inspection, ClusterMap)> {
     let path = config.data_dir(node);
-    let found = Directory::inspect(&NodeDisk, &path, owner(config, node), &layout(config))?;
-    let (map, _) = load_map(config, node, found.placement.as_deref())?;
+    let found = Directory::inspect(&NodeDisk, &path, owner(config, node), &layout(config, node))?;
+    let (map, _) = load_map(config, node, found.placement.as_deref(), version::OLDEST)?;
     Ok((found, map))
 }
 
 /// Returns the map in a node's data directory, and true. If there is none, returns the cluster's first
-/// map, and false. `placement` is the first placement that the directory records.
-fn load_map(config: &Config, node: NodeId, placement: Option<&str>) -> Result<(ClusterMap, bool)> {
+/// map with this `version`, and false. `placement` is the first placement that the directory records.
+fn load_map(
+    config: &Config,
+    node: NodeId,
+    placement: Option<&str>,
+    version: u32,
+) -> Result<(ClusterMap, bool)> {
     let Some(map) = maps::read(config, node)? else {
-        return Ok((maps::first(config, stored_placement(config, node, placement)?), false));
+        return Ok((
+            maps::first(config, stored_placement(config, node, placement)?, version),
+            false,
+        ));
     };
-    let is_movable = config.classes().iter().map(|class| class.is_movable());
-    if map.members.contains_key(&node)
-        && map.placement.len() == usize::from(config.groups())
-        && map.classes.iter().map(|class| class.is_movable).eq(is_movable)
+    if let Some(map) =
+        map.with_configured(config.schema()).filter(|map| map.members.contains_key(&node))
     {
         return Ok((map, true));
     }
@@ -336,8 +371,7 @@ fn held_replicas<D: Disk>(
         let founders = map.placement.replicas(id).iter().map(|node| ReplicaId::new(*node, first));
         (id, HeldReplica { since: 0, founders: founders.collect() })
     };
-    let logged =
-        map.placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
+    let logged = map.placement.held_by(node).filter(|id| config.class_of(*id).is_logged());
     let is_founder = directory.is_ready() || directory.is_formed();
     match directory.held().filter(|_| is_founder) {
         Some(held) if is_map_stored || *held == logged.clone().map(founding).collect() => {
@@ -350,6 +384,21 @@ fn held_replicas<D: Disk>(
         }
         None => Ok(logged.filter(|_| is_founder || !is_map_stored).map(founding).collect()),
     }
+}
+
+/// Returns the in-memory partitions whose log is of no use: their move has ended, or the log lacks the
+/// keys from before the move because no snapshot has been taken yet.
+fn obsolete_logs(
+    map: &ClusterMap,
+    directory: &Directory,
+    snapshots: &[Snapshot],
+) -> Vec<PartitionId> {
+    let is_obsolete = |(id, held): &(&PartitionId, &HeldReplica)| {
+        let has_base =
+            held.founders.is_empty() || snapshots.iter().any(|one| one.partition == **id);
+        !map.schema.class_of(**id).is_some_and(Class::is_logged) && !(map.has_log(**id) && has_base)
+    };
+    directory.held().into_iter().flatten().filter(is_obsolete).map(|(id, _)| *id).collect()
 }
 
 /// Describes a replica in a data directory.
@@ -385,8 +434,12 @@ fn drop_remains(
 
 /// Returns the layout settings that the data directory records. The placement is written only to a
 /// new directory; an existing directory keeps its own.
-fn layout(config: &Config) -> Vec<(&'static str, String)> {
+fn layout(config: &Config, node: NodeId) -> Vec<(&'static str, String)> {
     let mut layout = config.layout();
+    // An unreadable map is reported after the directory has been opened.
+    if maps::read(config, node).is_ok_and(|map| map.is_some_and(|map| map.defines_tables)) {
+        layout.retain(|(name, _)| *name == "partitions");
+    }
     if !layout.is_empty() {
         layout.push((PLACEMENT, new_placement(config).to_string()));
     }
@@ -550,7 +603,7 @@ impl RecoveredState {
 
         let invalid =
             |reason: String| Error::Config(format!("partition {id} cannot be recovered: {reason}"));
-        let setup = setup(config, &self.map.placement, node, logged, incarnation, hasher);
+        let setup = setup(config, &self.map, node, logged, incarnation, hasher);
         let state = self.groups.remove(&id).and_then(|log| log.state).map(Into::into);
         let mut recovered = RecoveredGroup { state, snapshot, ..RecoveredGroup::default() };
         let group = Group::new(&setup, recovered.clone(), 0).map_err(invalid)?;
@@ -621,24 +674,15 @@ pub struct Factory {
 }
 
 impl ReplicaFactory for Factory {
-    fn is_logged(&self, id: PartitionId) -> bool {
-        is_logged(self.config.class_of(id).durability)
+    fn setup(&self, replica: &LoggedReplica, map: &ClusterMap) -> GroupConfig {
+        setup(&self.config, map, self.node, replica, self.incarnation, self.hasher)
     }
 
-    fn setup(&self, replica: &LoggedReplica, placement: &Placement) -> GroupConfig {
-        setup(&self.config, placement, self.node, replica, self.incarnation, self.hasher)
-    }
-
-    fn create(&self, replica: &LoggedReplica, placement: &Placement) -> Option<Partition<Redis>> {
-        let id = replica.id;
-        if !replica.held.founders.is_empty() && !self.config.class_of(id).is_eventual() {
-            log::error!(target: "log", "partition {id} had its only replica on the lost disk");
-        }
-        let group = Group::new(&self.setup(replica, placement), RecoveredGroup::default(), 0);
-        let group =
-            group.map_err(|reason| (self.stop)(&format!("cannot create partition {id}: {reason}")));
-        let replica = Replica::new(id, self.hasher);
-        Some(Partition::replicated(id, self.node, self.incarnation, replica, group.ok()?))
+    fn group(&self, replica: &LoggedReplica, map: &ClusterMap) -> Option<Group> {
+        let group = Group::new(&self.setup(replica, map), RecoveredGroup::default(), 0);
+        let stop =
+            |reason| (self.stop)(&format!("cannot create partition {}: {reason}", replica.id));
+        group.map_err(stop).ok()
     }
 }
 
@@ -665,47 +709,38 @@ fn unsynced(
 /// Returns the raft setup of a replica on `node`.
 fn setup(
     config: &Config,
-    placement: &Placement,
+    map: &ClusterMap,
     node: NodeId,
     replica: &LoggedReplica,
     incarnation: Incarnation,
     hasher: KeyHasher,
 ) -> GroupConfig {
     let (id, voters) = (replica.id, replica.held.founders.clone());
-    // A group that starts again on one node must exceed the terms of the lost group. An eventual
-    // table's replica has no need to, because it never moves.
+    // A new group must exceed the terms of the partition's earlier ones, which other nodes remember.
     let first_term = match voters[..] {
-        [only] if only.generation() > 1 && !config.class_of(id).is_eventual() => only.generation(),
+        [_] if !map.schema.class_of(id).is_some_and(Class::is_logged) => replica.held.since << 16,
+        [only] if only.generation() > 1 => only.generation().into(),
         _ => 0,
     };
     let seed = [incarnation.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
     let mut setup =
         GroupConfig::new(ReplicaId::new(node, replica.generation), voters, hasher.hash(&seed));
-    (setup.partition, setup.first_term) = (id, first_term.into());
+    (setup.partition, setup.first_term) = (id, first_term);
     let timing = config.replication;
     setup.tick_ms = (timing.heartbeat.as_millis() as u64 / HEARTBEAT_TICKS as u64).max(1);
     setup.heartbeat_ticks = HEARTBEAT_TICKS;
     setup.election_ticks =
         (timing.election_timeout.as_millis() as u64).div_ceil(setup.tick_ms) as usize;
-    setup.retain_bytes = per_partition_limit(config, placement, node, timing.retain);
+    setup.retain_bytes = per_partition_limit(map, node, timing.retain);
     setup
 }
 
 /// Divides a node-wide byte limit evenly among the node's logged partitions. A node that has fewer
 /// than its share is expected to receive it.
-pub fn per_partition_limit(
-    config: &Config,
-    placement: &Placement,
-    node: NodeId,
-    bytes: u64,
-) -> u64 {
-    let logged = || placement.iter().filter(|(id, _)| is_logged(config.class_of(*id).durability));
-    let held = logged().filter(|(id, _)| placement.holds(*id, node)).count();
-    let share = logged().map(|(_, one)| one.replicas.len()).sum::<usize>() / config.nodes().len();
+pub fn per_partition_limit(map: &ClusterMap, node: NodeId, bytes: u64) -> u64 {
+    let is_logged = |id| map.schema.class_of(id).is_some_and(Class::is_logged);
+    let logged: Vec<_> = map.placement.iter().filter(|(id, _)| is_logged(*id)).collect();
+    let held = logged.iter().filter(|(id, _)| map.placement.holds(*id, node)).count();
+    let share = logged.iter().map(|(_, one)| one.replicas.len()).sum::<usize>() / map.members.len();
     bytes / held.max(share).max(1) as u64
-}
-
-/// Returns whether partitions with this durability have a log.
-pub fn is_logged(durability: Durability) -> bool {
-    durability != Durability::None
 }

@@ -29,9 +29,11 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::schema::{Schema, VirtualPartition};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_config::Config;
 use quorate_partition::snapshots::ToSnapshotStore;
@@ -40,6 +42,7 @@ use quorate_pubsub::worker_bit;
 use quorate_txn::protocol::ToLocks;
 use quorate_wire::{Packet, PacketBounds};
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
@@ -62,8 +65,10 @@ pub struct Router {
     /// The latest map that the node has persisted, and its configuration under that map.
     map: Arc<ArcSwap<(Arc<ClusterMap>, Arc<Config>)>>,
     remotes: Arc<ArcSwap<Remotes>>,
-    /// The logical partitions of eventual tables. Their ids follow the ids of all raft groups.
-    shared: Arc<[SharedPartition]>,
+    /// The virtual partitions of eventual tables.
+    shared: Arc<ArcSwap<BTreeMap<PartitionId, SharedPartition>>>,
+    /// The partitions of each table, which all actors of the node share.
+    slot_map: SlotMap,
     /// This worker's Coordinator.
     pub coordinator: CoordinatorAddress,
     /// This worker's lock manager.
@@ -99,19 +104,28 @@ pub struct WorkerActors {
     pub locks: LockManagerAddress,
 }
 
-/// A logical partition of eventual tables: one id that any of its replicas can serve.
+/// A virtual partition of eventual tables: one id that any of its replicas can serve.
 #[derive(Debug)]
 struct SharedPartition {
-    /// The nodes that have a replica.
-    nodes: Vec<NodeId>,
-    /// The index in `nodes` of the replica that receives requests. Starts at this node, if it has a
-    /// replica.
+    /// The partitions of the replicas.
+    copies: Vec<PartitionId>,
+    /// The index in `copies` of the replica that receives requests if this node leads none.
     selected: AtomicUsize,
 }
 
 impl SharedPartition {
-    fn selected(&self) -> NodeId {
-        self.nodes[self.selected.load(Ordering::Relaxed) % self.nodes.len()]
+    fn all(schema: &Schema, node: NodeId) -> BTreeMap<PartitionId, SharedPartition> {
+        let share = |VirtualPartition { id, copies, .. }| {
+            // Spread the nodes that have no replica over the different replicas.
+            (id, SharedPartition { copies, selected: (id.index() + usize::from(node.0)).into() })
+        };
+        schema.virtual_partitions().into_iter().map(share).collect()
+    }
+
+    fn leader(&self, topology: &Topology, own: NodeId) -> NodeId {
+        let is_here = self.copies.iter().any(|copy| topology.leader(*copy) == Some(own));
+        let selected = self.copies[self.selected.load(Ordering::Relaxed) % self.copies.len()];
+        topology.leader(selected).filter(|_| !is_here).unwrap_or(own)
     }
 }
 
@@ -148,7 +162,7 @@ pub struct LocalActors {
 /// Returns the index of the Bucket that holds a partition, if the node has a replica.
 ///
 /// Nodes with equally many Buckets use the same index, so raft messages arrive on the thread that
-/// handles them. The index is also the same in each storage class, so a logical partition of eventual
+/// handles them. The index is also the same in each storage class, so a virtual partition of eventual
 /// tables belongs to the Bucket of its replica.
 pub fn bucket_index(config: &Config, partition: PartitionId, buckets: usize) -> usize {
     usize::from(partition.0 % config.partitions()) % buckets
@@ -158,27 +172,19 @@ impl Router {
     /// Creates the first worker's router, without other nodes. `config` results from `map`.
     pub fn new(
         node: NodeId,
-        topology: Arc<Topology>,
+        (topology, slot_map): (Arc<Topology>, SlotMap),
         (map, config): (Arc<ClusterMap>, Arc<Config>),
         LocalActors { buckets, workers, users, map_store, disk, sentinel, console }: LocalActors,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
-        let share = |(number, replicas): (usize, Vec<PartitionId>)| {
-            let homes = replicas.into_iter().filter_map(|copy| map.placement.preferred(copy));
-            let nodes: Vec<NodeId> = homes.collect();
-            let own = nodes.iter().position(|home| *home == node);
-            // Spread the nodes that have no replica over the different replicas.
-            let selected = own.unwrap_or(number + usize::from(node.0));
-            SharedPartition { nodes, selected: AtomicUsize::new(selected) }
-        };
-        let shared: Arc<[SharedPartition]> =
-            config.virtual_partition_replicas().into_iter().enumerate().map(share).collect();
-        let ids = (0..topology.partition_count() + shared.len()).map(|id| PartitionId(id as u16));
+        let shared = Arc::new(ArcSwap::from_pointee(SharedPartition::all(&map.schema, node)));
+        let ids = (0..topology.capacity()).map(|id| PartitionId(id as u16));
         let WorkerActors { coordinator, locks } = workers[0].clone();
         Arc::new(Router {
             node,
             topology,
             shared,
+            slot_map,
             worker: 0,
             placed: ids.map(|id| bucket_index(&config, id, buckets.len()) as u16).collect(),
             map: Arc::new(ArcSwap::from_pointee((map, config))),
@@ -225,8 +231,12 @@ impl Router {
     /// Puts a persisted map into force, and passes it to the actors that keep state derived from it.
     pub fn set_map(&self, map: &Arc<ClusterMap>, config: Config) {
         let (placement, config) = (Arc::new(map.placement.clone()), Arc::new(config));
+        if map.schema.range_count() != self.map().schema.range_count() {
+            self.shared.store(Arc::new(SharedPartition::all(&map.schema, self.node)));
+        }
         self.map.store(Arc::new((map.clone(), config.clone())));
         self.topology.set_placement(placement.clone());
+        self.slot_map.assign(&map.schema, map.closed_tables());
         let message = SetMap { map: map.clone(), placement, config };
         // The first Coordinator connects to new nodes, which the other actors must know by then.
         self.buckets.iter().for_each(|bucket| bucket.do_send(message.clone()));
@@ -236,19 +246,21 @@ impl Router {
         self.coordinators().for_each(|coordinator| coordinator.do_send(message.clone()));
     }
 
-    /// Returns the index of the Bucket that holds a partition if this node has a replica. The
-    /// partition must exist.
+    /// Returns the index of the Bucket that holds a partition if this node has a replica.
     #[inline]
     pub fn bucket_of(&self, partition: PartitionId) -> usize {
-        self.placed[partition.index()].into()
+        self.placed.get(partition.index()).map_or(0, |bucket| usize::from(*bucket))
     }
 
     /// Returns whether this node holds or receives a replica of a partition.
     pub fn holds(&self, partition: PartitionId) -> bool {
-        match self.shared(partition) {
-            Some(shared) => shared.nodes.contains(&self.node),
-            None => self.topology.placement().holds(partition, self.node),
-        }
+        let holds = |id| self.topology.placement().holds(id, self.node);
+        holds(partition)
+            || self
+                .shared
+                .load()
+                .get(&partition)
+                .is_some_and(|one| one.copies.iter().copied().any(holds))
     }
 
     /// Returns the first worker's Coordinator, which also runs the startup barrier.
@@ -267,47 +279,36 @@ impl Router {
     /// A log message that describes the invalid value.
     #[inline]
     pub fn check(&self, packet: &Packet) -> Result<(), String> {
-        packet.check(&PacketBounds {
-            partitions: self.topology.partition_count(),
-            virtual_partitions: self.shared.len(),
-        })
+        packet.check(&PacketBounds { partitions: self.topology.capacity() })
     }
 
-    /// Returns the node to which a partition's requests go: its last known leader or, for a logical
-    /// partition of eventual tables, the node of the selected replica.
+    /// Returns the node to which a partition's requests go: its last known leader or, for a virtual
+    /// partition, the leader of the selected replica. For an unknown partition, it is this node.
     #[inline]
     pub fn leader(&self, partition: PartitionId) -> NodeId {
-        match self.topology.leader(partition) {
-            Some(leader) => leader,
-            None => self.shared(partition).map_or(self.node, SharedPartition::selected),
-        }
-    }
-
-    fn shared(&self, partition: PartitionId) -> Option<&SharedPartition> {
-        self.shared.get(partition.index().checked_sub(self.topology.partition_count())?)
+        self.topology.leader(partition).unwrap_or_else(|| {
+            let shared = self.shared.load();
+            shared.get(&partition).map_or(self.node, |one| one.leader(&self.topology, self.node))
+        })
     }
 
     /// Returns whether a partition has several replicas, so that another node can take over after a
     /// failure.
     pub fn is_replicated(&self, partition: PartitionId) -> bool {
         self.topology.placement().is_replicated(partition)
-            || self.shared(partition).is_some_and(|shared| shared.nodes.len() > 1)
+            || self.shared.load().get(&partition).is_some_and(|shared| shared.copies.len() > 1)
     }
 
-    /// Switches a logical partition of eventual tables to its next replica if the selected one is
-    /// on the unreachable `node`. Does nothing for other partitions.
+    /// Switches a virtual partition to its next replica if the selected one is on the unreachable
+    /// `node`. Does nothing for other partitions.
     pub fn avoid(&self, node: NodeId, partition: PartitionId) {
-        let Some(shared) = self.shared(partition) else { return };
+        let all = self.shared.load();
+        let Some(shared) = all.get(&partition) else { return };
         let selected = shared.selected.load(Ordering::Relaxed);
-        if shared.selected() == node {
+        if shared.leader(&self.topology, self.node) == node {
             // If the exchange fails, another thread has already switched replicas.
-            let next = selected.wrapping_add(1);
-            let _ = shared.selected.compare_exchange(
-                selected,
-                next,
-                Ordering::Relaxed,
-                Ordering::Relaxed,
-            );
+            let (next, relaxed) = (selected.wrapping_add(1), Ordering::Relaxed);
+            let _ = shared.selected.compare_exchange(selected, next, relaxed, relaxed);
             self.topology.bump_epoch();
         }
     }
@@ -319,7 +320,8 @@ impl Router {
 
     /// Returns the destination index of every partition, in order of partition id.
     pub fn routes(&self) -> impl Iterator<Item = u16> {
-        let all = self.topology.partition_count() + self.shared.len();
+        let map = self.map();
+        let all = map.schema.range_count() * usize::from(map.schema.partitions());
         (0..all as u16).map(|id| self.route(PartitionId(id)) as u16)
     }
 

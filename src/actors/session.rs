@@ -324,7 +324,10 @@ impl Session {
     async fn fill(&mut self) -> io::Result<bool> {
         self.update_info();
         if self.feed.is_some() {
+            self.entry.is_marked.set(false);
+            self.entry.streams_feed.set(true);
             self.stream_monitor_feed().await?;
+            self.entry.streams_feed.set(false);
         }
         let missing_bytes = self.requests.required_len(self.input.len()) - self.input.len();
         let mut least = self.allowance.request / if self.input.is_empty() { 1 } else { 2 };
@@ -342,6 +345,7 @@ impl Session {
         let room = self.read_bytes_max().min(self.input.capacity() - self.input.len());
         let Session { stream, input, entry, .. } = self;
         entry.awaits_request.set(true);
+        entry.is_marked.set(false);
         let read = poll_fn(|context| {
             if entry.signal.poll(context) {
                 return Poll::Ready(Ok(0));

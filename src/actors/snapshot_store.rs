@@ -14,7 +14,7 @@ use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket;
 use crate::actors::messages::snapshot_store::{
-    DeleteSnapshots, SegmentsCollected, SnapshotRequest,
+    DeleteSnapshots, FreeReplicas, SegmentsCollected, SnapshotRequest,
 };
 use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
@@ -278,6 +278,14 @@ impl Handler<DeleteSnapshots> for SnapshotStore {
         }
         let removed = self.snapshots.remove_all(|id| ids.contains(&id));
         removed.map_err(|error| (self.stop)(&error.to_string())).is_ok()
+    }
+}
+
+impl Handler<FreeReplicas> for SnapshotStore {
+    type Result = ();
+
+    fn handle(&mut self, FreeReplicas(replicas): FreeReplicas, _: &mut Context<Self>) {
+        drop(replicas);
     }
 }
 

@@ -324,8 +324,13 @@ impl UserStore {
 impl Handler<SetMap> for UserStore {
     type Result = ();
 
-    fn handle(&mut self, SetMap { map, .. }: SetMap, _: &mut Context<Self>) {
+    fn handle(&mut self, SetMap { map, config, .. }: SetMap, _: &mut Context<Self>) {
         self.set_members(&map);
+        if config.schema() != self.config.schema() {
+            self.config =
+                Arc::new(Config::clone(&self.config).with_schema(config.schema().clone()));
+            self.update_settings();
+        }
     }
 }
 

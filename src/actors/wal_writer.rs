@@ -21,7 +21,8 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult}
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId, ReplicaId};
-use quorate_cluster::placement::{Assignment, Placement};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::placement::Assignment;
 use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
 use quorate_config::Durability;
 use quorate_consensus::{Fetch, Persist};
@@ -242,6 +243,11 @@ pub struct PersistDecisions {
     /// The wall-clock time, in seconds since the Unix epoch.
     pub second: u64,
 }
+
+/// Switches the data directory to the newest format.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct UpgradeDirectory;
 
 /// Syncs all records received so far. Returns false if that failed and the node must stop.
 #[derive(Message)]
@@ -563,6 +569,14 @@ impl Handler<Ready> for WalWriter {
     }
 }
 
+impl Handler<UpgradeDirectory> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, _: UpgradeDirectory, _: &mut Context<Self>) {
+        self.directory.upgrade().unwrap_or_else(|error| (self.stop)(&error.to_string()));
+    }
+}
+
 impl Handler<Formed> for WalWriter {
     type Result = bool;
 
@@ -677,8 +691,7 @@ impl Handler<Finish> for WalWriter {
 pub struct WalHandle {
     log: Addr<WalWriter>,
     bucket: usize,
-    /// The durability setting of each partition, and the durability that is in force.
-    configured: Vec<Durability>,
+    /// The durability that is in force for each partition.
     durability: Vec<Durability>,
     /// Empty buffers that the WAL writer has returned.
     spares: Vec<Records>,
@@ -687,26 +700,23 @@ pub struct WalHandle {
 
 impl WalHandle {
     /// Creates the handle for the Bucket with index `bucket`.
-    pub fn new(
-        log: Addr<WalWriter>,
-        bucket: usize,
-        configured: Vec<Durability>,
-        placement: &Placement,
-        stop: Stop,
-    ) -> WalHandle {
+    pub fn new(log: Addr<WalWriter>, bucket: usize, map: &ClusterMap, stop: Stop) -> WalHandle {
         let mut handle =
-            WalHandle { log, bucket, configured, durability: Vec::new(), spares: Vec::new(), stop };
-        handle.set_placement(placement);
+            WalHandle { log, bucket, durability: Vec::new(), spares: Vec::new(), stop };
+        handle.set_map(map);
         handle
     }
 
-    /// Makes the partitions whose replicas are changing sync every write, and restores the setting
-    /// of all others.
-    pub fn set_placement(&mut self, placement: &Placement) {
-        let in_force = |((_, assignment), configured): ((_, &Assignment), &Durability)| {
-            if assignment.is_in_transition() { Durability::Sync } else { *configured }
+    /// Puts the durability of each partition into force. A partition syncs every write while its
+    /// replicas are changing, and as soon as it is about to become `sync`.
+    pub fn set_map(&mut self, map: &ClusterMap) {
+        let next = map.table_change.as_ref().map_or(&map.schema, |change| &change.next);
+        let in_force = |(id, assignment): (PartitionId, &Assignment)| {
+            let classes = [&map.schema, next].map(|schema| schema.class_of(id));
+            let strongest = classes.into_iter().flatten().map(|class| class.durability).max();
+            strongest.filter(|_| !assignment.is_in_transition()).unwrap_or(Durability::Sync)
         };
-        self.durability = placement.iter().zip(&self.configured).map(in_force).collect();
+        self.durability = map.placement.iter().map(in_force).collect();
     }
 
     /// Stores returned buffers for reuse.

@@ -60,8 +60,10 @@ use crate::actors::router::Router;
 use crate::actors::submission::{SubmissionQueue, Submitted};
 use crate::metrics::Counters;
 use actix::Recipient;
-use quorate_base::ids::{Millis, NodeId, TableIndex, TableSet};
+use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TableSet};
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::tables::TablePhase;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
@@ -90,6 +92,10 @@ pub struct WorkerState {
     pub metrics: RefCell<Option<MetricsAddress>>,
     /// The tables that have no memory left on this node, according to this thread's Bucket.
     pub full_tables: Cell<TableSet>,
+    /// Whether each partition has a log, unless it is in memory and moving.
+    logged: RefCell<Vec<bool>>,
+    /// The last revision of the cluster map in which each table was closed, or 0.
+    pub closed_at: RefCell<[u64; quorate_base::ids::TABLES]>,
     /// The cached time.
     pub clock: WorkerClock,
     /// The cached routes.
@@ -143,6 +149,8 @@ impl WorkerState {
             submissions: SubmissionQueue::default(),
             metrics: RefCell::default(),
             full_tables: Cell::default(),
+            logged: RefCell::new(logged_partitions(&router.map())),
+            closed_at: RefCell::default(),
             clock: WorkerClock::new(wall, setup.steady()),
             routes: Routes::new(router.clone(), own),
             node: NodeView::new(router.clone(), &setup),
@@ -182,6 +190,23 @@ impl WorkerState {
         self.statistics.configure(&settings);
         self.slow.configure(&settings);
         self.node.configure(settings, limits);
+    }
+
+    /// Adapts this thread to a new cluster map.
+    pub fn set_map(&self, map: &ClusterMap) {
+        self.logged.replace(logged_partitions(map));
+        for table in map.closed_tables().iter() {
+            self.closed_at.borrow_mut()[table.index()] = map.revision;
+        }
+        let change = map.table_change.as_ref().filter(|change| !change.closed.is_empty());
+        if change.is_some_and(|change| change.phase == TablePhase::Closing) {
+            self.clients.mark_requests();
+        }
+    }
+
+    /// Returns whether a partition's storage class has a log.
+    pub fn is_logged(&self, id: PartitionId) -> bool {
+        self.logged.borrow().get(id.index()).copied().unwrap_or(true)
     }
 
     /// Registers a new Session.
@@ -344,6 +369,11 @@ impl WorkerState {
         self.logins.add_counts(&mut counters);
         counters
     }
+}
+
+fn logged_partitions(map: &ClusterMap) -> Vec<bool> {
+    let classes = map.placement.partitions().map(|id| map.schema.class_of(id));
+    classes.map(|class| class.is_none_or(|class| class.is_logged())).collect()
 }
 
 impl Drop for ClientRegistration {

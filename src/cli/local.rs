@@ -103,7 +103,7 @@ fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
         config.nodes().iter().try_for_each(|node| {
             let (_, map) = recovery::check(&config, node.id)?;
             // Later revisions may differ from the options, because an operator has changed them.
-            let first = maps::first(&config, map.placement.clone());
+            let first = maps::first(&config, map.placement.clone(), map.version);
             let is_same =
                 map.members.keys().eq(first.members.keys()) && map.classes == first.classes;
             match is_same
@@ -336,7 +336,7 @@ mod tests {
         for nodes in ["1", "2", "3", "4"] {
             let options = LocalOptions::try_parse_from(["local", "--nodes", nodes]).unwrap();
             let config = configure(&options, options.eventual).unwrap();
-            let [class] = config.classes() else { panic!("{:?}", config.classes()) };
+            let [class] = config.classes()[..] else { panic!("{:?}", config.classes()) };
             assert!(!class.is_eventual() && class.durability == Durability::Sync);
         }
     }

@@ -87,6 +87,7 @@ fn load(options: &NodeOptions) -> Result<Config> {
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     config.join.clone_from(&options.join);
     let Some(id) = options.id.map(NodeId) else { return Ok(config) };
+    let config = crate::actors::recovery::with_stored_partitions(config, id);
     let own = own_entry(options, &config, id)?;
     let zone = options.zone.clone().or(own.zone.clone());
     Ok(config.with_node(Node { zone, ..own }))

@@ -31,6 +31,7 @@ pub(crate) fn force_recovery(
     accepted: bool,
 ) -> Result<(), String> {
     let config = Config::load(file).map_err(|error| error.to_string())?;
+    let config = crate::actors::recovery::with_stored_partitions(config, NodeId(id));
     let node = NodeId(id);
     let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
     let map = maps::read(&config, node).map_err(|error| error.to_string())?;

@@ -299,6 +299,7 @@ async fn launch(
         process_id: std::process::id(),
         boot: boot_id,
         stop: exit_fatally,
+        newest_version: quorate_cluster::version::NEWEST,
         failpoint: failpoint::armed()?,
     };
     let (started_sender, begun) = oneshot::channel();

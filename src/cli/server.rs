@@ -12,7 +12,8 @@ use quorate_tools::output::report;
 use std::path::Path;
 use std::process::ExitCode;
 
-const BUILT_IN: &str = "cluster: standalone\nnodes: [{ id: 1, host: 127.0.0.1, client: 6379 }]";
+const BUILT_IN: &str =
+    "cluster: standalone\npartitions: 12\nnodes: [{ id: 1, host: 127.0.0.1, client: 6379 }]";
 
 /// Each option's name, the name of its value, the setting that it overrides, and its help text.
 /// `--dir` has no setting, because the path also depends on the port.

@@ -119,14 +119,19 @@ pub struct Process {
 impl Process {
     /// Starts the binary and appends its output to `log`.
     pub fn start(args: &[&str], log: &Path) -> Process {
-        Process::start_with_env(args, log, &[])
+        Process::start_with_env(&binary(), args, log, &[])
     }
 
-    /// Starts the binary with additional environment variables, and appends its output to `log`.
-    fn start_with_env(args: &[&str], log: &Path, environment: &[(&str, &OsStr)]) -> Process {
+    /// Starts a program with additional environment variables, and appends its output to `log`.
+    fn start_with_env(
+        program: &Path,
+        args: &[&str],
+        log: &Path,
+        environment: &[(&str, &OsStr)],
+    ) -> Process {
         let out = File::options().create(true).append(true).open(log).expect("a log file");
         let err = out.try_clone().expect("a second handle of the log file");
-        let child = Command::new(binary())
+        let child = Command::new(program)
             .args(args)
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
@@ -564,6 +569,15 @@ impl Cluster {
 
     /// Starts a node with the given configuration file.
     pub fn spawn_with(&mut self, id: u16, file: &Path) {
+        self.launch(id, &binary(), file);
+    }
+
+    /// Starts a node with another build.
+    pub fn spawn_program(&mut self, id: u16, program: &Path) {
+        self.launch(id, program, &self.file_of(id));
+    }
+
+    fn launch(&mut self, id: u16, program: &Path, file: &Path) {
         assert!(self.processes[usize::from(id) - 1].is_none(), "node {id} is already running");
         let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
@@ -577,7 +591,7 @@ impl Cluster {
             environment.push(("LD_PRELOAD", library.as_os_str()));
             environment.push(("QUORATE_TEST_CLOCK", clock.as_os_str()));
         }
-        let started = Process::start_with_env(&args, &log, &environment);
+        let started = Process::start_with_env(program, &args, &log, &environment);
         self.processes[usize::from(id) - 1] = Some(started);
     }
 

@@ -87,7 +87,7 @@ fn failed_handshakes_are_logged_with_their_reason() {
 
     let hello = Hello { node: NodeId(2), incarnation: Incarnation(7), ..own };
     let good = framed(&Packet::Hello(hello.clone()));
-    let newer = framed(&Packet::Hello(Hello { version: hello.version + 1, ..hello.clone() }));
+    let newer = framed(&Packet::Hello(Hello { version: hello.version + 2, ..hello.clone() }));
     let unknown_node = framed(&Packet::Hello(Hello { node: NodeId(9), ..hello }));
     let giant = u32::MAX.to_le_bytes().to_vec();
     let cases: [(&str, Vec<u8>, &[&str]); 9] = [

@@ -814,7 +814,7 @@ fn read_packet(stream: &mut TcpStream) -> Packet {
     quorate_wire::decode(&bytes).expect("a packet")
 }
 
-const VERSION: u8 = quorate_cluster::barrier::PROTOCOL_VERSION as u8;
+const VERSION: u8 = quorate_cluster::version::NEWEST as u8;
 
 /// Encodes a `Hello` with the fields version, cluster, node, incarnation, digest and formed. This
 /// is the layout of protocol version 1, which has no list of unverified replicas.

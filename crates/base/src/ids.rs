@@ -134,6 +134,12 @@ impl TableIndex {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableSet(u32);
 
+impl FromIterator<TableIndex> for TableSet {
+    fn from_iter<I: IntoIterator<Item = TableIndex>>(tables: I) -> TableSet {
+        TableSet(tables.into_iter().fold(0, |bits, table| bits | 1 << table.0))
+    }
+}
+
 impl TableSet {
     /// Adds a table.
     #[inline]
@@ -192,6 +198,15 @@ pub struct Term(pub u64);
 pub struct PartitionId(pub u16);
 
 impl PartitionId {
+    /// The first of 4096 ids that no partition has. While a table changes its storage class, its
+    /// requests are addressed to these ids, and are rejected.
+    pub const FIRST_CLOSED: PartitionId = PartitionId(u16::MAX - 4096);
+
+    /// Returns whether the id stands for a table that is changing its storage class.
+    pub fn is_closed(self) -> bool {
+        self >= PartitionId::FIRST_CLOSED
+    }
+
     /// Returns the id as an array index.
     #[inline]
     pub fn index(self) -> usize {
@@ -447,6 +462,12 @@ pub struct AnnouncedReplica {
     pub since: u64,
     /// The replica's generation. The node's earlier generations no longer exist.
     pub generation: u32,
+}
+
+impl AnnouncedReplica {
+    /// The value of `since` that announces the number of a writer id instead of a replica. Other nodes
+    /// only record that the number is used.
+    pub const WRITER: u64 = u64::MAX;
 }
 
 impl ReplicaId {

@@ -30,6 +30,7 @@
 //!
 //! # Other modules
 //!
+//! - [`class`] defines the storage classes, and [`schema`] assigns them their partitions.
 //! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
 //!   corrupt file.
 //! - [`eviction`] names the eviction policies and the scopes of the memory alarm.
@@ -40,11 +41,13 @@
 
 #![forbid(unsafe_code)]
 
+pub mod class;
 pub mod error;
 pub mod eviction;
 pub mod ids;
 pub mod node;
 pub mod rules;
+pub mod schema;
 pub mod size;
 
 /// Whether the `testing` feature is enabled.

@@ -82,6 +82,11 @@ impl Redirect {
         self.pending.is_empty()
     }
 
+    /// Returns whether only operations on closed tables remain. No leader will ever accept them.
+    pub fn is_closed(&self, batch: &Batch) -> bool {
+        self.pending.iter().all(|index| batch.head(*index as usize).partition.is_closed())
+    }
+
     /// Takes the pending operations and groups them by destination. Each group has the original
     /// indices and a batch of the operations.
     pub fn take_by_destination(

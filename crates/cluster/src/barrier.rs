@@ -16,17 +16,23 @@
 //! obtains one.
 
 use crate::cluster_id::{DialProbe, IdSurvey};
+use crate::version::{self, VersionRange};
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The version of the protocol between nodes. Nodes with different versions reject each other.
-pub const PROTOCOL_VERSION: u32 = 25;
+/// The [`Hello::digest`] of a node whose cluster map defines the tables. Only the
+/// [`FIXED_SETTINGS`] of such a node are compared.
+pub const TABLES_IN_MAP: u64 = 0;
+
+/// The shared settings that do not concern tables.
+pub const FIXED_SETTINGS: [&str; 2] = ["partitions", "replication.election_timeout"];
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The sender's [`PROTOCOL_VERSION`].
+    /// The active [version] of the sender's cluster map, or the oldest version that the sender
+    /// supports if it has no map yet.
     pub version: u32,
     /// The cluster's name.
     pub cluster: String,
@@ -54,7 +60,8 @@ pub struct Hello {
     #[serde(default)]
     pub nonce: u64,
     /// The field names and values behind both digests, to explain a mismatch in the receiver's log.
-    /// They are sent only to a peer's configured address, never in the answer to a dial.
+    /// The list also has the sender's [newest version](version::NEWEST_FIELD).
+    /// It is sent only to a peer's configured address, never in the answer to a dial.
     #[serde(default)]
     pub settings: Vec<(String, String)>,
     /// The sender's cluster id, which is durable on its disk.
@@ -82,17 +89,28 @@ impl Hello {
         latest
     }
 
+    /// Returns the versions that the sender can use, as far as this handshake shows.
+    pub fn versions(&self) -> VersionRange {
+        VersionRange::of(self.version, &self.settings)
+    }
+
     /// Checks that another node's handshake is compatible with this node's own.
     ///
     /// # Errors
     /// Returns the reason why the two nodes cannot be in one cluster. It is for the local log, and
     /// must not be sent to an unauthenticated peer.
     pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), String> {
-        if other.version != self.version {
+        let is_founding = !self.formed && !other.formed;
+        // The answer to a dial omits the newest version. The other node's own dial has it.
+        let newest = if other.settings.is_empty() { u32::MAX } else { other.versions().newest };
+        let versions = VersionRange { newest, ..other.versions() };
+        self.versions()
+            .check(versions)
+            .map_err(|remedy| format!("node {} {remedy}", other.node))?;
+        if is_founding && ![u32::MAX, self.versions().newest].contains(&newest) {
             return Err(format!(
-                "node {} uses protocol version {}, node {} uses version {}: run the same \
-                 release on all nodes",
-                other.node, other.version, self.node, self.version
+                "node {} runs another release: a new cluster needs one",
+                other.node
             ));
         }
         if other.cluster != self.cluster {
@@ -107,7 +125,9 @@ impl Hello {
         if other.node == self.node {
             return Err(format!("two processes claim to be node {}", self.node));
         }
-        let is_founding = !self.formed && !other.formed;
+        if [self.digest, other.digest].contains(&TABLES_IN_MAP) {
+            return self.first_difference(other, &FIXED_SETTINGS).map_or(Ok(()), Err);
+        }
         if other.digest != self.digest
             || is_founding && other.founding_digest != self.founding_digest
         {
@@ -116,23 +136,32 @@ impl Hello {
         Ok(())
     }
 
-    /// Names the first setting that differs, with both values.
     fn describe_mismatch(&self, other: &Hello) -> String {
+        let fields = self.settings.iter().map(|(field, _)| field.as_str());
+        let fields: Vec<&str> = fields.filter(|field| *field != version::NEWEST_FIELD).collect();
+        self.first_difference(other, &fields).unwrap_or_else(|| {
+            format!(
+                "nodes {} and {} place partitions differently: compare layout.placement in the \
+                 file `identity` of their data directories",
+                other.node, self.node
+            )
+        })
+    }
+
+    /// Names the first of these settings that differs, with both values.
+    fn first_difference(&self, other: &Hello, fields: &[&str]) -> Option<String> {
         let (here, there) = (self.node, other.node);
-        for (field, ours) in &self.settings {
-            let theirs = other.settings.iter().find(|(name, _)| name == field);
-            if let Some((_, theirs)) = theirs.filter(|(_, theirs)| theirs != ours) {
-                return format!(
+        let mut compared = self.settings.iter().filter(|(field, _)| fields.contains(&&**field));
+        compared.find_map(|(field, ours)| {
+            let (_, theirs) = other.settings.iter().find(|(name, _)| name == field)?;
+            (theirs != ours).then(|| {
+                format!(
                     "cluster.yaml differs in {field}: '{}' on node {there}, '{ours}' on node {here}; \
                      use the same file on all nodes",
                     printable(theirs)
-                );
-            }
-        }
-        format!(
-            "nodes {there} and {here} place partitions differently: compare layout.placement in the \
-             file `identity` of their data directories"
-        )
+                )
+            })
+        })
     }
 }
 

@@ -385,6 +385,21 @@ impl Link {
         self.go_down("it has been removed from the cluster", now_ms, effects);
     }
 
+    /// Adopts the active version and the digest of a new cluster map. Closes a link to a node that
+    /// does not support that version.
+    pub fn set_version(
+        &mut self,
+        version: u32,
+        digest: u64,
+        now_ms: u64,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        (self.own.version, self.own.digest) = (version, digest);
+        if self.accepted.as_ref().is_some_and(|guest| guest.hello.versions().newest < version) {
+            self.go_down("its release is too old for the finalized upgrade", now_ms, effects);
+        }
+    }
+
     /// Returns whether the peer can execute none of this node's requests any more.
     pub fn is_final(&self) -> bool {
         !self.is_up() && self.lost_link_pong_ms.is_none()
@@ -838,7 +853,8 @@ impl Link {
         // Take `seen` from the dialled stream, which certainly comes from the peer's configured
         // address.
         let seen = dialled.hello.seen;
-        let hello = Hello { seen, ..dialled.hello.latest(&guest.hello) };
+        let settings = guest.hello.settings.clone();
+        let hello = Hello { seen, settings, ..dialled.hello.latest(&guest.hello) };
         self.record_seen(LastSeen { incarnation: hello.incarnation, generation: 0 }, effects);
         if self.incarnation.is_some_and(|(incarnation, _)| incarnation < hello.incarnation) {
             self.finalise_lost_requests(effects);

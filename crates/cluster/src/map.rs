@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | [`edit`] | Whether a request of an operator or of a joining node is safe |
 //! | [`planner`] | Where the replicas and leaders should be |
+//! | [`tables`] | The steps by which the tables change |
 //! | [`controller`] | The next revision, from the plan and the nodes' reports |
 //!
 //! # Example: a fourth node
@@ -23,13 +24,18 @@
 pub mod controller;
 pub mod edit;
 pub mod planner;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 
 use self::controller::PollReport;
+use self::tables::TableChange;
 use crate::placement::{Assignment, Placement};
-use quorate_base::ids::{NodeId, PartitionId};
-use quorate_base::node::Node;
+use crate::version;
+use quorate_base::class::Class;
+use quorate_base::ids::{NodeId, PartitionId, TableSet};
+use quorate_base::node::{NODES_MAX, Node};
+use quorate_base::schema::Schema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,12 +55,32 @@ pub struct ClusterMap {
     pub removed: BTreeSet<NodeId>,
     /// The partition that stores the map, the users and the scripts.
     pub catalog: PartitionId,
-    /// The storage classes. Each has an equal share of the partitions, in order.
+    /// The policy for each range of the schema, up to the last stored one.
     pub classes: Vec<ClassPolicy>,
     /// The replicas of each partition.
     pub placement: Placement,
     /// The operator's settings for moves.
     pub moves: MovePolicy,
+    /// The active [version].
+    #[serde(default = "oldest_version")]
+    pub version: u32,
+    /// The tables and their partitions.
+    #[serde(default)]
+    pub schema: Schema,
+    /// Whether the map defines the tables, as it does from their first change on. Until then, each
+    /// node takes the schema from its own file ([`ClusterMap::with_configured`]).
+    #[serde(default)]
+    pub defines_tables: bool,
+    /// The change of the tables that is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table_change: Option<TableChange>,
+    /// The reason why the last change of the tables was abandoned, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table_failure: Option<String>,
+}
+
+fn oldest_version() -> u32 {
+    version::OLDEST
 }
 
 /// One node of the cluster.
@@ -66,8 +92,16 @@ pub struct Member {
     pub state: MemberState,
     /// Whether the node has been unreachable for [`MovePolicy::rebuild_after_ms`].
     pub is_dead: bool,
-    /// The memory limit of the node's tables in bytes, or 0 if it is unknown or unlimited.
+    /// The size of the tables that the node's memory and disk can hold in bytes, or 0 if it is unknown
+    /// or unlimited.
     pub capacity: u64,
+    /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
+    /// the next field for itself.
+    #[serde(skip)]
+    pub newest_version: u32,
+    /// Whether the node is unreachable now, so that the plan gives it no further replica.
+    #[serde(skip)]
+    pub is_unreachable: bool,
 }
 
 /// A node's stage of membership.
@@ -85,9 +119,9 @@ pub enum MemberState {
 }
 
 /// The replication of one storage class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassPolicy {
-    /// The number of replicas that each partition should have.
+    /// The number of replicas that each partition should have. It is 0 for a virtual range.
     pub replicas: u8,
     /// Whether the class's replicas can move to other nodes.
     pub is_movable: bool,
@@ -96,7 +130,7 @@ pub struct ClassPolicy {
 /// The operator's settings for moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePolicy {
-    /// The maximum rate at which a node sends snapshots to one other node, in bytes per second.
+    /// The maximum rate at which a node sends or receives snapshots, in bytes per second.
     pub rate: u64,
     /// The time in ms after which the replicas of an unreachable node are rebuilt elsewhere.
     pub rebuild_after_ms: u64,
@@ -120,7 +154,14 @@ pub enum MapMessage {
 impl Member {
     /// Creates a member without measurements.
     pub fn new(node: Node, state: MemberState) -> Member {
-        Member { node, state, is_dead: false, capacity: 0 }
+        Member {
+            node,
+            state,
+            is_dead: false,
+            capacity: 0,
+            newest_version: 0,
+            is_unreachable: false,
+        }
     }
 
     /// Returns whether the node should keep and receive replicas.
@@ -138,10 +179,11 @@ impl ClusterMap {
     /// Creates the first map of a cluster.
     pub fn new(
         nodes: &[Node],
-        classes: Vec<ClassPolicy>,
+        schema: Schema,
         catalog: PartitionId,
         placement: Placement,
         moves: MovePolicy,
+        version: u32,
     ) -> ClusterMap {
         let member = |node: &Node| (node.id, Member::new(node.clone(), MemberState::Active));
         ClusterMap {
@@ -150,50 +192,105 @@ impl ClusterMap {
             members: nodes.iter().map(member).collect(),
             removed: BTreeSet::new(),
             catalog,
-            classes,
+            classes: policies(&schema, version),
             placement,
             moves,
+            version,
+            schema,
+            defines_tables: false,
+            table_change: None,
+            table_failure: None,
         }
     }
 
+    /// Returns the map with the schema of the node's own file, unless the map defines the tables.
+    /// Returns `None` if that schema does not fit the map's partitions.
+    pub fn with_configured(mut self, schema: &Schema) -> Option<ClusterMap> {
+        if self.defines_tables {
+            return (self.schema.partitions() == schema.partitions()).then_some(self);
+        }
+        self.schema.clone_from(schema);
+        self.schema.set_replicas(|range| self.classes.get(range).map_or(1, |one| one.replicas));
+        self.fits_schema().then_some(self)
+    }
+
+    fn fits_schema(&self) -> bool {
+        self.schema.is_valid()
+            && self.classes == policies(&self.schema, self.version)
+            && self.partitions_per_class() == usize::from(self.schema.partitions())
+    }
+
+    /// Returns whether tables can change, and all partitions can move.
+    pub fn has_flexible_tables(&self) -> bool {
+        self.version >= version::FLEXIBLE_TABLES
+    }
+
+    /// Returns the tables that reject all commands, because they are changing their storage class.
+    pub fn closed_tables(&self) -> TableSet {
+        self.table_change.iter().flat_map(|change| change.closed.iter().copied()).collect()
+    }
+
+    /// Returns whether a partition stores a table or the catalog.
+    pub fn is_used(&self, partition: PartitionId) -> bool {
+        let range = self.schema.range_of(partition);
+        range == self.schema.range_of(self.catalog) || !self.schema.tables_of(range).is_empty()
+    }
+
+    /// Returns whether a partition has a log. An in-memory partition has one while it moves.
+    pub fn has_log(&self, partition: PartitionId) -> bool {
+        self.schema.class_of(partition).is_some_and(Class::is_logged)
+            || self.placement.assignment(partition).is_some_and(|one| one.moving.is_some())
+    }
+
     /// Returns the map as one line of JSON, which is its format in the catalog and on disk.
+    ///
+    /// From version 26 on, the version precedes the JSON. An older build thus rejects the map, instead
+    /// of storing it without the fields that it does not know.
     pub fn text(&self) -> String {
         // Serialisation fails only for map keys that are neither strings nor numbers.
-        serde_json::to_string(self).unwrap_or_default() + "\n"
+        let json = serde_json::to_string(self).unwrap_or_default();
+        match self.has_flexible_tables() {
+            true => format!("{} {json}\n", self.version),
+            false => json + "\n",
+        }
     }
 
     /// Parses the output of [`ClusterMap::text`]. Returns `None` if the map is malformed or
-    /// inconsistent.
+    /// inconsistent, or this build does not support its version.
     pub fn parse(text: &[u8]) -> Option<ClusterMap> {
-        serde_json::from_slice(text).ok().filter(ClusterMap::is_valid)
+        let json = &text[text.iter().take_while(|byte| byte.is_ascii_digit()).count()..];
+        serde_json::from_slice(json).ok().filter(ClusterMap::is_valid)
     }
 
     fn is_valid(&self) -> bool {
-        let names_members = |assignment: &Assignment| {
+        let names_members = |(id, assignment): (PartitionId, &Assignment)| {
             let mut nodes = assignment.replicas.iter().copied().chain(assignment.incoming());
-            assignment.is_valid() && nodes.all(|node| self.members.contains_key(&node))
+            match self.class_of(id).replicas {
+                0 => *assignment == Assignment::default(),
+                _ => assignment.is_valid() && nodes.all(|node| self.members.contains_key(&node)),
+            }
         };
         let is_member = |(id, member): (&NodeId, &Member)| {
             member.node.id == *id && id.0 != 0 && !self.removed.contains(id)
         };
+        let is_valid_change = |change: &TableChange| self.defines_tables && change.is_valid(self);
         (1..REVISION_MAX).contains(&self.revision)
+            && (version::OLDEST..=version::NEWEST).contains(&self.version)
+            && self.members.len() <= NODES_MAX
             && self.members.iter().all(is_member)
             && self.voters().next().is_some()
             && (1..=usize::from(u16::MAX)).contains(&self.placement.len())
             && self.placement.len().is_multiple_of(self.classes.len())
-            && self.catalog.index() < self.placement.len()
-            && self.placement.assignments.iter().all(names_members)
-            && self.classes.iter().all(|class| class.replicas > 0)
+            && !self.placement.replicas(self.catalog).is_empty()
+            && self.placement.iter().all(names_members)
+            && (self.fits_schema() || !self.defines_tables && self.schema == Schema::default())
+            && self.table_change.as_ref().is_none_or(is_valid_change)
             && self.moves.rate > 0
     }
 
-    /// Returns whether both maps have the same partitions, as all maps of one cluster do.
-    pub fn has_layout_of(&self, other: &ClusterMap) -> bool {
-        let movable = |map: &ClusterMap| -> Vec<bool> {
-            map.classes.iter().map(|class| class.is_movable).collect()
-        };
-        (self.placement.len(), self.catalog) == (other.placement.len(), other.catalog)
-            && movable(self) == movable(other)
+    /// Returns whether a node that runs with `earlier` can switch to this map.
+    pub fn extends(&self, earlier: &ClusterMap) -> bool {
+        self.catalog == earlier.catalog && self.schema.extends(&earlier.schema)
     }
 
     /// Returns the nodes that count towards a majority of the cluster: all but the joining ones.
@@ -223,4 +320,14 @@ impl ClusterMap {
         self.members.get(&node).is_some_and(|member| member.state == MemberState::Leaving)
             && self.placement.held_by(node).next().is_none()
     }
+}
+
+/// Returns the policies that a schema implies in a cluster of this version.
+fn policies(schema: &Schema, version: u32) -> Vec<ClassPolicy> {
+    let policy = |class: Class| ClassPolicy {
+        // Each replica of an eventual table has a range of its own.
+        replicas: if class.is_eventual() { 1 } else { class.replicas },
+        is_movable: class.uses_raft() || version >= version::FLEXIBLE_TABLES,
+    };
+    (0..schema.stored_ranges()).map(|at| schema.class(at).map(policy).unwrap_or_default()).collect()
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The assignment of every partition, indexed by partition id.
+/// The assignment of every partition, indexed by partition id. A virtual id has no replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Placement {
@@ -40,6 +40,9 @@ pub struct Assignment {
     /// The size of one replica in bytes, as of the last measurement.
     #[serde(default)]
     pub bytes: u64,
+    /// The operations per second at the leader, as of the last measurement.
+    #[serde(default)]
+    pub load: u64,
 }
 
 /// A change that adds a replica, removes one, or does both in one step.

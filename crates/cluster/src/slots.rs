@@ -14,8 +14,12 @@
 //! `quorate_store::tables::KeyHasher`). The keys of one partition have similar slots, so such a
 //! hash table would be unbalanced.
 
-use quorate_base::ids::{PartitionId, STORED_TABLES, Slot, TABLES, TableIndex, TableSet};
+use quorate_base::ids::{PartitionId, STORED_TABLES, Slot, TableIndex, TableSet};
+use quorate_base::schema::Schema;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU16, Ordering::Relaxed};
 
 /// The number of slots.
 pub const SLOTS: u16 = 16384;
@@ -148,55 +152,63 @@ impl SlotRanges {
 }
 
 /// The map from each table's slots to partitions.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// All clones share their state, so one [`SlotMap::assign`] updates all actors of a node. A table is
+/// [closed](PartitionId::is_closed) before it moves to other partitions, so no request sees both.
+#[derive(Clone, Debug)]
 pub struct SlotMap {
     slot_ranges: SlotRanges,
+    tables: Arc<TableRoutes>,
+}
+
+#[derive(Debug, Default)]
+struct TableRoutes {
     /// For each table, the first partition id that requests use: that of its storage class, or a
     /// virtual id for an eventual table. The catalog's entry, which places checkpoints, equals
     /// that of table 0.
-    first: [u16; STORED_TABLES],
-    /// For each table, the first partition that stores it. It differs from `first` only for an
-    /// eventual table, where it is the first partition of the table's first replica.
-    first_stored: [u16; TABLES],
-    classes: u16,
+    first: [AtomicU16; STORED_TABLES],
+    /// For each table, the first partition that stores it.
+    first_stored: [AtomicU16; STORED_TABLES],
     /// For each eventual table, its number of replicas. It is 0 for a strong table.
-    eventual_replicas: [u8; STORED_TABLES],
+    eventual_replicas: [AtomicU8; STORED_TABLES],
+    /// The number of ids up to the last stored partition.
+    stored: AtomicU16,
 }
 
 impl SlotMap {
-    /// Creates a map in which each storage class has its own set of partitions. `class_of` returns
-    /// a table's class, and the highest class determines the number of classes. The total number of
-    /// partitions must fit in a `u16`.
+    /// Creates a map of strong tables, in which each storage class has its own set of partitions.
+    /// `class_of` returns a table's class. The total number of partitions must fit in a `u16`.
     pub fn new(slot_ranges: SlotRanges, class_of: impl Fn(TableIndex) -> usize) -> SlotMap {
-        let mut first = [0; TABLES];
-        let mut classes = 1;
-        for table in TableIndex::all() {
-            let class = class_of(table) as u16;
-            first[table.index()] = class * slot_ranges.partitions;
-            classes = classes.max(class + 1);
+        let (tables, count) = (TableRoutes::default(), slot_ranges.partitions);
+        for (table, like) in placed_like() {
+            let first = class_of(like) as u16 * count;
+            tables.first[table].store(first, Relaxed);
+            tables.first_stored[table].store(first, Relaxed);
+            tables.stored.fetch_max(first + count, Relaxed);
         }
-        let (first_stored, eventual_replicas) = (first, [0; STORED_TABLES]);
-        let first = std::array::from_fn(|table| first[table % TABLES]);
-        SlotMap { slot_ranges, first, first_stored, classes, eventual_replicas }
+        SlotMap { slot_ranges, tables: Arc::new(tables) }
     }
 
-    /// Marks some tables as eventual. For such a table, `describe` returns its number of replicas,
-    /// and the first of the virtual partition ids that requests use, which any replica can serve.
-    /// `classes` counts each replica of an eventual class as a separate class.
-    pub fn with_eventual(
-        mut self,
-        classes: usize,
-        describe: impl Fn(TableIndex) -> Option<(u8, u16)>,
-    ) -> SlotMap {
-        self.classes = classes as u16;
-        for table in TableIndex::stored() {
-            let like = if table == TableIndex::CATALOG { TableIndex::default() } else { table };
-            if let Some((replicas, first)) = describe(like) {
-                self.first[table.index()] = first;
-                self.eventual_replicas[table.index()] = replicas;
-            }
+    /// Routes all tables as `schema` defines them, except the `closed` ones.
+    pub fn assign(&self, schema: &Schema, closed: TableSet) {
+        let (tables, first_of) = (&self.tables, |range: usize| range as u16 * schema.partitions());
+        tables.stored.store(first_of(schema.stored_ranges()), Relaxed);
+        for (table, like) in placed_like() {
+            let (class, _) = schema.definition(like);
+            let replicas = if class.is_eventual() { class.replicas } else { 0 };
+            tables.eventual_replicas[table].store(replicas, Relaxed);
+            tables.first_stored[table].store(first_of(schema.class_of_table(like)), Relaxed);
+            let first = match closed.contains(like) {
+                true => PartitionId::FIRST_CLOSED.0,
+                false => first_of(schema.addressed_range(like)),
+            };
+            tables.first[table].store(first, Relaxed);
         }
-        self
+    }
+
+    #[inline(always)]
+    fn first(&self, table: TableIndex) -> u16 {
+        self.tables.first[table.index()].load(Relaxed)
     }
 
     /// Returns whether the table is eventual, which means that every replica accepts writes.
@@ -208,7 +220,7 @@ impl SlotMap {
     /// Returns the number of replicas of an eventual table, or 0 for a strong table.
     #[inline]
     pub fn eventual_replicas(&self, table: TableIndex) -> u8 {
-        self.eventual_replicas[table.index()]
+        self.tables.eventual_replicas[table.index()].load(Relaxed)
     }
 
     /// Returns the division of the slots, which is the same for every class.
@@ -219,7 +231,7 @@ impl SlotMap {
     /// Returns the partition that holds a table's slot.
     #[inline]
     pub fn partition_of(&self, table: TableIndex, slot: Slot) -> PartitionId {
-        PartitionId(self.first[table.index()] + self.slot_ranges.partition_of(slot).0)
+        PartitionId(self.first(table) + self.slot_ranges.partition_of(slot).0)
     }
 
     /// Returns the partition that holds a table's key.
@@ -230,29 +242,36 @@ impl SlotMap {
 
     /// Returns the partitions of a table.
     pub fn partitions_of(&self, table: TableIndex) -> Partitions {
-        Partitions { first: self.first[table.index()], count: self.slot_ranges.partitions }
+        Partitions { first: self.first(table), count: self.slot_ranges.partitions }
     }
 
-    /// Returns the stored partitions of all tables, excluding virtual partition ids.
-    pub fn all(&self) -> Partitions {
-        Partitions { first: 0, count: self.classes * self.slot_ranges.partitions }
+    /// Returns the ids up to the last stored partition.
+    pub fn stored(&self) -> Partitions {
+        Partitions { first: 0, count: self.tables.stored.load(Relaxed) }
     }
 
     /// Returns the partitions that store any table outside `skipped`, in order.
-    pub fn all_except(&self, skipped: TableSet) -> impl Iterator<Item = PartitionId> + use<> {
-        let firsts = self.first_stored;
-        self.all().iter().filter(move |id| {
-            // A class ends where the next one begins, so it includes all eventual replicas.
-            let class = firsts.into_iter().filter(|first| *first <= id.0).max();
-            let mut tables = TableIndex::all().filter(|table| !skipped.contains(*table));
-            tables.any(|table| Some(firsts[table.index()]) == class)
-        })
+    pub fn all_except(&self, skipped: TableSet) -> Vec<PartitionId> {
+        let (count, mut firsts) = (self.slot_ranges.partitions, BTreeSet::new());
+        for table in TableIndex::all().filter(|table| !skipped.contains(*table)) {
+            let first = self.tables.first_stored[table.index()].load(Relaxed);
+            let copies = 0..u16::from(self.eventual_replicas(table).max(1));
+            firsts.extend(copies.map(|copy| first.saturating_add(copy * count)));
+        }
+        let ids = |first: u16| (first..first.saturating_add(count)).map(PartitionId);
+        firsts.into_iter().flat_map(ids).collect()
     }
 
     /// Returns whether two tables have the same storage class, and therefore the same partitions.
     pub fn share_partitions(&self, one: TableIndex, other: TableIndex) -> bool {
-        self.first[one.index()] == self.first[other.index()]
+        self.first(one) == self.first(other)
     }
+}
+
+/// Returns the index of each stored table, with the table whose partitions it uses.
+fn placed_like() -> impl Iterator<Item = (usize, TableIndex)> {
+    let like = |table| if table == TableIndex::CATALOG { TableIndex::default() } else { table };
+    TableIndex::stored().map(move |table| (table.index(), like(table)))
 }
 
 /// A non-empty range of consecutive partition ids.
@@ -421,7 +440,7 @@ mod tests {
                     }
                     let of = |table: TableIndex| classes.get(table.index()).copied();
                     let slot_map = SlotMap::new(slot_ranges, |table| of(table).unwrap_or(0));
-                    writeln!(out, "{} partitions", slot_map.all().count())?;
+                    writeln!(out, "{} partitions", slot_map.stored().count())?;
                     for table in TableIndex::all().take(classes.len()) {
                         let (own, held) =
                             (slot_map.partitions_of(table), slot_map.partition_of_key(table, key));

@@ -33,6 +33,11 @@ impl Leadership {
         Leadership(term.0 << 16 | u64::from(node.0))
     }
 
+    /// Returns the preferred leader in term 0, or the value 0 if the partition does not exist.
+    fn assumed(placement: &Placement, id: PartitionId) -> Leadership {
+        Leadership(placement.preferred(id).map_or(0, |node| node.0.into()))
+    }
+
     fn node(self) -> NodeId {
         NodeId(self.0 as u16)
     }
@@ -56,8 +61,13 @@ impl Topology {
     /// Creates a topology in which each partition is assumed to be led by its preferred leader, in
     /// term 0.
     pub fn new(placement: Arc<Placement>) -> Topology {
-        let first = |id| placement.preferred(id).map_or(0, |node| Leadership::new(node, Term(0)).0);
-        let leaders = placement.partitions().map(|id| AtomicU64::new(first(id))).collect();
+        Topology::with_capacity(placement.len(), placement)
+    }
+
+    /// Like [`Topology::new`], with room for later placements of up to `capacity` partitions.
+    pub fn with_capacity(capacity: usize, placement: Arc<Placement>) -> Topology {
+        let first = |id| AtomicU64::new(Leadership::assumed(&placement, PartitionId(id)).0);
+        let leaders = (0..capacity as u16).map(first).collect();
         Topology { placement: placement.into(), leaders, epoch: AtomicU64::new(0) }
     }
 
@@ -84,22 +94,26 @@ impl Topology {
         self.placement.load()
     }
 
-    /// Replaces the placement, which must have as many partitions. A partition without an announced
-    /// leader is assumed to be led by its new preferred leader.
+    /// Replaces the placement. A partition is assumed to be led by its new preferred leader if it has
+    /// no announced one, or if that node has lost its replica.
     pub fn set_placement(&self, placement: Arc<Placement>) {
+        let earlier = self.placement.load();
         for (id, leader) in placement.partitions().zip(&self.leaders) {
-            let Some(preferred) = placement.preferred(id) else { continue };
-            let assumed = Leadership::new(preferred, Term(0)).0;
-            let update = |known| (Leadership(known).term() == Term(0)).then_some(assumed);
+            let update = |known| {
+                let known = Leadership(known);
+                let has_left =
+                    earlier.holds(id, known.node()) && !placement.holds(id, known.node());
+                (has_left || known.term() == Term(0)).then(|| Leadership::assumed(&placement, id).0)
+            };
             let _ = leader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
         }
         self.placement.store(placement);
         self.bump_epoch();
     }
 
-    /// Returns the number of partitions, which never changes.
+    /// Returns the number of partition ids for which the topology has room.
     #[inline]
-    pub fn partition_count(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.leaders.len()
     }
 
@@ -118,7 +132,7 @@ impl Topology {
     #[inline]
     fn leadership(&self, partition: PartitionId) -> Option<Leadership> {
         let leader = self.leaders.get(partition.index())?;
-        Some(Leadership(leader.load(Ordering::Relaxed)))
+        Some(Leadership(leader.load(Ordering::Relaxed))).filter(|known| known.0 != 0)
     }
 
     /// Returns a partition's last known leader, initially the preferred one. Returns `None` if the

@@ -138,6 +138,9 @@ pub fn refusal_text(refusal: &Refusal) -> String {
             format!("CLUSTERDOWN node {node} cannot be reached: the command was not executed")
         }
         Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
+        Refusal::NoLeader(partition) if partition.is_closed() => {
+            "TRYAGAIN the table is changing its storage class: the command was not executed".into()
+        }
         Refusal::NoLeader(partition) => {
             format!("CLUSTERDOWN partition {partition} has no leader: the command was not executed")
         }

@@ -127,10 +127,13 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         Split::AllPartitions { over, merge, locked } => {
             let partitions = match over {
                 TableScope::Table => place.partitions(),
-                TableScope::AllTables => place.slot_map.all(),
+                TableScope::AllTables => {
+                    let partitions = place.slot_map.all_except(Default::default()).into_iter();
+                    return all_partitions(spec, data, merge, locked, partitions, argv, place);
+                }
                 TableScope::AllButSkipped => {
                     let partitions = match cluster::skipped_tables(argv.from(3)) {
-                        Ok(skipped) => place.slot_map.all_except(skipped),
+                        Ok(skipped) => place.slot_map.all_except(skipped).into_iter(),
                         Err(error) => return Plan::Rejected(error),
                     };
                     return all_partitions(spec, data, merge, locked, partitions, argv, place);
@@ -162,7 +165,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             };
         }
         Split::Partition => {
-            let all = place.slot_map.all();
+            let all = place.slot_map.stored();
             let number = parse_int(argv.get(2)).and_then(|number| u16::try_from(number).ok());
             return match number.map(PartitionId).filter(|partition| all.contains(*partition)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),

@@ -42,7 +42,7 @@ impl Cluster {
         let hasher = KeyHasher::new(7);
         let now = Millis(1_700_000_000_000);
         Cluster {
-            partitions: slot_map.all().iter().map(|_| Tables::new(hasher)).collect(),
+            partitions: slot_map.stored().iter().map(|_| Tables::new(hasher)).collect(),
             slot_map,
             hasher,
             client: Client::new(9, "127.0.0.1:5000".into(), "127.0.0.1:7001".into(), now),

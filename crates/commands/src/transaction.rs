@@ -59,6 +59,8 @@ pub struct WatchedKeys {
     /// Each key's partition, and the version that the partition returned.
     keys: BTreeMap<(TableIndex, Vec<u8>), (PartitionId, u64)>,
     bytes: usize,
+    /// The revision of the cluster map when the first key was watched.
+    revision: u64,
 }
 
 impl WatchedKeys {
@@ -94,6 +96,24 @@ impl WatchedKeys {
     pub fn watch(&mut self, table: TableIndex, key: &[u8], partition: PartitionId, version: u64) {
         self.bytes += key.len();
         self.keys.insert((table, key.to_vec()), (partition, version));
+    }
+
+    /// Records the revision of the cluster map at a `WATCH`, unless keys are already watched.
+    pub fn begin(&mut self, revision: u64) {
+        if self.keys.is_empty() {
+            self.revision = revision;
+        }
+    }
+
+    /// Makes `EXEC` fail if a watched table has been closed since the first `WATCH`, because its keys
+    /// may now be written in other partitions. `closed_at` has the last such revision of each table.
+    pub fn invalidate_closed(&mut self, closed_at: &[u64]) {
+        for ((table, _), (_, version)) in &mut self.keys {
+            if closed_at[table.index()] >= self.revision.max(1) {
+                // No partition issues this version.
+                *version = 0;
+            }
+        }
     }
 
     /// Returns each watched key and version, with the partition that must check it at `EXEC`.

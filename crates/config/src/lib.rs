@@ -18,7 +18,7 @@
 //!
 //! A *table* is a keyspace chosen with `SELECT`. Its *storage class* ([`Class`]) is its consistency
 //! mode, replica count and durability. This file has two classes: table 1 is unreplicated and in
-//! memory, and the other 15 tables default to three synced replicas. Each class gets its own 12
+//! memory, and the other 15 tables default to three synced replicas. Each class gets its own 60
 //! partitions.
 //!
 //! # Which settings must match
@@ -32,7 +32,8 @@
 //!
 //! Nodes that disagreed on the first group would place keys differently or violate each other's
 //! leases, so they compare digests when they connect. The second group creates the first cluster map.
-//! From then on, the map overrides the file ([`Config::with_map`]).
+//! From then on, the map overrides the file ([`Config::with_map`]). Once `admin apply` has changed a
+//! table, the map also defines all tables, and the file's tables are no longer compared.
 //!
 //! # Modules
 //!
@@ -58,20 +59,21 @@ mod yaml;
 
 pub use environment::Environment;
 pub use limits::Limits;
+pub use quorate_base::class::{Class, Conflict, Durability, Mode};
+pub(crate) use quorate_base::class::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 pub use quorate_base::node::{Advertise, NODES_MAX, Node, Service, host_and_port};
 pub use quorate_base::size::Size;
 pub use reload::ReloadEffect;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
 pub use replication::{Moves, Replication};
 pub use security::{Encryption, Secret, Security, Tls};
-pub use table::{Class, Conflict, Durability, Mode, Table};
-pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
+pub use table::Table;
 
 use log::LevelFilter;
-use placement::Classes;
 use quorate_base::error::{Error, Result};
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
+use quorate_base::schema::Schema;
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
@@ -81,8 +83,9 @@ use std::path::{Path, PathBuf};
 pub(crate) const DATA: &str = "./data";
 /// The default master name, which is also the one in Redis's sample `sentinel.conf`.
 pub(crate) const SENTINEL_MASTER: &str = "mymaster";
-/// The default number of partitions per storage class.
-pub(crate) const PARTITIONS: u16 = 12;
+/// The default number of partitions per storage class. With three replicas, no node of a cluster of 3
+/// to 30 then holds more than 15% above the mean.
+pub(crate) const PARTITIONS: u16 = 60;
 /// The maximum number of partitions per storage class.
 pub(crate) const PARTITIONS_MAX: u16 = 4096;
 
@@ -104,9 +107,11 @@ pub struct Config {
     /// The nodes, sorted by ID.
     nodes: Vec<Node>,
     partitions: u16,
+    /// Whether the file leaves the number of partitions open.
+    has_default_partitions: bool,
     /// All [`TABLES`] tables, by index.
     tables: Vec<Table>,
-    classes: Classes,
+    schema: Schema,
     /// The partition of the catalog, once a cluster map has fixed it.
     catalog: Option<PartitionId>,
     /// The policy for moving replicas, which a new cluster and `admin apply` copy into the map.
@@ -218,7 +223,8 @@ impl Config {
                 u16::MAX - 400 - nodes
             )));
         }
-        let mut text = "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
+        let mut text =
+            "cluster: local\npartitions: 12\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
         for id in 1..=nodes {
             text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
             for (name, offset) in [
@@ -255,7 +261,7 @@ impl Config {
             .check()
             .map_err(|problem| Error::Arguments(format!("--durability: {problem}")))?;
         self.tables.iter_mut().for_each(|table| table.class = class);
-        self.classes = Classes::of(&self.tables);
+        self.schema = placement::schema_of(self.partitions, &self.tables);
         Ok(self)
     }
 
@@ -269,7 +275,7 @@ impl Config {
             (table.name, table.class) = (Some("carts".to_owned()), class);
             self.http_table = table.index;
         }
-        self.classes = Classes::of(&self.tables);
+        self.schema = placement::schema_of(self.partitions, &self.tables);
         self
     }
 
@@ -321,6 +327,16 @@ impl Config {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
 
+    /// Returns the configuration with the partition count of an existing cluster, unless the file sets
+    /// one. The default was lower in earlier releases.
+    pub fn with_default_partitions(self, partitions: u16) -> Config {
+        let schema = placement::schema_of(partitions, &self.tables);
+        match self.has_default_partitions && schema.has_room() {
+            true => Config { partitions, schema, ..self },
+            false => self,
+        }
+    }
+
     /// Returns the configuration with a node added, or with its entry replaced.
     pub fn with_node(mut self, node: Node) -> Config {
         self.nodes.retain(|other| other.id != node.id);
@@ -329,20 +345,21 @@ impl Config {
         self
     }
 
-    /// Returns the configuration with the values of a cluster map: its nodes, sorted by ID, the
-    /// partition of its catalog, and the replica count of each [movable](Class::is_movable) class.
-    pub fn with_map(
-        mut self,
-        nodes: Vec<Node>,
-        catalog: PartitionId,
-        replicas_of_class: impl Fn(usize) -> u8,
-    ) -> Config {
-        (self.nodes, self.catalog) = (nodes, Some(catalog));
-        self.classes.set_replicas(replicas_of_class);
-        for index in TableIndex::all() {
-            self.tables[index.index()].class = self.classes()[self.class_of_table(index)];
+    /// Returns the configuration with the values of a cluster map: its nodes, sorted by ID, and the
+    /// partition of its catalog.
+    pub fn with_map(self, nodes: Vec<Node>, catalog: PartitionId) -> Config {
+        Config { nodes, catalog: Some(catalog), ..self }
+    }
+
+    /// Returns the configuration with the tables of a cluster map. Their eviction policies and memory
+    /// budgets stay.
+    pub fn with_schema(mut self, schema: Schema) -> Config {
+        for table in &mut self.tables {
+            let (class, options) = schema.definition(table.index);
+            (table.class, table.name, table.conflict) = (class, options.name, options.conflict);
+            (table.read, table.write) = (options.read, options.write);
         }
-        self
+        Config { schema, ..self }
     }
 
     /// Returns the settings that all nodes must agree on, as pairs of field name and value.
@@ -386,7 +403,7 @@ impl Config {
             }
             add("zone", node.zone.clone().unwrap_or_default());
         }
-        for Table { index, class, .. } in self.tables.iter().filter(|one| one.class.is_movable()) {
+        for Table { index, class, .. } in self.tables.iter().filter(|one| one.class.uses_raft()) {
             settings.push((format!("replicas of table {index}"), class.replicas.to_string()));
         }
         settings
@@ -404,8 +421,8 @@ impl Config {
         if !self.classes().iter().any(is_durable) {
             return Vec::new();
         }
-        let classes = self.classes().iter().map(|class| {
-            let place = if is_durable(class) { "disk" } else { "memory" };
+        let classes = self.classes().into_iter().map(|class| {
+            let place = if is_durable(&class) { "disk" } else { "memory" };
             format!("{},{},{place}", class.mode.name(), class.replicas)
         });
         // Tables that merge concurrent writes store values in a different format.
@@ -480,7 +497,7 @@ fn default_worker_threads() -> usize {
 
 const _: () = assert!(TABLES == 16, "error messages assume tables 0 to 15");
 const _: () = assert!(
-    CLASSES_MAX * (PARTITIONS_MAX as usize) <= u16::MAX as usize,
+    CLASSES_MAX * (PARTITIONS_MAX as usize) <= PartitionId::FIRST_CLOSED.0 as usize,
     "partition ids of all classes must fit in a u16"
 );
 

@@ -1,96 +1,50 @@
-//! The numbering of partitions and their assignment to nodes.
+//! The assignment of partitions to the nodes of a new cluster.
 //!
-//! Each storage class has its own partitions, and each partition is one consensus group. Partitions
-//! are numbered class by class: with `n` partitions per class, class `c` owns IDs `c * n` to
-//! `(c + 1) * n - 1`. The `i`-th partition of every class holds the same slots.
+//! Each storage class has its own partitions, which the [`Schema`] numbers. The `i`-th partition of
+//! every class holds the same slots.
 //!
 //! Within a class, consecutive partitions share a preferred leader. With 12 partitions on three
 //! nodes, node 1 leads the first four. Round-robin assignment would be equally balanced, but keys
 //! evenly spaced over the slots could then all land on one node. The followers are the next nodes
 //! in ID order, wrapping around.
 
-use super::Config;
-use super::table::{Class, Durability, Mode, Table};
+use super::{Class, Config, Durability, Mode, Table};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_base::schema::Schema;
 
-/// The storage classes in use.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Classes {
-    /// The classes, ordered by the first table that uses each.
-    list: Vec<Class>,
-    /// For each table, the index of its class in `list`.
-    of_table: Vec<usize>,
-}
-
-impl Classes {
-    /// Collects the classes of `tables`, which must be in index order.
-    pub(super) fn of(tables: &[Table]) -> Classes {
-        let mut list: Vec<Class> = Vec::new();
-        let of_table = tables.iter().map(|table| {
-            list.iter().position(|class| *class == table.class).unwrap_or_else(|| {
-                list.extend(table.class.replica_classes());
-                list.len() - table.class.replica_classes().count()
-            })
-        });
-        let of_table = of_table.collect();
-        Classes { list, of_table }
-    }
-
-    /// Sets the replica count of each movable class, given its index.
-    pub(super) fn set_replicas(&mut self, replicas_of_class: impl Fn(usize) -> u8) {
-        for (index, class) in self.list.iter_mut().enumerate() {
-            if class.is_movable() {
-                class.replicas = replicas_of_class(index);
-            }
-        }
-    }
-
-    /// Returns the number of partition ID ranges: one per class, plus one virtual range per
-    /// eventual class. See [`Config::first_virtual_partition`].
-    pub(super) fn count(&self) -> usize {
-        self.list.len() + self.first_replicas().count()
-    }
-
-    fn first_replicas(&self) -> impl Iterator<Item = usize> {
-        let is_first = |class: &Class| class.mode == Mode::Eventual { copy: 0 };
-        (0..self.list.len()).filter(move |place| is_first(&self.list[*place]))
-    }
+/// Returns the schema of a new cluster with these tables, which must be in index order.
+pub(super) fn schema_of(partitions: u16, tables: &[Table]) -> Schema {
+    Schema::new(partitions, &tables.iter().map(Table::definition).collect::<Vec<_>>())
 }
 
 impl Config {
-    /// Returns the storage classes in use, ordered by the first table that uses each. An eventual
-    /// class appears once per replica.
-    pub fn classes(&self) -> &[Class] {
-        &self.classes.list
+    /// Returns the tables and their partitions.
+    pub fn schema(&self) -> &Schema {
+        &self.schema
     }
 
-    /// Returns the index of a table's class in [`Config::classes`]. For an eventual table, this is
-    /// the class of its first replica.
+    /// Returns the storage classes that hold a table or the catalog, in the order of their
+    /// partitions. An eventual class appears once per replica.
+    pub fn classes(&self) -> Vec<Class> {
+        self.used_ranges().filter_map(|range| self.schema.class(range)).collect()
+    }
+
+    /// Returns the partitions of [`Config::classes`].
+    pub fn used_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.used_ranges().flat_map(|range| self.schema.ids_of(range))
+    }
+
+    fn used_ranges(&self) -> impl Iterator<Item = usize> {
+        let catalog = self.catalog.map(|catalog| self.schema.range_of(catalog));
+        let ranges = self.schema.classes().map(|(range, _)| range);
+        ranges.filter(move |range| {
+            Some(*range) == catalog || !self.schema.tables_of(*range).is_empty()
+        })
+    }
+
+    /// Returns the first range of a table's class in the [`Schema`].
     pub fn class_of_table(&self, table: TableIndex) -> usize {
-        self.classes.of_table[table.index()]
-    }
-
-    /// Returns the first virtual partition ID of an eventual table, or `None` for a strong table.
-    ///
-    /// Client requests for an eventual table are addressed to virtual partitions, which any replica
-    /// can serve. Their IDs follow those of all real partitions.
-    pub fn first_virtual_partition(&self, table: TableIndex) -> Option<u16> {
-        let class = self.class_of_table(table);
-        let before = self.classes.first_replicas().position(|first| first == class)? as u16;
-        Some(self.groups() + before * self.partitions)
-    }
-
-    /// Returns the real partitions that replicate each virtual partition, in virtual ID order. See
-    /// [`Config::first_virtual_partition`].
-    pub fn virtual_partition_replicas(&self) -> Vec<Vec<PartitionId>> {
-        let replicas = self.classes.first_replicas().flat_map(|class| {
-            let replicas = class..class + usize::from(self.classes.list[class].replicas);
-            (0..self.partitions).map(move |partition| {
-                let number = |copy: usize| PartitionId(copy as u16 * self.partitions + partition);
-                replicas.clone().map(number).collect()
-            })
-        });
-        replicas.collect()
+        self.schema.class_of_table(table)
     }
 
     /// Returns the number of partitions in each storage class.
@@ -98,16 +52,16 @@ impl Config {
         self.partitions
     }
 
-    /// Returns the total number of real partitions across all classes, excluding virtual ones. Each
-    /// is one consensus group.
+    /// Returns the number of partition IDs up to the last stored partition. In a new cluster, each of
+    /// them is one consensus group.
     pub fn groups(&self) -> u16 {
         // This cannot overflow: parsing limits the number of partitions by the number of classes.
-        self.classes.list.len() as u16 * self.partitions
+        self.schema.stored_ranges() as u16 * self.partitions
     }
 
-    /// Returns the class of a partition, whose ID must be below [`Config::groups`].
+    /// Returns the class of a stored partition.
     pub fn class_of(&self, partition: PartitionId) -> Class {
-        self.classes.list[usize::from(partition.0 / self.partitions)]
+        self.schema.class_of(partition).unwrap_or(Class::IN_MEMORY)
     }
 
     /// Returns the nodes on which a new cluster places a partition before balancing, with the
@@ -160,11 +114,7 @@ impl Config {
     /// Returns the partitions that hold the other replicas of the same keys, for a partition of an
     /// eventual table. Empty for a strong partition.
     pub fn peer_partitions(&self, partition: PartitionId) -> Vec<PartitionId> {
-        let class = self.class_of(partition);
-        let Mode::Eventual { copy } = class.mode else { return Vec::new() };
-        let first = partition.0 - u16::from(copy) * self.partitions;
-        let replicas = (0..class.replicas).filter(|other| *other != copy);
-        replicas.map(|other| PartitionId(first + u16::from(other) * self.partitions)).collect()
+        self.schema.copies_of(partition).filter(|copy| *copy != partition).collect()
     }
 
     /// Returns a partition's preferred leader, the first node of [`Config::replicas_of`].

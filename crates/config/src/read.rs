@@ -1,6 +1,6 @@
 //! Converts the parsed tree of `cluster.yaml` to a [`Config`], validating every setting.
 
-use super::placement::Classes;
+use super::placement::schema_of;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
@@ -136,20 +136,22 @@ pub(super) fn config(
     let sources = environment.overrides.iter().map(|one| &one.source);
     let variables = sources.map(|source| (source.clone(), root.uses(source))).collect();
     let security = super::security::security(&root, &nodes)?;
-    let classes = Classes::of(&tables);
-    let max_partitions = u16::MAX / classes.count() as u16;
+    let schema = schema_of(partitions, &tables);
+    let max_partitions =
+        quorate_base::ids::PartitionId::FIRST_CLOSED.0 / schema.range_count() as u16;
     if let Some(field) = root.get("partitions").filter(|_| partitions > max_partitions) {
         return Err(field.error(format!(
             "too many for {} storage classes (an eventual class counts as its replicas plus \
              one); the maximum is {max_partitions}",
-            classes.count()
+            schema.range_count()
         )));
     }
     Ok(Config {
         cluster,
         nodes,
         partitions,
-        classes,
+        has_default_partitions: root.get("partitions").is_none(),
+        schema,
         catalog: None,
         moves: root.get("moves").map_or(Ok(Moves::default()), moves)?,
         join: None,

@@ -85,13 +85,13 @@ impl Config {
                 tables[at].eviction
             );
             compare!(of("memory"), setting(&format!("maxmemory.{at}")), tables[at].memory);
-            compare!(of("name"), NeedsRestart, tables[at].name);
-            compare!(of("mode"), NeedsRestart, tables[at].class.mode);
+            compare!(of("name"), NeedsApply, tables[at].name);
+            compare!(of("mode"), NeedsApply, tables[at].class.mode);
             compare!(of("replicas"), NeedsApply, tables[at].class.replicas);
-            compare!(of("durability"), NeedsRestart, tables[at].class.durability);
-            compare!(of("conflict"), NeedsRestart, tables[at].conflict);
-            compare!(of("read"), NeedsRestart, tables[at].read);
-            compare!(of("write"), NeedsRestart, tables[at].write);
+            compare!(of("durability"), NeedsApply, tables[at].class.durability);
+            compare!(of("conflict"), NeedsApply, tables[at].conflict);
+            compare!(of("read"), NeedsApply, tables[at].read);
+            compare!(of("write"), NeedsApply, tables[at].write);
         }
         compare!("replication.election_timeout", NeedsRestart, replication.election_timeout);
         compare!("replication.heartbeat", NeedsRestart, replication.heartbeat);
@@ -115,7 +115,8 @@ impl Config {
 
         // These are derived from fields that were compared.
         compared.node_memory = new.node_memory;
-        compared.classes.clone_from(&new.classes);
+        compared.has_default_partitions = new.has_default_partitions;
+        compared.schema.clone_from(&new.schema);
         compared.security.plaintext_fields.clone_from(&new.security.plaintext_fields);
         // The variables of a running process cannot change.
         compared.variables.clone_from(&new.variables);
@@ -130,7 +131,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use super::ReloadEffect::{Applied, NeedsAclLoad, NeedsRestart};
+    use super::ReloadEffect::{Applied, NeedsAclLoad, NeedsApply, NeedsRestart};
     use super::*;
 
     fn parse(more: &str) -> Config {
@@ -147,7 +148,7 @@ mod tests {
              tables: [{ index: 3, durability: none }]",
         );
         let pending =
-            ["durability of table 3", "limits.key"].map(|name| (name.into(), NeedsRestart));
+            [("durability of table 3".into(), NeedsApply), ("limits.key".into(), NeedsRestart)];
         let adopted = [
             ("limits.memory".into(), Applied(Some("maxmemory".into()))),
             ("users or requirepass".into(), NeedsAclLoad),

@@ -62,7 +62,7 @@ impl Default for Replication {
 /// The policy for moving replicas between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moves {
-    /// The maximum rate at which a node sends snapshots to one other node, in bytes per second.
+    /// The maximum rate at which a node sends or receives snapshots, in bytes per second.
     pub rate: u64,
     /// The time after which the replicas of an unreachable node are rebuilt on other nodes.
     pub rebuild_after: Duration,

@@ -158,7 +158,7 @@ fn digests_cover_only_shared_settings() {
 fn with_table(index: usize, class: Class) -> Config {
     let mut config = local(3);
     config.tables[index].class = class;
-    config.classes = Classes::of(&config.tables);
+    config.schema = placement::schema_of(config.partitions, &config.tables);
     config
 }
 

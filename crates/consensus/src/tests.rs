@@ -1042,6 +1042,39 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
 }
 
 #[test]
+fn only_replica_is_recovered_after_losing_its_successor() {
+    for has_left in [false, true] {
+        let mut cluster = Cluster::with_leader(1);
+        write(&mut cluster, 1, b"a");
+        let [old, new] = [1, 2].map(replica_id);
+        cluster.add(2, GroupConfig::new(new, vec![old], 7));
+        cluster[1].change(MemberChange::AddLearner(new)).unwrap();
+        cluster.run(300);
+        if !has_left {
+            cluster.isolate(2);
+        }
+        cluster[1].change(MemberChange::Replace { old, new }).unwrap();
+        cluster.run(300);
+        if has_left {
+            cluster[1].transfer(new);
+        }
+        cluster.run(3_000);
+        assert_eq!(cluster[1].members().voters, [new]);
+        assert_eq!(cluster[1].members().is_joint(), !has_left);
+        cluster.isolate(2);
+        let replica = cluster.replica(1);
+        let recovery = plan_unsafe_recovery(&replica.setup, replica.recovered(), &[NodeId(2)]);
+        let recovery = recovery.unwrap().unwrap();
+        replica.entries.extend(recovery.entries.iter().map(payload));
+        replica.state = Some(Bytes::copy_from_slice(&recovery.state));
+        cluster.restart(1);
+        assert!(cluster.run_until(3_000, |cluster| cluster[1].is_serving()));
+        write(&mut cluster, 1, b"b");
+        assert_eq!(cluster.data(1), [b"a", b"b"]);
+    }
+}
+
+#[test]
 fn a_majority_that_is_lost_is_not_replaced() {
     let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");

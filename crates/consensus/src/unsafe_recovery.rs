@@ -41,7 +41,8 @@ pub struct UnsafeRecovery {
 /// Returns `None` if the remaining voters are still a quorum.
 ///
 /// # Errors
-/// Fails if the recovered state is corrupt, or if the replica is not a voter.
+/// Fails if the recovered state is corrupt, or if the replica is not a voter and has not just been
+/// replaced as the only one.
 pub fn plan_unsafe_recovery(
     setup: &GroupConfig,
     recovered: Recovered,
@@ -56,7 +57,10 @@ pub fn plan_unsafe_recovery(
     if decides(&members.voters) && (!members.is_joint() || decides(&members.outgoing)) {
         return Ok(None);
     }
-    if !members.voters.contains(&setup.id) {
+    // A group's only replica is no longer a voter once it has begun to hand over to its successor.
+    let was_replaced = members.voters.len() == 1 && !members.learners.contains(&setup.id);
+    let is_voter = members.voters.contains(&setup.id);
+    if !is_voter && !was_replaced {
         return Err(format!("replica {} does not vote", setup.id));
     }
     let mut others = members.voters.clone();
@@ -64,6 +68,9 @@ pub fn plan_unsafe_recovery(
     let mut changes = Vec::new();
     if members.is_joint() {
         changes.push(ConfChangeV2::default());
+    }
+    if !is_voter {
+        changes.push(MemberChange::Promote(setup.id).into());
     }
     // Adding a voter as a learner demotes it.
     changes.extend(others.iter().map(|id| ConfChangeV2::from(MemberChange::AddLearner(*id))));

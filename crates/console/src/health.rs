@@ -339,7 +339,7 @@ impl<'a> Observations<'a> {
 
     fn judge(&self, layout: &TableLayout, range: &[ReplicaPlace]) -> RangeHealth {
         match (range, layout.kind) {
-            ([only], _) => self.judge_single(only.node, layout.is_on_disk),
+            ([only], _) => self.judge_single(only, layout.is_on_disk),
             (_, ReplicationKind::Eventual { read, write }) => {
                 self.judge_eventual(range, read.into(), write.into())
             }
@@ -347,12 +347,20 @@ impl<'a> Observations<'a> {
         }
     }
 
-    fn judge_single(&self, node: u16, is_on_disk: bool) -> RangeHealth {
-        let is_running = self.is_running(node);
+    /// Returns whether a partition's only replica has begun to hand over, and no node serves it.
+    fn is_between_nodes(&self, place: &ReplicaPlace) -> bool {
+        let is_leaving = |one: &&ReplicaObservation| one.voters.iter().any(|at| *at != place.node);
+        let at = |node| self.replicas.get(&ReplicaPlace { node, ..*place });
+        self.replicas.get(place).is_some_and(is_leaving)
+            && !self.nodes.keys().copied().filter_map(at).any(|one| one.serving)
+    }
+
+    fn judge_single(&self, place: &ReplicaPlace, is_on_disk: bool) -> RangeHealth {
+        let (node, is_running) = (place.node, self.is_running(place.node));
         let is_stalled = is_on_disk && self.condition(node) == NodeCondition::DiskStalled;
         let risk = if is_on_disk { DataRisk::DiskMissing } else { DataRisk::MemoryMissing };
         RangeHealth {
-            is_available: is_running && !is_stalled,
+            is_available: is_running && !is_stalled && !self.is_between_nodes(place),
             current: BTreeSet::from_iter(self.is_sound(node).then_some(node)),
             may_fail: 0,
             risk: (!is_running).then_some(risk),
@@ -360,7 +368,7 @@ impl<'a> Observations<'a> {
     }
 
     fn judge_eventual(&self, range: &[ReplicaPlace], read: usize, write: usize) -> RangeHealth {
-        let nodes = || range.iter().map(|place| place.node);
+        let nodes = || range.iter().filter(|at| !self.is_between_nodes(at)).map(|place| place.node);
         let reports = range.iter().filter_map(|place| self.replicas.get(place));
         let peers = reports.flat_map(|replica| &replica.peer_replicas);
         let lagging: BTreeSet<u16> =

@@ -171,7 +171,7 @@ impl Leader {
             ToPartition::Resolve { txn, requester, primary_incarnation } => {
                 self.on_resolve(txn, requester, primary_incarnation, cx);
             }
-            ToPartition::Lost { txn } => self.status_queries.ask(txn, liveness, cx),
+            ToPartition::Lost { txn } => self.status_queries.on_lost(txn, liveness, cx),
             ToPartition::QueryStatus { txn, requester } => {
                 self.on_status_query(txn, requester, liveness, cx);
             }

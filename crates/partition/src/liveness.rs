@@ -71,16 +71,31 @@ impl Liveness {
             || self.ended.contains(&(node, incarnation))
     }
 
+    /// Returns whether a partition is moving, or has left the node on which the cluster placed it.
+    pub(crate) fn has_moved(&self, partition: PartitionId) -> bool {
+        let placement = self.topology.placement();
+        placement
+            .assignment(partition)
+            .is_some_and(|one| one.moving.is_some() || !one.since.is_empty())
+    }
+
     /// Returns whether `primary` has lost its decisions, because it is an in-memory partition and
     /// incarnation `primary_incarnation` of its node has exited.
+    ///
+    /// If the partition has moved, that incarnation may belong to another node. The decisions are then
+    /// known to be lost only while the current node is down.
     pub(crate) fn primary_lost_state(
         &self,
         primary: PartitionId,
         primary_incarnation: Incarnation,
     ) -> bool {
-        primary_incarnation != Incarnation::REPLICATED
-            && self
-                .leader_of(primary)
-                .is_some_and(|home| self.has_exited(home, primary_incarnation))
+        let placement = self.topology.placement();
+        let is_logged = primary_incarnation == Incarnation::REPLICATED
+            || placement.assignment(primary).is_some_and(|one| one.moving.is_some());
+        let Some(home) = self.leader_of(primary).filter(|_| !is_logged) else { return false };
+        match self.has_moved(primary) {
+            true => self.incarnations.get(&home).is_some_and(|last| self.has_exited(home, *last)),
+            false => self.has_exited(home, primary_incarnation),
+        }
     }
 }

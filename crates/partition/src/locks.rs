@@ -5,7 +5,7 @@
 //! change of a contended key to that manager.
 
 use crate::effect::PartitionEffect;
-use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, Term, TxnId};
+use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine};
@@ -116,6 +116,14 @@ impl Locks {
     /// Returns the transactions that hold locks.
     pub(crate) fn held(&self) -> &TxnMap<LockOwner> {
         &self.held
+    }
+
+    /// Returns whether a transaction holds a lock that covers any key of these tables.
+    pub(crate) fn holds_any_of(&self, tables: TableSet) -> bool {
+        self.held.iter().flat_map(|(_, owner)| &owner.lock_requests).any(|lock| match lock.key {
+            LockKey::Key(table, _) => tables.contains(table),
+            LockKey::Whole => lock.access == Access::Write,
+        })
     }
 
     pub(crate) fn owner_mut(&mut self, txn: TxnId) -> Option<&mut LockOwner> {

@@ -1,6 +1,7 @@
 //! A partition on one node: the composition of its parts, and the routing of requests to them.
 
 mod ready;
+mod temporary_log;
 
 pub(crate) use self::ready::ReadyOutput;
 

@@ -151,6 +151,10 @@ pub struct ProposalPipeline {
     /// them.
     pending: Option<PendingWrites>,
     evictions: ProposedEvictions,
+    /// The last term in which this replica has proposed its writer id.
+    writer_term: u64,
+    /// Whether the partition is about to continue without a log, so that it must stop proposing.
+    pub(crate) is_closing: bool,
 }
 
 impl std::fmt::Debug for ProposalPipeline {
@@ -182,6 +186,8 @@ impl ProposalPipeline {
             batch: None,
             pending: None,
             evictions: ProposedEvictions::default(),
+            writer_term: 0,
+            is_closing: false,
         }
     }
 
@@ -345,6 +351,18 @@ impl ProposalPipeline {
         if let Some(position) = self.group.propose(entry) {
             let (completions, markers) = (Vec::new(), std::mem::take(&mut self.markers));
             self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
+        }
+    }
+
+    /// Proposes an entry that names the writer id of an eventual table, once per term.
+    pub(crate) fn propose_writer(&mut self, writer: ReplicaId) {
+        if self.writer_term != self.group.term() {
+            let mut entry = EntryWriter::new();
+            entry.writer(writer);
+            // Other replicas learn the id before the first write, so it must not be lost.
+            entry.sync();
+            let position = self.group.propose(entry.take(Millis(0)));
+            self.writer_term = position.map_or(self.writer_term, |position| position.term);
         }
     }
 

@@ -25,7 +25,7 @@
 //! the WAL decides that from its checksums.
 
 use bytes::Bytes;
-use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_store::pages::Damaged;
@@ -87,6 +87,7 @@ enum SectionKind {
     CommitMarkers = 8,
     Watermarks = 9,
     Evict = 10,
+    Writer = 11,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -225,6 +226,12 @@ impl EntryWriter {
         });
     }
 
+    /// Appends the id under which the later entries of an eventual table write. This needs cluster
+    /// version 26.
+    pub(crate) fn writer(&mut self, writer: ReplicaId) {
+        self.section(SectionKind::Writer, |out| out.extend_from_slice(&writer.0.to_le_bytes()));
+    }
+
     /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
@@ -320,6 +327,8 @@ pub enum Section<'a> {
     Watermarks(Vec<TxnId>, PartitionId),
     /// A node's new incarnation. Transactions of its earlier incarnations can no longer prepare.
     Began(NodeId, Incarnation),
+    /// The id under which the later entries of an eventual table write.
+    Writer(ReplicaId),
 }
 
 impl<'a> Entry<'a> {
@@ -383,6 +392,9 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Watermarks as u8 => read_confirmations(content)
                 .map(|(watermarks, from)| Section::Watermarks(watermarks, from)),
             kind if kind == SectionKind::Began as u8 => read_began(content),
+            kind if kind == SectionKind::Writer as u8 => {
+                content.try_into().ok().map(|id| Section::Writer(ReplicaId(u64::from_le_bytes(id))))
+            }
             kind if kind == SectionKind::Part as u8 => {
                 PreparedPart::read(content, at).map(Section::Part)
             }

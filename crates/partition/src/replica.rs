@@ -32,7 +32,9 @@ use crate::prefetch::prefetch;
 use crate::record::{Entry, Section};
 use finished::FinishedTxns;
 use locked::LockedHashes;
-use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_base::ids::{
+    Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
+};
 use quorate_batch::machine::{
     CostLimit, Scope, StateMachine, TxnReplyBytes, may_exceed_reply_limit, too_long,
 };
@@ -40,9 +42,11 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
 use quorate_store::eventual::progress::ReplicationProgress;
+use quorate_store::eventual::record::SiblingRule;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
+use quorate_store::tables::eventual::EventualReplica;
 use quorate_store::tables::{Dialect, Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
@@ -163,7 +167,7 @@ pub struct Replica<M> {
     snapshot: Option<u64>,
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
     /// initialises that replica.
-    pub(crate) restored_progress: Option<Box<ReplicationProgress>>,
+    restored_progress: Option<Box<ReplicationProgress>>,
     /// A reusable buffer for decoding operations.
     layout: Layout,
     /// A buffer for replies that no client is waiting for.
@@ -195,6 +199,19 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the tables mutably.
     pub(super) fn tables_mut(&mut self) -> &mut Tables {
         &mut self.tables
+    }
+
+    /// Makes this a replica of eventual tables that writes as `own`, with the replication state of its
+    /// snapshot, if any. `group` is the lowest partition id among the replicas of its keys.
+    pub(crate) fn begin_eventual(
+        &mut self,
+        (own, group): (ReplicaId, PartitionId),
+        rules: [Option<SiblingRule>; TABLES],
+    ) -> &mut EventualReplica {
+        let progress = *self.restored_progress.take().unwrap_or_default();
+        let mut copy = EventualReplica::new((own, group), progress, rules, &self.tables);
+        copy.written_at = (self.timestamp > Millis(0)).then_some(self.timestamp);
+        self.tables.eventual.insert(Box::new(copy))
     }
 
     /// Returns the tables.
@@ -509,6 +526,10 @@ impl<M: StateMachine> Replica<M> {
                     if !markers.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
                         return Err(Damaged::new(at, CONTRADICTED));
                     }
+                    continue;
+                }
+                Section::Writer(writer) => {
+                    self.tables.eventual.iter_mut().for_each(|copy| copy.set_writer(writer));
                     continue;
                 }
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),

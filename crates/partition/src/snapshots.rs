@@ -335,7 +335,10 @@ impl<M: StateMachine> Snapshots<M> {
             requests.push(ToSnapshotStore::Abandon);
         }
         let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
-        local.replica = replica;
+        let earlier = std::mem::replace(&mut local.replica, replica);
+        if let Some(copy) = earlier.tables().eventual() {
+            local.replica.begin_eventual((copy.own, copy.group), copy.rules);
+        }
         (self.since, self.bytes) = (0, bytes);
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
         let Some(pipeline) = &mut local.pipeline else { return Ok(()) };

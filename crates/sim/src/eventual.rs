@@ -10,9 +10,11 @@
 //! 3. After the faults end, all replicas hold the same values and no tombstones, and then log
 //!    nothing more.
 
+use quorate_base::class::Conflict;
 use quorate_base::ids::{
     Age, Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex, TxnId,
 };
+use quorate_base::schema::VirtualPartition;
 use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
@@ -75,12 +77,23 @@ impl SimReplica {
         let topology = Topology::of_leaders((1..=REPLICAS as u16).map(NodeId));
         let (node, own) = (NodeId(id as u16 + 1), PartitionId(id as u16));
         let mut bucket =
-            Bucket::new(node, Incarnation(incarnation), topology, &[own], hasher(), 0, 1_000);
+            Bucket::new(node, Incarnation(incarnation), topology, &[], hasher(), 0, 1_000);
         let all: Vec<PartitionId> = (0..REPLICAS as u16).map(PartitionId).collect();
-        let others = all.iter().copied().filter(|replica| *replica != own).collect();
-        let mut rules = [None; TABLES];
-        rules[0] = Some(rule);
-        bucket.set_eventual(rules, [(own, others)].into(), &[all], &[]);
+        let mut conflicts = [None; TABLES];
+        conflicts[0] = Some(match rule {
+            SiblingRule::All => Conflict::Siblings,
+            SiblingRule::Greatest => Conflict::Order,
+            SiblingRule::Latest => Conflict::LastWrite,
+            SiblingRule::Merged => Conflict::Merge,
+        });
+        let shared = VirtualPartition { id: PartitionId(REPLICAS as u16), copies: all, conflicts };
+        bucket.set_eventual(vec![shared], true);
+        bucket.place(quorate_partition::Partition::new(
+            own,
+            node,
+            Incarnation(incarnation),
+            hasher(),
+        ));
         SimReplica {
             bucket,
             incarnation,

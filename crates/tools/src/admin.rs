@@ -3,6 +3,7 @@
 //! The tool reads status over HTTP (`/status`). It makes changes by sending commands to the client
 //! port (`CLUSTER TRANSFER`, `CLUSTER RECONFIGURE`, `CLUSTER BACKUP`).
 
+mod apply;
 mod availability;
 mod backup;
 mod compare;
@@ -28,6 +29,7 @@ mod settings;
 mod show;
 mod source;
 mod tables;
+mod upgrade;
 mod users;
 mod verify;
 mod writer;
@@ -110,16 +112,7 @@ enum AdminCommand {
         node: u16,
     },
     /// Make the cluster's nodes, zones and replica counts match a configuration file
-    Apply {
-        /// The configuration file; by default the one of --config
-        file: Option<PathBuf>,
-        /// Only print the plan
-        #[arg(long)]
-        dry_run: bool,
-        /// Apply the file even if it lowers the number of replicas
-        #[arg(long)]
-        force: bool,
-    },
+    Apply(apply::ApplyOptions),
     /// Move everything off nodes, and remove them from the cluster
     Decommission {
         /// IDs of the nodes; they may be dead
@@ -128,6 +121,9 @@ enum AdminCommand {
         /// Return once the cluster has accepted the request
         #[arg(long)]
         no_wait: bool,
+        /// Discard the keys that only an unreachable node holds
+        #[arg(long)]
+        force: bool,
     },
     /// Move leaders and clients off a node, before maintenance
     Drain {
@@ -146,6 +142,11 @@ enum AdminCommand {
     Moves {
         #[command(subcommand)]
         command: membership::MovesCommand,
+    },
+    /// Show the versions of the nodes, or finalize a rolling upgrade
+    Upgrade {
+        #[command(subcommand)]
+        command: upgrade::UpgradeCommand,
     },
     /// Snapshot all partitions on all nodes, so that older log entries can be discarded
     Snapshot,
@@ -213,7 +214,7 @@ impl Admin {
     /// Returns the path of the configuration file.
     fn file(&self) -> &Path {
         match &self.verb {
-            AdminCommand::Apply { file: Some(file), .. } => file,
+            AdminCommand::Apply(apply::ApplyOptions { file: Some(file), .. }) => file,
             _ => &self.config,
         }
     }
@@ -276,16 +277,17 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
         AdminCommand::Status { json, partitions, .. } => show::status(cluster, *json, *partitions),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
-        AdminCommand::Apply { dry_run, force, .. } => {
+        AdminCommand::Apply(options) => {
             let config = Config::load(admin.file()).map_err(|error| error.to_string())?;
-            membership::apply(&cluster, &config, *dry_run, *force)
+            apply::run(cluster, &config, options)
         }
-        AdminCommand::Decommission { nodes, no_wait } => {
-            membership::decommission(cluster, nodes, !no_wait)
+        AdminCommand::Decommission { nodes, no_wait, force } => {
+            membership::decommission(cluster, nodes, !no_wait, *force)
         }
         AdminCommand::Drain { node, force } => membership::drain(cluster, *node, *force),
         AdminCommand::Undrain { node } => membership::undrain(&cluster, *node),
         AdminCommand::Moves { command } => membership::moves(cluster, command),
+        AdminCommand::Upgrade { command } => upgrade::run(cluster, command),
         AdminCommand::Snapshot => snapshot(&cluster),
         AdminCommand::Follow(options) => follow::run(cluster, options),
         AdminCommand::Cutover(options) => follow::cutover::run(&cluster, options),

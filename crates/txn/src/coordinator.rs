@@ -301,7 +301,7 @@ impl<M: StateMachine> Transactions<M> {
         hasher: KeyHasher,
         wait_ms: u64,
     ) -> Transactions<M> {
-        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.partition_count()];
+        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.placement().len()];
         let group_commit = GroupCommit::new(&topology.placement());
         Transactions {
             node,

@@ -94,6 +94,8 @@ pub struct Inspection {
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IdentityFile {
+    /// Whether the file has [`FORMAT`] rather than [`PREVIOUS_FORMAT`].
+    is_upgraded: bool,
     owner: Identity,
     cluster_id: ClusterIdState,
     /// The layout's fields as ordered name-value pairs.
@@ -121,9 +123,11 @@ struct IdentityFile {
     clean: bool,
 }
 
-/// The format version that this build writes.
-const FORMAT: &str = "10";
-/// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
+/// The format of a directory whose cluster has version 26.
+const FORMAT: &str = "11";
+/// The format of any other directory, which the previous release can still open.
+const PREVIOUS_FORMAT: &str = "10";
+/// The older formats that are readable. They become [`PREVIOUS_FORMAT`] when the node starts.
 const UPGRADABLE_FORMAT: [&str; 6] = ["4", "5", "6", "7", "8", "9"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
@@ -154,9 +158,6 @@ const LAYOUT: &str = "layout.";
 /// The layout field with the nodes on which the cluster first placed each partition. Once the node
 /// is ready to form the cluster, a stored placement takes precedence over a newly computed one.
 pub const PLACEMENT: &str = "placement";
-
-/// A layout field of older formats. The cluster map has replaced it.
-const NODES: &str = "nodes";
 
 /// The maximum size of the identity file, in bytes. It is enough to list every partition of the
 /// largest cluster four times.
@@ -316,6 +317,17 @@ impl<D: Disk> Directory<D> {
         self.change(|record| record.ready = true)
     }
 
+    /// Returns whether the directory has founded or joined a cluster, and has the format of the previous
+    /// release.
+    pub fn needs_upgrade(&self) -> bool {
+        self.record.needs_upgrade()
+    }
+
+    /// Switches to the newest format, after which the previous release refuses the directory.
+    pub fn upgrade(&mut self) -> Result<()> {
+        self.change(|record| record.is_upgraded = true)
+    }
+
     /// Returns whether the cluster has formed.
     pub fn is_formed(&self) -> bool {
         self.record.formed
@@ -375,8 +387,10 @@ impl<D: Disk> Directory<D> {
         let mut acquired = Vec::new();
         self.change(|record| {
             for (index, &id) in partitions.iter().enumerate() {
-                // The node-wide generation is unused if the partition has had no replica since.
-                let generation = record.replaced.get(&id).map_or(record.replica, |_| unused);
+                // Another replica of the same eventual table may have written under the node-wide
+                // generation, so a partition that arrives later must not use it.
+                let is_first = !record.replaced.contains_key(&id) && describe(index, 0).since == 0;
+                let generation = if is_first { record.replica } else { unused };
                 let replica = describe(index, generation);
                 record.replaced.insert(id, generation);
                 record.held.get_or_insert_default().insert(id, replica.clone());
@@ -597,6 +611,16 @@ impl<D: Disk> Directory<D> {
     }
 }
 
+/// Returns a layout field of the data directory at `path`, if it has a readable identity file.
+pub fn layout_field<D: Disk>(disk: &D, path: &Path, name: &str) -> Option<String> {
+    read(disk, path)
+        .ok()?
+        .layout
+        .into_iter()
+        .find(|(other, _)| other == name)
+        .map(|(_, value)| value)
+}
+
 /// Reads and validates a directory's identity file without writing. Returns the record, and whether
 /// the directory is new.
 fn load<D: Disk>(
@@ -616,6 +640,7 @@ fn load<D: Disk>(
     let layout: Vec<(String, String)> =
         layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let new = IdentityFile {
+        is_upgraded: false,
         owner,
         cluster_id: ClusterIdState::Unknown,
         layout,
@@ -646,7 +671,8 @@ fn load<D: Disk>(
     if let Some(problem) = record.layout_changes(&new.layout) {
         return Err(Error::Directory(format!(
             "data directory {shown} does not match the configuration: {problem}; revert the \
-             setting (changing it requires --role admin backup and a restore into a new cluster)"
+             setting (`admin apply` changes tables in a running cluster; other changes need a backup \
+             and a restore into a new cluster)"
         )));
     }
     let marker = path.join(SYNCED);
@@ -713,7 +739,7 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
             dir.display()
         )));
     }
-    if format != FORMAT && !UPGRADABLE_FORMAT.contains(&format) {
+    if ![FORMAT, PREVIOUS_FORMAT].contains(&format) && !UPGRADABLE_FORMAT.contains(&format) {
         let problem = format!("{} has unknown format {format}; upgrade Quorate", path.display());
         return Err(Error::Directory(problem));
     }
@@ -723,8 +749,8 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
 /// Returns the words of a layout field. A class of strong tables with a log is returned without its
 /// replica count, which the cluster map can change.
 fn fixed_parts(value: &str) -> impl Iterator<Item = &str> {
-    let is_movable = |word: &str| word.starts_with("strong,") && word.ends_with(",disk");
-    value.split(' ').map(move |word| if is_movable(word) { "strong,disk" } else { word })
+    let uses_raft = |word: &str| word.starts_with("strong,") && word.ends_with(",disk");
+    value.split(' ').map(move |word| if uses_raft(word) { "strong,disk" } else { word })
 }
 
 /// Describes a changed layout field for an error message, in the terms of `cluster.yaml`, which has
@@ -760,6 +786,10 @@ fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
 }
 
 impl IdentityFile {
+    fn needs_upgrade(&self) -> bool {
+        !self.is_upgraded && (self.ready || self.formed)
+    }
+
     fn form(&mut self) {
         self.formed = true;
         self.cluster_id.settle();
@@ -777,14 +807,14 @@ impl IdentityFile {
                            or --durability, or choose another `data` or --dir)";
             return Some(problem.to_owned());
         }
-        let now = |name: &String| {
-            let field = layout.iter().find(|(other, _)| other == name);
-            field.map_or("nothing", |(_, value)| value.as_str())
-        };
-        let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT && name != NODES);
-        let moved = fixed.filter(|(name, was)| !fixed_parts(now(name)).eq(fixed_parts(was)));
-        moved
-            .map(|(name, was)| describe_layout_change(name, was, now(name)))
+        // The cluster map has taken over the fields that `layout` lacks.
+        let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT);
+        fixed
+            .filter_map(|(name, was)| {
+                Some((name, was, &layout.iter().find(|now| now.0 == *name)?.1))
+            })
+            .filter(|(_, was, now)| !fixed_parts(now).eq(fixed_parts(was)))
+            .map(|(name, was, now)| describe_layout_change(name, was, now))
             .reduce(|a, b| format!("{a}; {b}"))
     }
 
@@ -801,8 +831,9 @@ impl IdentityFile {
         let boot = boot.as_deref().unwrap_or("none");
         let formed = if *formed { "yes" } else { "no" };
         let stopped = if *clean { "cleanly" } else { "not yet" };
+        let format = if self.is_upgraded { FORMAT } else { PREVIOUS_FORMAT };
         let text = format!(
-            "{HEAD}format: {FORMAT}\ncluster: {cluster}\n{cluster_id}node: {node}\n{layout}\
+            "{HEAD}format: {format}\ncluster: {cluster}\n{cluster_id}node: {node}\n{layout}\
              {}{}{}{}replica: {replica}\n{}{}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
             line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
             line("past", self.past.iter().map(|one| one.0.to_string())),
@@ -833,6 +864,7 @@ impl IdentityFile {
         let word = |name| field(text, name);
         let id = |digits| u64::from_str_radix(digits, 16).ok().map(ClusterId);
         let record = IdentityFile {
+            is_upgraded: word("format")? == FORMAT,
             owner: Identity {
                 cluster: word("cluster")?.to_owned(),
                 node: NodeId(word("node")?.parse().ok()?),

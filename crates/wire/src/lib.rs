@@ -10,8 +10,8 @@
 //! ```
 //!
 //! The cores use ids from packets as indexes, and increment terms and clocks. [`Packet::check`]
-//! therefore validates these values first. For example, a [`Packet::Leads`] for partition 99 in a
-//! cluster of 12 partitions closes the link instead of reaching a core.
+//! therefore validates these values first. For example, a [`Packet::Leads`] for partition 9999 in
+//! a cluster of 12 partitions closes the link instead of reaching a core.
 //!
 //! Node ids are not compared with the cluster map, because the sender may have another revision. A
 //! message for an unknown node is dropped.
@@ -272,11 +272,9 @@ const TIME_MAX: u64 = 1 << 62;
 /// The cluster layout against which an incoming packet is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketBounds {
-    /// The number of stored partitions.
+    /// The number of partition ids that the cluster can use. The sender may know a partition that the
+    /// receiver has not created yet.
     pub partitions: usize,
-    /// The number of virtual partition ids that follow the stored partitions. They address eventual
-    /// tables, for which any replica can respond.
-    pub virtual_partitions: usize,
 }
 
 impl PacketBounds {
@@ -284,14 +282,6 @@ impl PacketBounds {
         match id.index() < self.partitions {
             true => Ok(()),
             false => Err(format!("unknown partition {}", id.0)),
-        }
-    }
-
-    /// Checks that operations may be addressed to this partition id, which may be virtual.
-    fn addressable_partition(&self, id: PartitionId) -> Result<(), String> {
-        match id.index() < self.partitions + self.virtual_partitions {
-            true => Ok(()),
-            false => self.partition(id),
         }
     }
 
@@ -428,7 +418,7 @@ impl Packet {
     pub fn check(&self, extent: &PacketBounds) -> Result<(), String> {
         match self {
             Packet::Execute { batch, .. } => {
-                batch.heads().try_for_each(|head| extent.addressable_partition(head.partition))
+                batch.heads().try_for_each(|head| extent.partition(head.partition))
             }
             Packet::Partition(id, message, _) => {
                 extent.partition(*id)?;
@@ -571,7 +561,7 @@ mod tests {
     use quorate_txn::protocol::{Decide, Decision, TxnStatus};
 
     fn check(packet: &Packet) -> Result<(), String> {
-        packet.check(&PacketBounds { partitions: 2, virtual_partitions: 0 })
+        packet.check(&PacketBounds { partitions: 2 })
     }
 
     fn replicas(partition: PartitionId) -> Packet {

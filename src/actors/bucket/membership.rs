@@ -1,12 +1,38 @@
 //! A Bucket's part in changes of the cluster: new maps, and replicas that arrive or leave.
 
 use super::Bucket;
+use super::replication;
 use crate::actors::messages::bucket::{
     DisconnectClients, DropReplicas, PlaceReplica, ReplicasAnnounced, ReportLeaders, SetMap,
 };
+use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
 use actix::{Context, Handler, MessageResult};
-use quorate_cluster::map::controller::PollReport;
+use quorate_base::ids::{NodeId, PartitionId};
+use quorate_batch::machine::Quorum;
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::controller::{PollReport, ReportDetails};
+use quorate_cluster::map::tables::TablePhase;
+use quorate_commands::Redis;
+use quorate_config::{Config, Mode, Table};
+use quorate_partition::Partition;
+use quorate_partition::bucket as core;
+use quorate_partition::replica::Replica;
+
+/// Passes the tables of a map to the core of a Bucket on node `own`. `config` results from `map`.
+pub fn configure_core(
+    core: &mut core::Bucket<Redis>,
+    own: NodeId,
+    map: &ClusterMap,
+    config: &Config,
+) {
+    let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == Mode::LeaderOnly;
+    core.set_leader_only(map.placement.partitions().filter(is_leader_only));
+    core.set_eventual(map.schema.virtual_partitions(), map.has_flexible_tables());
+    let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
+    core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
+    core.snapshot_after(per_partition_limit(map, own, config.replication.snapshot_after));
+}
 
 impl Handler<SetMap> for Bucket {
     type Result = ();
@@ -15,11 +41,11 @@ impl Handler<SetMap> for Bucket {
         let Some(worker) = self.worker.clone() else { return };
         let (own, now) = (worker.router.node, self.now());
         if let Some(log) = &mut self.log {
-            log.set_placement(&placement);
+            log.set_map(&map);
         }
-        let snapshot_after = config.replication.snapshot_after;
-        self.core.snapshot_after(per_partition_limit(&config, &placement, own, snapshot_after));
         self.core.set_placement(placement);
+        configure_core(&mut self.core, own, &map, &config);
+        worker.set_map(&map);
         for node in &map.removed {
             if self.core.node_removed(*node, now, &mut self.out) {
                 worker.on_node_down(*node, true, true);
@@ -47,17 +73,44 @@ impl Handler<ReplicasAnnounced> for Bucket {
 impl Handler<PlaceReplica> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, PlaceReplica(partition): PlaceReplica, _: &mut Context<Self>) {
-        self.core.place(*partition);
+    fn handle(&mut self, PlaceReplica(id, group): PlaceReplica, ctx: &mut Context<Self>) {
+        let Some(node) = self.worker.as_ref().map(|worker| worker.router.node) else { return };
+        let (incarnation, hasher) = (self.core.incarnation(), self.setup.hasher);
+        match group {
+            Some(group) if self.core.partition(id).is_some() => self.core.open_log(id, *group),
+            Some(group) => {
+                let replica = Replica::new(id, hasher);
+                self.core.place(Partition::replicated(id, node, incarnation, replica, *group));
+            }
+            None => self.core.place(Partition::new(id, node, incarnation, hasher)),
+        }
+        self.core.campaign_if_alone(id);
+        self.own = replication::own(self.core.has_eventual_replicas(), ctx);
     }
 }
 
 impl Handler<DropReplicas> for Bucket {
     type Result = bool;
 
-    fn handle(&mut self, DropReplicas(partitions): DropReplicas, _: &mut Context<Self>) -> bool {
+    fn handle(
+        &mut self,
+        DropReplicas { deleted, closed }: DropReplicas,
+        _: &mut Context<Self>,
+    ) -> bool {
+        let mut are_closed = false;
+        // An idle partition needs two steps, and then serves again without a pause.
+        for _ in 0..2 {
+            self.flush();
+            are_closed = self.core.close_logs(&closed, self.now(), &mut self.out);
+        }
         self.flush();
-        self.core.drop_replicas(&partitions)
+        let mut removed = Vec::new();
+        let are_deleted = self.core.drop_replicas(&deleted, &mut removed);
+        let store = self.worker.as_ref().and_then(|worker| worker.router.snapshot_store.as_ref());
+        if let Some(store) = store.filter(|_| !removed.is_empty()) {
+            store.do_send(FreeReplicas(removed));
+        }
+        are_deleted && are_closed
     }
 }
 
@@ -69,6 +122,15 @@ impl Handler<ReportLeaders> for Bucket {
             self.worker.as_ref().map_or(0, |one| one.node.stats().settings.size("maxmemory"));
         let mut report = PollReport { capacity: limit as u64, ..PollReport::default() };
         self.core.report(own, &mut report);
+        if let Some(worker) = &self.worker {
+            let (map, mut details) = (worker.router.map(), ReportDetails::default());
+            let is_verifying =
+                map.table_change.as_ref().is_some_and(|one| one.phase == TablePhase::Verifying);
+            let checked = map.closed_tables().iter().filter(|_| is_verifying).collect();
+            details.is_drained = worker.clients.have_finished_earlier_requests(map.closed_tables());
+            self.core.report_details(checked, self.now(), &mut details);
+            report.details = Some(details);
+        }
         MessageResult(report)
     }
 }

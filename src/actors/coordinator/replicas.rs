@@ -1,5 +1,5 @@
-//! This node's replicas that have a log: which ones it must hold, their generations, and whether
-//! other nodes may rely on their logs.
+//! This node's replicas: which ones it must hold, their generations, and whether other nodes may rely
+//! on their logs.
 //!
 //! A replica gets a new generation when it is created, and when it may have lost acknowledged writes
 //! in a machine crash ([`UnverifiedReplicas`]). The generation is made durable before the replica
@@ -13,12 +13,11 @@ use crate::actors::wal_writer as disk;
 use futures::future::try_join_all;
 use quorate_base::ids::{AnnouncedReplica, NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::holdings::{Holding, ReplicaStep, next_step};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Placement;
 use quorate_cluster::unverified::{ReplicaDecision, UnverifiedReplicas};
-use quorate_commands::Redis;
-use quorate_consensus::GroupConfig;
-use quorate_partition::Partition;
+use quorate_consensus::{Group, GroupConfig};
 use quorate_wal::directory::HeldReplica;
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The interval at which a Bucket is asked again to delete a replica that still has clients.
-const DROP_RETRY: Duration = Duration::from_millis(50);
+/// The interval at which a Bucket is asked again to release a replica that still has clients.
+const RELEASE_RETRY: Duration = Duration::from_millis(5);
 
 /// A local replica that has a log.
 #[derive(Clone, Debug)]
@@ -47,32 +46,32 @@ pub struct LoggedReplica {
 }
 
 impl LoggedReplica {
-    /// Returns the announcement of the highest number under which the replica has voted or written,
-    /// unless it is a founding replica.
-    fn announcement(&self) -> Option<AnnouncedReplica> {
-        let (since, generation) = (self.held.since, self.generation.max(self.writer));
-        (since > 0 || generation > 1).then_some(AnnouncedReplica {
-            partition: self.id,
-            since,
-            generation,
-        })
+    /// Returns the announcements of the replica's generation, unless it is a founding replica, and of
+    /// a later writer id.
+    fn announcements(&self) -> impl Iterator<Item = AnnouncedReplica> + use<> {
+        let announce =
+            |since, generation| AnnouncedReplica { partition: self.id, since, generation };
+        let replica = announce(self.held.since, self.generation);
+        let writer = announce(AnnouncedReplica::WRITER, self.writer);
+        let replica = Some(replica).filter(|one| one.since > 0 || one.generation > 1);
+        replica.into_iter().chain(Some(writer).filter(|one| one.generation > self.generation))
     }
 }
 
 /// The constructors of replicas.
 pub trait ReplicaFactory: Send {
-    /// Returns whether a partition has a log.
-    fn is_logged(&self, id: PartitionId) -> bool;
     /// Returns the raft setup of a replica.
-    fn setup(&self, replica: &LoggedReplica, placement: &Placement) -> GroupConfig;
-    /// Creates an empty replica. Returns `None` if the node has to stop.
-    fn create(&self, replica: &LoggedReplica, placement: &Placement) -> Option<Partition<Redis>>;
+    fn setup(&self, replica: &LoggedReplica, map: &ClusterMap) -> GroupConfig;
+    /// Creates the raft group of a new replica. Returns `None` if the node has to stop.
+    fn group(&self, replica: &LoggedReplica, map: &ClusterMap) -> Option<Group>;
 }
 
-/// This node's replicas that have a log.
+/// This node's replicas.
 pub struct Replicas {
     node: NodeId,
     logged: BTreeMap<PartitionId, LoggedReplica>,
+    /// The replicas without a log, each with the revision that assigned it.
+    in_memory: BTreeMap<PartitionId, u64>,
     /// The replicas that must be deleted even if the placement assigns their partitions to this node.
     obsolete: BTreeSet<PartitionId>,
     /// The highest generation that the data directory has used, or `None` if the node has no log.
@@ -97,7 +96,13 @@ pub struct SuspectDecisions {
 pub struct ReplicaChanges {
     /// The partitions of which no data may remain, including those in `created`.
     deleted: Vec<PartitionId>,
+    /// The in-memory partitions that keep their keys, and lose or gain a log.
+    closed: Vec<PartitionId>,
+    opened: Vec<PartitionId>,
+    /// The new logs, including those of `opened`.
     created: Vec<disk::NewReplica>,
+    /// The new replicas without a log.
+    in_memory: Vec<PartitionId>,
 }
 
 /// Returns the nodes of a partition's other voters.
@@ -109,7 +114,7 @@ impl Replicas {
     /// Creates the set from the recovered replicas of `node`.
     pub fn new(
         node: NodeId,
-        logged: Vec<LoggedReplica>,
+        (logged, in_memory): (Vec<LoggedReplica>, BTreeMap<PartitionId, u64>),
         latest: Option<u32>,
         unverified: BTreeSet<PartitionId>,
         placement: &Placement,
@@ -119,7 +124,16 @@ impl Replicas {
         let suspects = suspects.map(|logged| (logged.id, other_voters(placement, logged.id, node)));
         let suspects = UnverifiedReplicas::new(suspects);
         let logged = logged.into_iter().map(|logged| (logged.id, logged)).collect();
-        Replicas { node, logged, obsolete: BTreeSet::new(), latest, unverified, suspects, factory }
+        Replicas {
+            node,
+            logged,
+            in_memory,
+            obsolete: BTreeSet::new(),
+            latest,
+            unverified,
+            suspects,
+            factory,
+        }
     }
 
     /// Makes all replicas obsolete, because the node has a new data directory in a formed cluster.
@@ -133,44 +147,63 @@ impl Replicas {
     /// The deleted replicas are forgotten at once. `is_current` tells whether `map` has all revisions
     /// from before this process.
     pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
-        let (node, placement, mut changes) = (self.node, &map.placement, ReplicaChanges::default());
-        for (id, assignment) in placement.iter().filter(|(id, _)| self.factory.is_logged(*id)) {
-            let held = self.logged.get(&id).map(|logged| logged.held.since);
-            let is_alone = assignment.replicas == [node];
-            // A lost sole replica is succeeded by a new, empty group. That must wait while the old
-            // group may continue elsewhere, through a move in progress or in a later revision.
-            let may_have_moved =
-                assignment.moving.is_some() || !is_current && map.class_of(id).is_movable;
-            let is_blocked = is_alone && may_have_moved && held != assignment.since(node);
-            let wanted = assignment.since(node).filter(|_| !is_blocked);
-            if !self.obsolete.remove(&id) && held == wanted {
-                continue;
-            }
+        let (node, mut changes, mut has_changes) = (self.node, ReplicaChanges::default(), false);
+        for id in map.placement.partitions() {
+            let log = self.logged.get(&id).map(|one| Holding::Logged(one.held.since));
+            let holding = log.or(self.in_memory.get(&id).map(|since| Holding::InMemory(*since)));
+            let step = match next_step(map, id, node, holding, is_current) {
+                _ if self.obsolete.remove(&id) => ReplicaStep::Delete,
+                Some(step) => step,
+                None => continue,
+            };
+            has_changes = true;
             self.logged.remove(&id);
+            self.in_memory.remove(&id);
             self.unverified.remove(&id);
-            changes.deleted.push(id);
-            changes.created.extend(wanted.map(|since| disk::NewReplica { id, since, is_alone }));
+            match step {
+                ReplicaStep::Delete => changes.deleted.push(id),
+                ReplicaStep::CreateLogged { since, is_alone } => {
+                    changes.deleted.push(id);
+                    changes.created.push(disk::NewReplica { id, since, is_alone });
+                }
+                ReplicaStep::OpenLog(since) => {
+                    changes.opened.push(id);
+                    changes.created.push(disk::NewReplica { id, since, is_alone: true });
+                }
+                ReplicaStep::CreateInMemory(since) => {
+                    self.in_memory.insert(id, since);
+                    changes.in_memory.push(id);
+                }
+                ReplicaStep::CloseLog(since) => {
+                    self.in_memory.insert(id, since);
+                    changes.closed.push(id);
+                }
+            }
         }
         let logged = &self.logged;
-        self.suspects
-            .set_others(|id| logged.contains_key(&id).then(|| other_voters(placement, id, node)));
-        (!changes.deleted.is_empty()).then_some(changes)
+        let others = |id| logged.contains_key(&id).then(|| other_voters(&map.placement, id, node));
+        self.suspects.set_others(others);
+        has_changes.then_some(changes)
     }
 
-    /// Passes new replicas, which the data directory has recorded, to their Buckets, and announces
-    /// them.
-    pub fn place(&mut self, created: Vec<(PartitionId, HeldReplica, u32)>, router: &Router) {
-        let (placement, mut announced) = (router.topology.placement(), Vec::new());
+    /// Passes new logs, which the data directory has recorded, to their Buckets, and announces them.
+    pub fn place(
+        &mut self,
+        created: Vec<(PartitionId, HeldReplica, u32)>,
+        map: &ClusterMap,
+        router: &Router,
+    ) {
+        let mut announced = Vec::new();
         for (id, held, generation) in created {
             self.unverified.extend(held.founders.is_empty().then_some(id));
             self.latest = self.latest.max(Some(generation));
             let replica =
                 LoggedReplica { id, held, generation, writer: 0, may_have_lost_writes: false };
-            if let Some(partition) = self.factory.create(&replica, &placement) {
+            if let Some(group) = self.factory.group(&replica, map) {
                 router.buckets[router.bucket_of(id)]
-                    .do_send(bucket::PlaceReplica(Box::new(partition)));
+                    .do_send(bucket::PlaceReplica(id, Some(Box::new(group))));
             }
-            announced.extend(replica.announcement());
+            announced.extend(replica.announcements());
             self.logged.insert(id, replica);
         }
         if !announced.is_empty() {
@@ -209,7 +242,7 @@ impl Replicas {
             self.latest = self.latest.max(Some(generation));
             let Some(logged) = self.logged.get_mut(&id) else { continue };
             logged.generation = generation;
-            let setup = self.factory.setup(logged, &router.topology.placement());
+            let setup = self.factory.setup(logged, &router.map());
             all.entry(router.bucket_of(id)).or_default().push((id, Some(setup)));
         }
         for id in trusted {
@@ -258,7 +291,7 @@ impl Replicas {
 
     fn announcement(&self) -> Option<Packet> {
         let replicas: Vec<_> =
-            self.logged.values().filter_map(LoggedReplica::announcement).collect();
+            self.logged.values().flat_map(LoggedReplica::announcements).collect();
         (!replicas.is_empty()).then_some(Packet::Replicas(replicas))
     }
 }
@@ -275,13 +308,21 @@ impl ReplicaChanges {
         router: Arc<Router>,
         second: u64,
     ) -> Option<Vec<(PartitionId, HeldReplica, u32)>> {
-        let ReplicaChanges { deleted, created } = self;
-        let (log, snapshots) = (router.log.as_ref()?, router.snapshot_store.as_ref()?);
-        let drop_from =
-            |bucket: &bucket::BucketAddress| bucket.send(bucket::DropReplicas(deleted.clone()));
-        while try_join_all(router.buckets.iter().map(drop_from)).await.ok()?.contains(&false) {
-            sleep(DROP_RETRY).await;
+        let ReplicaChanges { mut deleted, closed, opened, created, in_memory } = self;
+        for id in in_memory {
+            router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica(id, None));
         }
+        if deleted.is_empty() && closed.is_empty() && opened.is_empty() {
+            return Some(Vec::new());
+        }
+        let (log, snapshots) = (router.log.as_ref()?, router.snapshot_store.as_ref()?);
+        let release = |bucket: &bucket::BucketAddress| {
+            bucket.send(bucket::DropReplicas { deleted: deleted.clone(), closed: closed.clone() })
+        };
+        while try_join_all(router.buckets.iter().map(release)).await.ok()?.contains(&false) {
+            sleep(RELEASE_RETRY).await;
+        }
+        deleted.extend(closed.into_iter().chain(opened));
         log.send(disk::ReleaseReplicas(deleted.clone())).await.ok()?.then_some(())?;
         snapshots.send(snapshot_store::DeleteSnapshots(deleted)).await.ok()?.then_some(())?;
         log.send(disk::AcquireReplicas { node: router.node, replicas: created, second })

@@ -9,6 +9,7 @@ use super::connector::Connector;
 use super::replicas::{Replicas, SuspectDecisions};
 use crate::actors::env::NodeEnv;
 use crate::actors::failpoint::{Failpoint, Point};
+use crate::actors::maps;
 use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::messages::{bucket, link, map_store};
@@ -19,7 +20,9 @@ use actix::{Addr, AsyncContext, Context};
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now};
 use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::version;
 use quorate_commands::stats;
+use quorate_config::Config;
 use quorate_wal::Directory;
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -55,8 +58,8 @@ pub struct Startup {
     replicas: Replicas,
     /// Whether replicas are being deleted and created.
     is_reconciling: bool,
-    /// Whether the node has persisted a map of the cluster since this process started.
-    has_map: bool,
+    /// The latest map that the Buckets have received since they started, if any.
+    map: Option<Arc<ClusterMap>>,
     /// Whether the map has every revision that existed when this process started.
     is_map_current: bool,
     /// Whether the data directory belongs to a formed cluster, so that its replicas follow the map.
@@ -100,7 +103,7 @@ impl Startup {
             connector,
             replicas,
             is_reconciling: false,
-            has_map: false,
+            map: None,
             is_map_current: false,
             has_waited: false,
             joining: false,
@@ -122,12 +125,25 @@ impl Startup {
     }
 
     /// Adapts the links and the replicas to a map that the node has persisted.
-    pub(super) fn set_map(&mut self, map: &ClusterMap, ctx: &mut Context<Coordinator>) {
+    pub(super) fn set_map(
+        &mut self,
+        map: &Arc<ClusterMap>,
+        config: &Config,
+        ctx: &mut Context<Coordinator>,
+    ) {
         let Some(router) = self.router.clone() else { return };
-        self.has_map = true;
+        self.map = Some(map.clone());
+        self.upgrade_directory(map);
+        let (version, digest) = (map.version, maps::shared_digest(config, map));
+        router
+            .links()
+            .iter()
+            .for_each(|(_, link)| link.do_send(link::SetVersion { version, digest }));
         // The barrier counts as formed before the node's replicas are ready to be reported.
         let formed = self.formed.is_none() || self.barrier.is_resuming();
         let hello = Hello {
+            version,
+            digest,
             formed,
             unverified: self.replicas.unverified(),
             ..self.barrier.hello().clone()
@@ -142,6 +158,12 @@ impl Startup {
         self.resolve_unverified(ctx);
     }
 
+    /// Makes the data directory unusable for the previous release, if the map is.
+    fn upgrade_directory(&self, map: &ClusterMap) {
+        let log = self.log.iter().filter(|_| map.version > version::OLDEST);
+        log.for_each(|log| log.do_send(disk::UpgradeDirectory));
+    }
+
     /// Deletes and creates replicas until they match the placement. A joining node then starts
     /// serving.
     fn reconcile(&mut self, ctx: &mut Context<Coordinator>) {
@@ -149,7 +171,8 @@ impl Startup {
         if self.is_reconciling || self.barrier.is_resuming() {
             return;
         }
-        let Some(changes) = self.replicas.take_changes(&router.map(), self.is_map_current) else {
+        let map = self.map.clone().unwrap_or_else(|| router.map());
+        let Some(changes) = self.replicas.take_changes(&map, self.is_map_current) else {
             if self.joining {
                 self.join(ctx);
             }
@@ -160,7 +183,7 @@ impl Startup {
         after(changes.carry_out(router.clone(), second), ctx, move |created, startup, ctx| {
             let Some(created) = created else { return };
             startup.is_reconciling = false;
-            startup.replicas.place(created, &router);
+            startup.replicas.place(created, &map, &router);
             if !startup.joining {
                 startup.replicas.update_hello(&router);
             }
@@ -305,6 +328,8 @@ impl Startup {
     /// startup barrier. A node without a log sends it at once.
     fn announce_ready(&mut self, router: &Arc<Router>, ctx: &mut Context<Coordinator>) {
         let Some(log) = &self.log else { return router.broadcast(&Packet::Ready) };
+        // After a crash, the directory's format tells the version with which the cluster was founded.
+        self.upgrade_directory(&router.map());
         let router = router.clone();
         after(log.send(disk::Ready), ctx, move |marked, startup, _| {
             // If a peer disconnected during the write, the message is sent after it reconnects.
@@ -329,7 +354,8 @@ impl Startup {
             if marked.unwrap_or(false) {
                 startup.failpoint.pass(|| Some(Point::FormPersisted));
                 log::info!(target: "barrier", "all nodes are ready, serving");
-                startup.is_member = true;
+                // No sole replica can have moved away from a node that has never served.
+                (startup.is_member, startup.is_map_current) = (true, true);
                 startup.reconcile(ctx);
             }
         });
@@ -355,7 +381,7 @@ impl Startup {
     /// replicas and starts serving. Does nothing until the node has the cluster's map and has waited
     /// for its peers, nor afterwards.
     fn choose_generation(&mut self, ctx: &mut Context<Coordinator>) {
-        if !self.has_map || !self.has_waited && !self.barrier.is_connected_to_all() {
+        if self.map.is_none() || !self.has_waited && !self.barrier.is_connected_to_all() {
             return;
         }
         let Some(log) = self.log.clone().filter(|_| std::mem::take(&mut self.awaits_generations))
@@ -367,7 +393,14 @@ impl Startup {
             let (Ok(Some(generation)), Some(router)) = (generation, startup.router.clone()) else {
                 return;
             };
-            match router.topology.placement().held_by(router.node).next() {
+            let map = router.map();
+            let has_raft = |id: &_| map.schema.class_of(*id).is_some_and(|class| class.uses_raft());
+            for id in map.placement.partitions().filter(has_raft) {
+                if map.placement.replicas(id) == [router.node] && map.is_used(id) {
+                    log::error!(target: "log", "partition {id} had its only replica on the lost disk");
+                }
+            }
+            match map.placement.held_by(router.node).next() {
                 None => log::info!(target: "barrier", "joined the cluster, serving"),
                 Some(_) => log::warn!(
                     target: "barrier",

@@ -3,12 +3,14 @@
 
 use super::Address;
 use super::handshake::{connect, invalid_data, read_first_packet, write_packet};
+use crate::actors::maps;
 use crate::actors::messages::map_store::JoinRequested;
 use crate::actors::router::Router;
 use crate::net::credentials::Credentials;
 use quorate_base::ids::ClusterId;
-use quorate_cluster::barrier::{PROTOCOL_VERSION, printable};
+use quorate_cluster::barrier::printable;
 use quorate_cluster::challenge::ANY_NODE;
+use quorate_cluster::version::VersionRange;
 use quorate_config::{Config, Node};
 use quorate_transport::stream::Stream;
 use quorate_wire::{JoinRequest, JoinResponse, Packet};
@@ -30,9 +32,11 @@ pub fn request_join(
     config: &Config,
     node: Node,
     cluster_id: Option<ClusterId>,
+    versions: VersionRange,
 ) -> impl Future<Output = JoinResponse> + use<> {
-    let (cluster, settings) = (config.cluster().to_owned(), config.shared_settings());
-    let request = JoinRequest { version: PROTOCOL_VERSION, cluster, cluster_id, settings, node };
+    let (cluster, mut settings) = (config.cluster().to_owned(), config.shared_settings());
+    settings.push(maps::version_setting(versions.newest));
+    let request = JoinRequest { version: versions.active, cluster, cluster_id, settings, node };
     let exchange = async move {
         let mut stream = connect(&address, ANY_NODE, &Packet::Join(Box::new(request))).await?;
         match read_first_packet(&mut stream, RESPONSE_BYTES_MAX).await? {

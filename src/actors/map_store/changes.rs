@@ -226,6 +226,15 @@ pub(super) fn log_differences(earlier: &ClusterMap, map: &ClusterMap) {
             log::warn!(target: "map", "node {node} counts as dead: nodes with room will rebuild its replicas");
         }
     }
+    if map.version > earlier.version {
+        log::info!(target: "map", "the upgrade to version {} has been finalized", map.version);
+    }
+    if earlier.table_change.is_some() && map.table_change.is_none() {
+        match &map.table_failure {
+            Some(reason) => log::warn!(target: "map", "the tables were not changed: {reason}"),
+            None => log::info!(target: "map", "the tables have changed"),
+        }
+    }
     for node in map.removed.iter().filter(|node| earlier.members.contains_key(node)) {
         log::info!(target: "map", "node {node} has been removed");
     }

@@ -6,9 +6,10 @@ use crate::actors::link::{Address, request_join};
 use crate::actors::messages::map_store::{Edit, EditError, JoinRequested};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
-use quorate_cluster::barrier::{PROTOCOL_VERSION, printable};
+use quorate_cluster::barrier::{FIXED_SETTINGS, printable};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::version::VersionRange;
 use quorate_wire::{JoinRequest, JoinResponse};
 use tokio::sync::oneshot;
 
@@ -53,7 +54,13 @@ impl MapStore {
         let Some(index) = self.requests.checked_rem(addresses.len()) else { return };
         self.requests += 1;
         let MapStoreSetup { config, own, .. } = &self.setup;
-        let response = request_join(addresses[index].clone(), config, own.clone(), self.cluster_id);
+        let response = request_join(
+            addresses[index].clone(),
+            config,
+            own.clone(),
+            self.cluster_id,
+            self.versions(),
+        );
         ctx.spawn(response.into_actor(self).map(|response, store, ctx| match response {
             JoinResponse::Accepted(text) => {
                 ClusterMap::parse(text.as_bytes())
@@ -69,22 +76,26 @@ impl MapStore {
         }));
     }
 
+    fn versions(&self) -> VersionRange {
+        VersionRange { active: self.known.version, newest: self.setup.env.newest_version }
+    }
+
     /// Checks that a joining node belongs to this cluster, and has the same shared settings.
     fn check_request(&self, request: &JoinRequest) -> Result<(), String> {
-        let (config, version) = (&self.setup.config, request.version);
-        if version != PROTOCOL_VERSION {
-            return Err(format!(
-                "the cluster uses protocol version {PROTOCOL_VERSION}, not {version}: run the same \
-                 release on all nodes"
-            ));
-        }
+        let (config, theirs) =
+            (&self.setup.config, VersionRange::of(request.version, &request.settings));
+        self.versions().check(theirs).map_err(|problem| format!("the new node {problem}"))?;
         if request.cluster != config.cluster() {
             return Err("the cluster has another name: check `cluster` in the configuration".into());
         }
         if request.cluster_id.is_some_and(|id| Some(id) != self.cluster_id) {
             return Err("the data directory belongs to another cluster".into());
         }
-        for (field, ours) in config.shared_settings() {
+        let is_compared =
+            |field: &str| !self.known.defines_tables || FIXED_SETTINGS.contains(&field);
+        for (field, ours) in
+            config.shared_settings().into_iter().filter(|(one, _)| is_compared(one))
+        {
             let theirs = request.settings.iter().find(|(name, _)| *name == field);
             let theirs = theirs.map_or("", |(_, value)| value);
             if theirs != ours {

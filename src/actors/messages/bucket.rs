@@ -24,8 +24,8 @@ use quorate_commands::stats::NodeStats;
 use quorate_config::Config;
 use quorate_config::{Encryption, Limits};
 use quorate_consensus::Fetch;
+use quorate_consensus::Group;
 use quorate_console::workload::NodeWorkload;
-use quorate_partition::Partition;
 use quorate_partition::snapshots::FromSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::waiters::Waiter;
@@ -97,16 +97,22 @@ pub struct ReplicasAnnounced(pub NodeId, pub Vec<AnnouncedReplica>);
 #[rtype(result = "()")]
 pub struct BumpIncarnation(pub Incarnation);
 
-/// Adds a new, empty replica to the Bucket.
+/// Adds a new, empty replica to the Bucket, with a raft group or in memory. If the Bucket has an
+/// in-memory replica of the partition, that one receives the group instead.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct PlaceReplica(pub Box<Partition<Redis>>);
+pub struct PlaceReplica(pub PartitionId, pub Option<Box<Group>>);
 
-/// Deletes the Bucket's replicas of these partitions. Returns false if one must still answer
-/// requests, so that the sender must try again.
+/// Deletes replicas or their logs. Returns false if one must still answer requests, so that the sender
+/// must try again.
 #[derive(Message)]
 #[rtype(result = "bool")]
-pub struct DropReplicas(pub Vec<PartitionId>);
+pub struct DropReplicas {
+    /// The partitions whose replicas are deleted.
+    pub deleted: Vec<PartitionId>,
+    /// The in-memory partitions that keep their keys, and continue without a log.
+    pub closed: Vec<PartitionId>,
+}
 
 /// A new revision of the cluster map, which the node has persisted.
 #[derive(Clone, Debug, Message)]

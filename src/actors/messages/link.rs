@@ -14,7 +14,7 @@ address! {
     /// The address of a PeerLink.
     LinkAddress:
     Accepted, DataEvent, ObserveRoundTrips, Retire, Seen, SendPacket, SetAddresses, SetClusterId,
-    SetIncarnation, UpdateHello,
+    SetIncarnation, SetVersion, UpdateHello,
 }
 
 /// Reports that a raft group contains a replica of the other node with this generation. The latest
@@ -61,6 +61,17 @@ pub struct SetIncarnation(pub Incarnation);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetClusterId(pub ClusterIdState);
+
+/// Sets the fields of the handshake that follow the cluster map. Closes a link to a node that does not
+/// support the version.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetVersion {
+    /// The active version.
+    pub version: u32,
+    /// The digest of the shared settings.
+    pub digest: u64,
+}
 
 /// Updates the handshake message: the cluster is formed, and this node's replicas of these
 /// partitions are unverified.

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 address! {
     /// The address of the MapStore.
     MapStoreAddress:
-    Edit, Formed, JoinRequested, MapReceived, Reachable, Removed,
+    Edit, Formed, JoinRequested, MapReceived, Reachable, Removed, Supports,
 }
 
 /// A notification that the node serves in the cluster with this id.
@@ -23,6 +23,11 @@ pub struct Formed(pub Option<ClusterId>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Reachable(pub NodeId, pub bool);
+
+/// The newest version that another node supports, according to its handshake.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Supports(pub NodeId, pub u32);
 
 /// A message about the map from another node.
 #[derive(Message)]

@@ -2,6 +2,8 @@
 
 use actix::Message;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_commands::Redis;
+use quorate_partition::Partition;
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_wire::Transfer;
 use std::path::PathBuf;
@@ -9,7 +11,7 @@ use std::path::PathBuf;
 address! {
     /// The address of the SnapshotStore.
     SnapshotStoreAddress:
-    DeleteSnapshots, SegmentsCollected, SnapshotRequest, TransferReceived,
+    DeleteSnapshots, FreeReplicas, SegmentsCollected, SnapshotRequest, TransferReceived,
 }
 
 /// The result of a garbage collection of the WAL's oldest segment.
@@ -38,3 +40,8 @@ pub struct TransferReceived(pub NodeId, pub Transfer);
 #[derive(Message)]
 #[rtype(result = "bool")]
 pub struct DeleteSnapshots(pub Vec<PartitionId>);
+
+/// Deleted replicas, whose memory the store frees so that no worker thread pauses.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct FreeReplicas(pub Vec<Partition<Redis>>);

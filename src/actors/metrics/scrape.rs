@@ -50,7 +50,7 @@ impl Metrics {
         };
         // The replicas of an eventual table's partition are available together, so count only one.
         let is_first = |id: &PartitionId| self.config.peer_partitions(*id).iter().all(|to| to > id);
-        let all = (0..self.config.groups()).map(PartitionId).filter(is_first);
+        let all = self.config.used_partitions().filter(is_first);
         ClusterGauges {
             peers: self.router.other_nodes().map(peer).collect(),
             led: led().count() as u64,

@@ -5,6 +5,7 @@ use crate::actors::{maps, recovery};
 use crate::net::credentials::LatestCredentials;
 use quorate_base::error::{Error, Result};
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::version::{OLDEST, VersionRange};
 use quorate_config::{Config, Node, host_and_port};
 use quorate_wal::{Disk, NodeDisk};
 use quorate_wire::JoinResponse;
@@ -24,6 +25,7 @@ pub(super) async fn join_cluster(
     config: &Config,
     own: &Node,
     credentials: &LatestCredentials,
+    newest: u32,
 ) -> Result<()> {
     let Some((host, port)) = &config.join else { return Ok(()) };
     let (directory, _) = recovery::check(config, own.id)?;
@@ -33,9 +35,9 @@ pub(super) async fn join_cluster(
     }
     let address = Address { host: host.clone(), port: *port, credentials: credentials.clone() };
     let problem = format!("cannot join through {}", host_and_port(host, *port));
-    let mut tries = 0_u32;
+    let (versions, mut tries) = (VersionRange { active: OLDEST, newest }, 0_u32);
     let text = loop {
-        match request_join(address.clone(), config, own.clone(), None).await {
+        match request_join(address.clone(), config, own.clone(), None, versions).await {
             JoinResponse::Accepted(text) => break text,
             JoinResponse::Refused(reason) => {
                 return Err(Error::Config(format!("{problem}: {reason}")));

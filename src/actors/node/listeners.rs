@@ -157,10 +157,11 @@ async fn accept_at(
 pub(super) async fn serve_web(
     listener: TcpListener,
     requests: mpsc::Sender<http::NodeRequest>,
-    config: Arc<Config>,
+    router: Arc<Router>,
     own: quorate_config::Node,
     credentials: LatestCredentials,
 ) {
+    let config = router.config();
     let limits = &config.limits;
     let table = |table: &Table| {
         let kind = match table.conflict {
@@ -175,7 +176,7 @@ pub(super) async fn serve_web(
         node: own.id.0,
         client_address: own.address(Service::Client),
         host: own.host,
-        tables: config.tables().iter().map(table).collect(),
+        tables: Some(Arc::new(move || router.config().tables().iter().map(table).collect())),
         default_table: config.http_table,
         value_bytes_max: limits.value,
         held_bytes_max: match config.process_memory {

@@ -13,7 +13,7 @@ use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
-use crate::actors::recovery::{self, RecoveredState, is_logged};
+use crate::actors::recovery::{self, RecoveredState};
 use crate::actors::router::{LocalActors, Router, WorkerActors, bucket_index};
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::{self, Sentinel};
@@ -28,24 +28,24 @@ use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, TABLES};
+use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId};
 use quorate_batch::admission::BufferBudgets;
-use quorate_batch::machine::Quorum;
-use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
+use quorate_cluster::barrier::{Barrier, Hello};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::Topology;
+use quorate_cluster::version;
 use quorate_commands::Redis;
 use quorate_commands::node_query::ShutdownMode;
-use quorate_config::{Class, Config, Conflict, Durability, Limits, Table, digest};
+use quorate_config::{Config, Limits, digest};
+use quorate_partition::Partition;
 use quorate_partition::bucket as core;
 use quorate_scripting::{Evaluator, ScriptLimits};
-use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::coordinator::{DurabilityLevel, Persistence, Transactions};
+use quorate_txn::coordinator::Transactions;
 use quorate_wal::Directory;
 use quorate_wire::Packet;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -88,6 +88,8 @@ struct Cores {
     cores: Vec<core::Bucket<Redis>>,
     /// The replicas that have a log.
     logged: Vec<LoggedReplica>,
+    /// The other replicas, each with the revision that assigned it.
+    in_memory: BTreeMap<PartitionId, u64>,
     unverified: BTreeSet<PartitionId>,
 }
 
@@ -141,6 +143,8 @@ pub async fn start(
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
+    setup.slot_map.assign(&map.schema, map.closed_tables());
+    let disk_usage = metrics::monitor_disk(&layout.files, config.data_dir(id), env.disk_usage);
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId::from_random(candidate_id);
@@ -150,12 +154,16 @@ pub async fn start(
         env,
         listed: file.nodes().to_vec(),
         disk: layout.files.clone(),
+        disk_usage: disk_usage.clone(),
         credentials: credentials.clone(),
         shutdown: setup.shutdown.clone(),
     };
     let plan = StartupContext { setup, candidate_id, file, config, own, id, layout, env };
 
-    let topology = Arc::new(Topology::new(Arc::new(map.placement.clone())));
+    let topology = Arc::new(Topology::with_capacity(
+        map.schema.ids_max().max(map.placement.len()),
+        Arc::new(map.placement.clone()),
+    ));
     let cores = plan.place(&mut persisted, &topology)?;
     let hello = plan.hello(&persisted, &cores);
     let cluster_id = hello.cluster_id.settled().filter(|_| hello.formed);
@@ -179,7 +187,8 @@ pub async fn start(
         sentinel: sentinel.map(Actor::start),
         console: console.clone().into(),
     };
-    let router = Router::new(id, topology, (map, plan.config.clone()), local);
+    let router =
+        Router::new(id, (topology, plan.setup.slot_map.clone()), (map, plan.config.clone()), local);
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(RejectedConnections::default());
@@ -190,7 +199,7 @@ pub async fn start(
         incarnation,
         router.clone(),
         actors.disk.as_ref().map(|_| log_counts),
-        metrics::monitor_disk(&plan.layout.files, plan.config.data_dir(id), env.disk_usage),
+        disk_usage,
         credentials.clone(),
         connected.clone(),
         refused.clone(),
@@ -217,7 +226,7 @@ pub async fn start(
         ));
     }
     if let Some(web) = web {
-        actix_rt::spawn(serve_web(web, http_sender, config.clone(), plan.own.clone(), credentials));
+        actix_rt::spawn(serve_web(web, http_sender, router.clone(), plan.own.clone(), credentials));
     }
     let memory = plan.setup.memory.clone();
     actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), memory));
@@ -228,11 +237,11 @@ pub async fn start(
 
 /// Warns if the configuration file describes the cluster differently from the map.
 fn log_overrides(file: &Config, map: &ClusterMap) {
-    let replicas = file.classes().iter().zip(&map.classes).filter(|(class, _)| class.is_movable());
-    let has_replicas = replicas.clone().all(|(class, policy)| class.replicas == policy.replicas);
+    let has_tables =
+        file.tables().iter().all(|one| one.definition() == map.schema.definition(one.index));
     let has_nodes = file.nodes().iter().map(|node| &node.id).eq(map.members.keys());
-    if !has_nodes || !has_replicas {
-        let field = if has_nodes { "replica counts" } else { "nodes" };
+    if !has_nodes || !has_tables {
+        let field = if has_nodes { "tables" } else { "nodes" };
         log::warn!(
             target: "node",
             "the configuration file has other {field} than the cluster map, which takes precedence: \
@@ -272,17 +281,18 @@ async fn open_ports_and_disk(
     credentials: &LatestCredentials,
 ) -> Result<(Ports, PersistedState)> {
     let mut ports = open_all(config, own).await?;
-    join_cluster(config, own, credentials).await?;
+    join_cluster(config, own, credentials, env.newest_version).await?;
     let (boot, clock) = ((env.boot)(), (env.clock)().wall);
     if !maps::is_stored(config) {
         let (record, incarnation) = recovery::open_record(config, own.id, &boot, clock)?;
-        let map = Arc::new(maps::first(config, maps::new_placement(config)));
+        // Such a cluster stores nothing that could record an upgrade.
+        let map = Arc::new(maps::first(config, maps::new_placement(config), version::OLDEST));
         return Ok((
             ports,
             PersistedState { recovered: None, record: Some(record), incarnation, map },
         ));
     }
-    let recovered = match recovery::open(config, own.id, &boot, clock) {
+    let recovered = match recovery::open(config, own.id, &boot, clock, env.newest_version) {
         Err(error @ Error::DiskFull(_)) => {
             // Close the ports, so that clients do not hang while the node waits for disk space.
             drop(ports);
@@ -308,7 +318,7 @@ async fn open_when_disk_has_space(
             log::warn!(target: "node", "{error}; waiting for free disk space");
         }
         sleep(DISK_FULL_RETRY).await;
-        match recovery::open(config, id, &(env.boot)(), (env.clock)().wall) {
+        match recovery::open(config, id, &(env.boot)(), (env.clock)().wall, env.newest_version) {
             Err(again @ Error::DiskFull(_)) => error = again,
             outcome => return outcome,
         }
@@ -327,12 +337,7 @@ fn setup(
     credentials: LatestCredentials,
     shutdown: mpsc::Sender<ShutdownMode>,
 ) -> WorkerSetup {
-    let slot_map =
-        SlotMap::new(SlotRanges::new(config.partitions()), |table| config.class_of_table(table))
-            .with_eventual(config.classes().len(), |table| {
-                let first = config.first_virtual_partition(table)?;
-                Some((config.tables()[table.index()].class.replicas, first))
-            });
+    let slot_map = SlotMap::new(SlotRanges::new(config.partitions()), |_| 0);
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
@@ -341,11 +346,9 @@ fn setup(
         quorate_logging::set_node(id);
         Evaluator::new(places.clone(), hasher, scripts, lua_seed)
     });
-    let partitions = (0..config.groups()).map(PartitionId);
     WorkerSetup {
         slot_map,
         hasher,
-        logged: partitions.map(|id| is_logged(config.class_of(id).durability)).collect(),
         catalog: config.catalog(),
         scripts,
         lua_seed,
@@ -388,10 +391,6 @@ impl PersistedState {
 }
 
 impl StartupContext {
-    fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        (0..self.config.groups()).map(PartitionId)
-    }
-
     fn lock_wait(&self) -> u64 {
         self.setup.limits.lock_wait.as_millis() as u64
     }
@@ -400,65 +399,51 @@ impl StartupContext {
     /// disk.
     fn place(&self, persisted: &mut PersistedState, topology: &Arc<Topology>) -> Result<Cores> {
         let logged = persisted.recovered.as_ref().map(RecoveredState::replicas).unwrap_or_default();
+        let (map, is_held) =
+            (persisted.map.clone(), |id| logged.binary_search_by_key(&id, |one| one.id).is_ok());
+        // A new directory may replace a lost one, whose partitions may have moved away since.
+        let knows_placement = persisted.recovered.is_none() || persisted.is_formed();
+        let in_memory = map.placement.iter().filter(|(id, one)| {
+            knows_placement
+                && one.replicas == [self.id]
+                && !self.config.class_of(*id).is_logged()
+                && !is_held(*id)
+        });
+        let in_memory: BTreeMap<_, _> =
+            in_memory.filter_map(|(id, one)| Some((id, one.since(self.id)?))).collect();
         let numbers = 0..self.layout.workers.len();
-        let cores = numbers.map(|number| self.core(number, &logged, persisted, topology));
+        let cores =
+            numbers.map(|number| self.core(number, (&logged, &in_memory), persisted, topology));
         let cores: Vec<_> = cores.collect::<Result<_>>()?;
         let mut unverified: BTreeSet<_> = cores.iter().flat_map(core::Bucket::unverified).collect();
         // The node may have crashed before it created a replica.
-        let is_missing = |id: &PartitionId| {
-            self.setup.logged[id.index()] && logged.binary_search_by_key(id, |one| one.id).is_err()
-        };
+        let is_missing = |id: &PartitionId| self.config.class_of(*id).is_logged() && !is_held(*id);
         unverified.extend(persisted.map.placement.held_by(self.id).filter(is_missing));
-        Ok(Cores { cores, logged, unverified })
+        Ok(Cores { cores, logged, in_memory, unverified })
     }
 
     /// Builds one Bucket's core with its partitions.
     fn core(
         &self,
         number: usize,
-        logged: &[LoggedReplica],
+        (logged, in_memory): (&[LoggedReplica], &BTreeMap<PartitionId, u64>),
         persisted: &mut PersistedState,
         topology: &Arc<Topology>,
     ) -> Result<core::Bucket<Redis>> {
         let (config, hasher) = (&self.config, self.setup.hasher);
         let is_here =
             |id: &PartitionId| bucket_index(config, *id, self.layout.workers.len()) == number;
-        let placement = topology.placement();
-        let is_plain = |id: &PartitionId| is_here(id) && !self.setup.logged[id.index()];
-        let plain: Vec<PartitionId> = placement.held_by(self.id).filter(is_plain).collect();
         // Give each Bucket its own range of lock tickets.
         let first_ticket = (number as u64) << 48;
         let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
-        let mut core = core::Bucket::new(
-            id,
-            incarnation,
-            topology.clone(),
-            &plain,
-            hasher,
-            first_ticket,
-            wait,
-        );
+        let mut core =
+            core::Bucket::new(id, incarnation, topology.clone(), &[], hasher, first_ticket, wait);
         core.set_slot_map(self.setup.slot_map.clone());
-        core.set_leader_only(
-            self.partitions()
-                .filter(|id| config.class_of(*id).mode == quorate_config::Mode::LeaderOnly),
-        );
-        let replicas = self
-            .partitions()
-            .filter(|id| config.class_of(*id).is_eventual() && placement.holds(*id, self.id));
-        let mut rules = [None; TABLES];
-        for table in config.tables().iter().filter(|table| table.class.is_eventual()) {
-            rules[table.index.index()] = Some(match table.conflict {
-                Conflict::Siblings => SiblingRule::All,
-                Conflict::Order => SiblingRule::Greatest,
-                Conflict::LastWrite => SiblingRule::Latest,
-                Conflict::Merge => SiblingRule::Merged,
-            });
+        bucket::configure_core(&mut core, id, &persisted.map, config);
+        core.set_writers(persisted.directory().map(Directory::writers).unwrap_or_default());
+        for partition in in_memory.keys().copied().filter(is_here) {
+            core.place(Partition::new(partition, id, incarnation, hasher));
         }
-        let others = replicas.map(|copy| (copy, config.peer_partitions(copy))).collect();
-        let writers =
-            persisted.recovered.as_ref().map_or(&[][..], |recovered| recovered.directory.writers());
-        core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);
         core.set_thresholds(self.setup.settings.collections());
         for replica in logged.iter().filter(|replica| is_here(&replica.id)) {
             let Some(recovered) = &mut persisted.recovered else { continue };
@@ -472,11 +457,7 @@ impl StartupContext {
         if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
             core.pause_raft();
         }
-        let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
-        core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
         core.backup_bytes_max(config.limits.backup / config.threads.max(1));
-        let snapshot_after = config.replication.snapshot_after;
-        core.snapshot_after(recovery::per_partition_limit(config, &placement, id, snapshot_after));
         Ok(core)
     }
 
@@ -484,18 +465,20 @@ impl StartupContext {
     fn hello(&self, persisted: &PersistedState, cores: &Cores) -> Hello {
         let (shared, founding) = (self.config.shared_settings(), self.config.founding_settings());
         let placement = ("placement".to_owned(), persisted.map.placement.to_string());
+        let newest = maps::version_setting(self.env.newest_version);
         Hello {
-            version: PROTOCOL_VERSION,
+            // A node without a map must be able to reach nodes of the previous release.
+            version: if persisted.is_formed() { persisted.map.version } else { version::OLDEST },
             cluster: self.config.cluster().to_owned(),
             node: self.id,
             incarnation: persisted.incarnation,
-            digest: digest(&shared),
-            founding_digest: digest(&[&founding[..], &[placement]].concat()),
+            digest: maps::shared_digest(&self.config, &persisted.map),
+            founding_digest: digest(&[&founding[..], &[placement, newest.clone()]].concat()),
             formed: persisted.is_formed(),
             unverified: cores.unverified.iter().copied().collect(),
             seen: LastSeen::default(),
             nonce: 0,
-            settings: [shared, founding].concat(),
+            settings: [shared, founding, vec![newest]].concat(),
             cluster_id: persisted.directory().map(Directory::cluster_id).unwrap_or_default(),
             workers: self.layout.workers.len() as u16,
         }
@@ -523,13 +506,19 @@ impl StartupContext {
             past: directory.map(Directory::past_incarnations).unwrap_or_default().to_vec(),
         };
         let PersistedState { recovered, record, incarnation, map } = persisted;
-        let Cores { cores, logged, unverified } = cores;
+        let Cores { cores, logged, in_memory, unverified } = cores;
         let (node, hasher, stop) = (self.id, self.setup.hasher, self.env.stop);
         let factory =
             recovery::Factory { config: self.config.clone(), node, incarnation, hasher, stop };
         let latest = recovered.as_ref().map(|recovered| recovered.directory.latest_replica());
-        let replicas =
-            Replicas::new(node, logged, latest, unverified, &map.placement, Box::new(factory));
+        let replicas = Replicas::new(
+            node,
+            (logged, in_memory),
+            latest,
+            unverified,
+            &map.placement,
+            Box::new(factory),
+        );
         let buckets = self.start_buckets(cores);
         let disk = recovered.map(|recovered| {
             recovered.log_summary();
@@ -563,9 +552,7 @@ impl StartupContext {
             Transactions::new(self.id, incarnation, topology.view(), hasher, wait)
                 .on_worker(worker as u8);
         transactions.set_slot_map(self.setup.slot_map.clone());
-        self.partitions().for_each(|id| {
-            transactions.set_durability_level(id, durability_level(self.config.class_of(id)))
-        });
+        coordinator::set_durability_levels(&mut transactions, &self.config);
         Worker {
             coordinator: thread
                 .start(move || Coordinator::new(transactions, startup, clock, failpoint)),
@@ -622,19 +609,10 @@ impl StartupContext {
         if let Some(snapshot_store) = snapshot_store {
             snapshot_store.do_send(snapshot_store::Wire(router.clone()));
         }
-        let durability: Vec<Durability> =
-            self.partitions().map(|id| self.config.class_of(id).durability).collect();
         let routers: Vec<_> = (0..workers.len()).map(|index| router.for_worker(index)).collect();
         for (index, (router, worker)) in routers.iter().zip(workers).enumerate() {
             let handle = |log: &Addr<WalWriter>| {
-                let placement = router.topology.placement();
-                disk::WalHandle::new(
-                    log.clone(),
-                    index,
-                    durability.clone(),
-                    &placement,
-                    self.env.stop,
-                )
+                disk::WalHandle::new(log.clone(), index, &router.map(), self.env.stop)
             };
             buckets[index].do_send(bucket::Wire {
                 router: router.clone(),
@@ -656,20 +634,4 @@ impl StartupContext {
             worker.coordinator.do_send(coordinator::Wire(router));
         }
     }
-}
-
-/// Returns the durability level of the partitions of a storage class, for the commit protocol:
-/// their number of replicas, and the kind of failure that their writes survive.
-fn durability_level(class: Class) -> DurabilityLevel {
-    let survives = match class.durability {
-        Durability::None => Persistence::Nothing,
-        // A replica that lost a prepared FLUSHALL in a power failure would send the flushed keys to
-        // the other replicas.
-        Durability::Interval if class.is_eventual() => Persistence::Power,
-        Durability::Interval => Persistence::Process,
-        Durability::Sync => Persistence::Power,
-    };
-    // Each replica of an eventual table has its own log, which is unavailable while its node is
-    // down.
-    DurabilityLevel { replicas: if class.is_eventual() { 1 } else { class.replicas }, survives }
 }

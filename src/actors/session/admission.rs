@@ -146,6 +146,7 @@ impl Session {
     async fn await_input(&mut self) {
         self.update_info();
         self.entry.awaits_request.set(true);
+        self.entry.is_marked.set(false);
         poll_fn(|context| match self.entry.signal.poll(context) {
             true => Poll::Ready(()),
             false => self.stream.poll_input(context).map(drop),

@@ -134,6 +134,7 @@ pub async fn run(command: Command, worker: Rc<WorkerState>) {
     // Count the request as a client, so that shutdown waits for it.
     let connected = worker.setup.connected.clone();
     connected.fetch_add(1, Ordering::Relaxed);
+    let _token = worker.clients.request_token();
     execute(command, worker).await;
     connected.fetch_sub(1, Ordering::Relaxed);
 }

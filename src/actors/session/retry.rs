@@ -97,7 +97,8 @@ pub(super) async fn retry_on_leader(
     let budget: &mut RetryBudget = budget.borrow_mut();
     let mut redirect = Redirect::of(&mut replies);
     while !redirect.is_done() {
-        let Some(delay) = budget.resend_delay(wait_limits(&worker)) else {
+        let delay = budget.resend_delay(wait_limits(&worker));
+        let Some(delay) = delay.filter(|_| !redirect.is_closed(&batch)) else {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);
             });

@@ -185,7 +185,7 @@ impl Session {
         let (worker, first, count) = (self.worker.clone(), calls.answered, calls.list.ops().len());
         let about = |id: PartitionId| {
             let bucket = worker.router.holds(id).then(|| worker.router.bucket_of(id));
-            let is_logged = worker.setup.logged[id.index()];
+            let is_logged = worker.is_logged(id);
             let unlogged_in = bucket.filter(|_| !is_logged);
             PartitionRoute { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
         };

@@ -88,6 +88,7 @@ impl Session {
     ) -> io::Result<()> {
         let keys = || argv_buf.argv().from(1);
         let mut response = Vec::new();
+        self.state.watching.begin(self.worker.router.map().revision);
         self.execute(plan, argv_buf.argv(), &mut response).await?;
         match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
             Some(versions) => {
@@ -207,6 +208,7 @@ pub(super) fn control_transaction(
             };
             state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);
+            state.watching.invalidate_closed(&*worker.closed_at.borrow());
             if queue.calls_scripts() {
                 return Some(Barrier::ScriptedExec(queue));
             }

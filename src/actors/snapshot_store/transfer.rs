@@ -1,8 +1,9 @@
 //! Streams a snapshot to a replica that is too far behind to catch up from the log.
 //!
 //! The receiver pulls: each request names the offset of the next piece. One piece per node is in
-//! flight at a time, at the rate that the cluster map sets. Other packets on the link therefore wait for at most
-//! one piece, neither side buffers more than one, and a transfer resumes after a broken link.
+//! flight at a time. Other packets on the link therefore wait for at most one piece, neither side
+//! buffers more than one, and a transfer resumes after a broken link. The cluster map limits the rate
+//! at which a node sends, and at which it receives.
 //! Messages may be lost, so the sender repeats an unanswered offer.
 //!
 //! ```text
@@ -36,6 +37,9 @@ use tokio::time::Instant;
 /// The size of one piece, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
+/// The unused time that a [`Pacer`] may make up for.
+const TIMER_SLACK: Duration = Duration::from_millis(2);
+
 /// The time without a response after which an offer is repeated.
 const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,6 +57,26 @@ pub(super) struct Transfers {
     /// The queue for each receiving node. Only the first transfer of a queue is in progress.
     sending: BTreeMap<NodeId, VecDeque<Sending>>,
     receiving: BTreeMap<PartitionId, Receiving>,
+    sent: Pacer,
+    received: Pacer,
+}
+
+/// A limit on the bytes per second, for all transfers in one direction.
+#[derive(Default)]
+struct Pacer {
+    /// The time at which the bytes so far have used up their share.
+    free_at: Option<Instant>,
+}
+
+impl Pacer {
+    /// Reserves time for `bytes`, and returns the delay until that time begins.
+    fn reserve(&mut self, bytes: u64, rate: u64) -> Duration {
+        let now = Instant::now();
+        // Timers are late by up to a millisecond, which must not lower the rate.
+        let begin = self.free_at.unwrap_or(now).max(now.checked_sub(TIMER_SLACK).unwrap_or(now));
+        self.free_at = Some(begin + Duration::from_micros(bytes * 1_000_000 / rate));
+        begin.saturating_duration_since(now)
+    }
 }
 
 struct Sending {
@@ -62,8 +86,8 @@ struct Sending {
     reader: SnapshotReader,
     last_activity: Instant,
     offered: Instant,
-    /// The earliest time at which the next piece may be sent.
-    next_piece_at: Instant,
+    /// Whether a requested piece is waiting for the rate limit.
+    is_waiting: bool,
 }
 
 struct Receiving {
@@ -128,6 +152,11 @@ impl Sending {
 }
 
 impl SnapshotStore {
+    /// Returns the limit on transfers in each direction, in bytes per second.
+    fn rate(&self) -> u64 {
+        self.router.as_ref().map_or(u64::MAX, |router| router.map().moves.rate)
+    }
+
     fn send_transfer(&self, to: NodeId, transfer: Transfer) {
         if let Some(peer) = self.router.as_ref().and_then(|router| router.link(to)) {
             peer.do_send(SendPacket(Packet::Transfer(transfer)));
@@ -162,7 +191,7 @@ impl SnapshotStore {
             reader,
             last_activity: now,
             offered: now,
-            next_piece_at: now,
+            is_waiting: false,
         };
         let queue = self.transfers.sending.entry(to.node()).or_default();
         queue.retain(|other| other.snapshot.partition != partition);
@@ -345,7 +374,11 @@ impl SnapshotStore {
         };
         receiving.last_activity = Instant::now();
         if offset < receiving.bytes {
-            return self.send_transfer(from, Transfer::Want { partition, index, offset });
+            let (want, rate) = (Transfer::Want { partition, index, offset }, self.rate());
+            return match self.transfers.received.reserve(piece.len() as u64, rate) {
+                Duration::ZERO => self.send_transfer(from, want),
+                wait => drop(ctx.run_later(wait, move |store, _| store.send_transfer(from, want))),
+            };
         }
         let Some(whole) = self.transfers.receiving.remove(&partition) else { return };
         let Receiving { message, bytes, last_activity, stage: Stage::Downloading(file), .. } =
@@ -450,10 +483,10 @@ impl Handler<TransferReceived> for SnapshotStore {
                 let Some(sending) = self.transfers.in_progress(from, partition, index) else {
                     return;
                 };
-                let now = Instant::now();
-                sending.last_activity = now;
-                if offset < sending.snapshot.bytes {
-                    let wait = sending.next_piece_at.saturating_duration_since(now);
+                sending.last_activity = Instant::now();
+                let bytes = sending.snapshot.bytes.saturating_sub(offset).min(PIECE_BYTES as u64);
+                if bytes > 0 && !std::mem::replace(&mut sending.is_waiting, true) {
+                    let wait = self.transfers.sent.reserve(bytes, self.rate());
                     let release = SendPiece { to: from, partition, index, offset };
                     match wait.is_zero() {
                         true => ctx.notify(release),
@@ -482,11 +515,9 @@ impl Handler<SendPiece> for SnapshotStore {
     fn handle(&mut self, release: SendPiece, _: &mut Context<Self>) {
         let SendPiece { to, partition, index, offset } = release;
         let Some(sending) = self.transfers.in_progress(to, partition, index) else { return };
+        sending.is_waiting = false;
         match sending.reader.read_at(offset, PIECE_BYTES) {
             Ok(piece) => {
-                let rate = self.router.as_ref().map_or(u64::MAX, |router| router.map().moves.rate);
-                let pause = Duration::from_micros(piece.len() as u64 * 1_000_000 / rate);
-                sending.next_piece_at = Instant::now() + pause;
                 let bytes = ByteBuf::from(piece);
                 self.send_transfer(to, Transfer::Piece { partition, index, offset, bytes });
             }

@@ -65,7 +65,7 @@ impl Handler<Reconfigure> for UserStore {
     type Result = ResponseFuture<Settings>;
 
     fn handle(&mut self, Reconfigure(config): Reconfigure, _: &mut Context<Self>) -> Self::Result {
-        self.config = config;
+        self.config = Arc::new(Config::clone(&config).with_schema(self.config.schema().clone()));
         self.update_settings();
         let buckets = self.router.iter().flat_map(|router| &router.buckets);
         let installed = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));

@@ -6,7 +6,7 @@ use super::login::Login;
 use super::output::OutputBuffer;
 use super::waker::BlockedWaker;
 use crate::actors::submission::Slot;
-use quorate_base::ids::Millis;
+use quorate_base::ids::{Millis, TableSet};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
@@ -26,6 +26,10 @@ pub struct Clients {
     draining: Cell<bool>,
     /// The connections of the clients that sent `SHUTDOWN`, which stay open until the process exits.
     kept_open: RefCell<Vec<Rc<OutputBuffer>>>,
+    /// The token of the HTTP requests since the last [`Clients::mark_requests`], and the earlier tokens
+    /// that may still be held.
+    token: RefCell<Rc<()>>,
+    earlier_tokens: RefCell<Vec<Weak<()>>>,
 }
 
 /// A client's entry in the registry.
@@ -44,6 +48,10 @@ pub struct ClientEntry {
     /// Whether the Session is waiting for a request, as opposed to executing one. Only a waiting
     /// Session is subject to the idle timeout.
     pub awaits_request: Cell<bool>,
+    /// Whether the Session is still executing a request that [`Clients::mark_requests`] has found.
+    pub is_marked: Cell<bool>,
+    /// Whether the Session is sending the feed of `MONITOR`, which is not a request.
+    pub streams_feed: Cell<bool>,
     /// Raised when the Session must close.
     pub signal: Signal,
     /// Wakes the Session while the client is blocked.
@@ -160,6 +168,8 @@ impl Clients {
             unread_since: Cell::new(None),
             send_queue: Cell::new(None),
             awaits_request: Cell::new(false),
+            is_marked: Cell::new(false),
+            streams_feed: Cell::new(false),
             signal: Signal::default(),
             waker: BlockedWaker::default(),
             output: RefCell::default(),
@@ -213,6 +223,36 @@ impl Clients {
                 entry.signal.raise();
             }
         }
+    }
+
+    /// Returns a token, which a request without a Session must hold until it has finished.
+    pub fn request_token(&self) -> Rc<()> {
+        self.token.borrow().clone()
+    }
+
+    /// Marks the requests in progress. They may have been routed before a table was closed.
+    pub(super) fn mark_requests(&self) {
+        self.for_each(|entry| {
+            entry.is_marked.set(!entry.awaits_request.get() && !entry.streams_feed.get());
+        });
+        self.earlier_tokens.borrow_mut().push(Rc::downgrade(&self.token.take()));
+    }
+
+    /// Returns whether all marked requests have finished. A client that is blocked on a `closed` table
+    /// is disconnected, because it would wait on the table's old partitions.
+    pub fn have_finished_earlier_requests(&self, closed: TableSet) -> bool {
+        let mut tokens = self.earlier_tokens.borrow_mut();
+        tokens.retain(|token| token.strong_count() > 0);
+        let mut are_finished = tokens.is_empty();
+        for entry in self.entries.borrow().values().filter(|entry| entry.is_marked.get()) {
+            match (entry.waker.is_set(), closed.contains(entry.info.borrow().table)) {
+                (true, false) => continue,
+                (true, true) => entry.signal.kill(),
+                (false, _) => {}
+            }
+            are_finished = false;
+        }
+        are_finished || closed.is_empty()
     }
 
     /// Makes every Session close after it has replied to the requests that it has read.

@@ -51,7 +51,8 @@ impl Routes {
     /// Returns the cached destination of a partition.
     #[inline(always)]
     pub fn of(&self, partition: PartitionId) -> u16 {
-        self.cached.borrow().of[partition.index()]
+        // The local Bucket rejects a partition that is closed, or newer than the cache.
+        self.cached.borrow().of.get(partition.index()).copied().unwrap_or(self.own as u16)
     }
 
     /// Returns the destination index of this thread's Bucket.

@@ -46,8 +46,6 @@ pub struct WorkerSetup {
     pub memory: Arc<NodeMemory>,
     /// The limits on the large requests and replies that the node holds at once.
     pub budgets: Arc<ClientBudgets>,
-    /// Whether each partition has a log.
-    pub logged: Arc<[bool]>,
     /// The partition that stores scripts, functions and ACL users.
     pub catalog: PartitionId,
     /// The number of times that the leases of this node's script caches were revoked.

@@ -72,7 +72,7 @@ pub(super) fn is_file(path: &str) -> bool {
 /// Handles `GET /api/session`, with which the page checks its credentials.
 async fn session(State(site): Site, Extension(caller): Extension<Caller>) -> Json<Value> {
     let catalog = &site.catalog;
-    let tables = catalog.tables.iter().enumerate();
+    let tables = catalog.tables().into_iter().enumerate();
     let tables =
         tables.map(|(index, (name, kind))| json!({ "index": index, "name": name, "kind": kind }));
     Json(json!({

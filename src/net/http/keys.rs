@@ -54,7 +54,7 @@ pub struct CommandReply {
 }
 
 /// The table metadata and limits that the HTTP API needs.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Catalog {
     /// The cluster's name.
     pub cluster: String,
@@ -65,8 +65,8 @@ pub struct Catalog {
     /// This node's host name. To prevent DNS rebinding, unauthenticated browsers may read data
     /// only through this name, `localhost` or an IP address.
     pub host: String,
-    /// For each table index, the table's optional name and its kind.
-    pub tables: Vec<(Option<String>, TableKind)>,
+    /// The source of the tables, which can change.
+    pub tables: Option<std::sync::Arc<dyn Fn() -> TableList + Send + Sync>>,
     /// The table that `/get` and `/put` use.
     pub default_table: TableIndex,
     /// The maximum size of a value, in bytes.
@@ -75,6 +75,9 @@ pub struct Catalog {
     /// in bytes. A request that would exceed it gets a 503, unless it is the only one.
     pub held_bytes_max: usize,
 }
+
+/// For each table index, the table's optional name and its kind.
+type TableList = Vec<(Option<String>, TableKind)>;
 
 /// The way in which a table stores the value of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -89,14 +92,19 @@ pub enum TableKind {
 }
 
 impl Catalog {
+    pub(super) fn tables(&self) -> TableList {
+        self.tables.as_ref().map(|tables| tables()).unwrap_or_default()
+    }
+
     /// Looks up a table by name or number.
     pub(super) fn find(&self, name: &str) -> Result<TableIndex, HttpError> {
-        let named = self.tables.iter().position(|(known, _)| known.as_deref() == Some(name));
+        let tables = self.tables();
+        let named = tables.iter().position(|(known, _)| known.as_deref() == Some(name));
         let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
         let index = named.or_else(|| name.parse().ok().filter(|_| is_number));
         let index = index.and_then(|index| TableIndex::new(u8::try_from(index).ok()?));
         index.ok_or_else(|| {
-            let names = self.tables.iter().filter_map(|(name, _)| name.as_deref());
+            let names = tables.iter().filter_map(|(name, _)| name.as_deref());
             let names: String = names.map(|name| format!(", {name}")).collect();
             let text = format!("unknown table {name:?}: the tables are 0 to 15{names}");
             HttpError::new(StatusCode::NOT_FOUND, text)
@@ -108,7 +116,7 @@ impl Catalog {
     }
 
     pub(super) fn kind(&self, table: TableIndex) -> TableKind {
-        self.tables.get(table.index()).map_or(TableKind::Strong, |(_, kind)| *kind)
+        self.tables().get(table.index()).map_or(TableKind::Strong, |(_, kind)| *kind)
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn parse_id(text: &str) -> Result<ClusterIdState, std::num::ParseIntE
 
 pub(super) fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
     Hello {
-        version: PROTOCOL_VERSION,
+        version: crate::version::NEWEST,
         cluster: "quorate".into(),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),

@@ -4,7 +4,6 @@
 use super::detector::{SILENCE_MS, STEADY_MS};
 use super::run_time::STOPPED_MS;
 use super::*;
-use crate::barrier::PROTOCOL_VERSION;
 use quorate_base::ids::ClusterId;
 use quorate_testkit::network::Network;
 use quorate_testkit::rng::SeededRng;
@@ -19,7 +18,7 @@ pub(super) fn peer_epoch(link: &Link) -> Epoch {
 
 pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
     Hello {
-        version: PROTOCOL_VERSION,
+        version: crate::version::NEWEST,
         cluster: "quorate".into(),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),

@@ -5,9 +5,9 @@
 //! one of their revisions passes the compare-and-swap.
 
 use super::planner::{self, PlannedMove};
-use super::{ClusterMap, Member, MemberState};
+use super::{ClusterMap, Member, MemberState, tables};
 use crate::placement::{Assignment, Move, MovePhase, MoveResult};
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +18,66 @@ const MOVES_PER_NODE_MAX: usize = 4;
 /// once its nodes respond again.
 const BLOCKED_MS_MAX: u64 = 10_000;
 
+/// The interval in ms at which a balanced cluster is measured again.
+const RECHECK_MS: u64 = 60_000;
+
 /// A node's response to a poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PollReport {
     /// The revision that the node has persisted and acts on.
     pub revision: u64,
-    /// The memory limit of the node's tables in bytes, or 0 for none.
+    /// The node's [`Member::capacity`].
     pub capacity: u64,
     /// The partitions that the node leads.
     pub led: Vec<LeaderReport>,
     /// The moving partitions with one replica that this node can lead, alone or as that replica.
     pub viable: Vec<PartitionId>,
+    /// The rest of the report, if the cluster [has flexible tables](ClusterMap::has_flexible_tables).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<ReportDetails>,
+}
+
+impl PollReport {
+    /// Adds the report of one of the node's worker threads.
+    pub fn merge(&mut self, part: PollReport) {
+        self.capacity = part.capacity;
+        self.led.extend(part.led);
+        self.viable.extend(part.viable);
+        if let Some((details, part)) = self.details.as_mut().zip(part.details) {
+            details.operations.extend(part.operations);
+            details.is_drained &= part.is_drained;
+            details.empty.extend(part.empty);
+            details.occupied = details.occupied.or(part.occupied);
+        }
+    }
+
+    /// Lowers the capacity to at most `bytes`.
+    pub fn limit_capacity(&mut self, bytes: u64) {
+        let unlimited = if self.capacity == 0 { u64::MAX } else { self.capacity };
+        self.capacity = unlimited.min(bytes).max(1);
+    }
+}
+
+/// A node's load, and its progress in a [change of the tables](tables).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportDetails {
+    /// The cumulative number of operations in each partition that the node leads.
+    pub operations: Vec<(PartitionId, u64)>,
+    /// Whether the node has finished the requests from before the change, and has synced its log.
+    pub is_drained: bool,
+    /// The partitions that the node leads, and that have no key of a closed table.
+    pub empty: Vec<PartitionId>,
+    /// A closed table that has keys.
+    pub occupied: Option<TableIndex>,
+}
+
+/// A leader's count of operations at one time, and their rate since the previous count.
+#[derive(Clone, Copy, Debug)]
+struct LoadSample {
+    leader: NodeId,
+    operations: u64,
+    at_ms: u64,
+    per_second: Option<u64>,
 }
 
 /// A leader's report on its partition.
@@ -68,6 +117,13 @@ pub struct Controller {
     blocked_since: BTreeMap<PartitionId, (Move, u64)>,
     /// The last revision that needed no change while all members were reachable.
     settled_revision: u64,
+    /// The time from which that revision must be checked against new measurements.
+    recheck_at_ms: u64,
+    /// The newest version of each node, from its latest handshake.
+    versions: BTreeMap<NodeId, u32>,
+    loads: BTreeMap<PartitionId, LoadSample>,
+    /// The revision that began the current phase of a table change, and the time of its first step.
+    table_phase: (u64, u64),
 }
 
 impl Controller {
@@ -81,6 +137,11 @@ impl Controller {
             self.reports.remove(&node);
         }
         self.settled_revision = 0;
+    }
+
+    /// Records the newest version that a node supports.
+    pub fn set_version(&mut self, node: NodeId, newest: u32) {
+        self.versions.insert(node, newest);
     }
 
     /// Returns the nodes that are reachable.
@@ -99,15 +160,27 @@ impl Controller {
     pub fn stand_by(&mut self) {
         self.unreachable_since.clear();
         self.blocked_since.clear();
+        self.loads.clear();
+        self.table_phase = (0, 0);
         self.settled_revision = 0;
     }
 
-    /// Copies the reported sizes and memory limits into the map.
+    /// Copies the observed versions, sizes, loads and capacities into the map.
     pub fn measure(&self, map: &mut ClusterMap) {
+        for (node, member) in &mut map.members {
+            member.is_unreachable = !self.reachable.contains(node);
+            let version = self.versions.get(node).filter(|_| !member.is_unreachable);
+            member.newest_version = version.copied().unwrap_or(0);
+        }
+        for (id, assignment) in map.placement.partitions().zip(&mut map.placement.assignments) {
+            let load = self.loads.get(&id).filter(|_| !assignment.replicas.is_empty());
+            assignment.load = load.and_then(|one| one.per_second).unwrap_or(assignment.load);
+        }
         for (node, report) in &self.reports {
             map.members.entry(*node).and_modify(|member| member.capacity = report.capacity);
             for led in &report.led {
-                if let Some(assignment) = map.placement.assignments.get_mut(led.partition.index()) {
+                let assignment = map.placement.assignments.get_mut(led.partition.index());
+                if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
                     assignment.bytes = led.bytes;
                 }
             }
@@ -117,14 +190,20 @@ impl Controller {
     /// Returns the next action for `map`, at the monotonic time `now_ms`.
     pub fn step(&mut self, map: &ClusterMap, now_ms: u64) -> ControllerAction {
         if self.settled_revision == map.revision {
-            return ControllerAction::Wait;
+            if now_ms < self.recheck_at_ms {
+                return ControllerAction::Wait;
+            }
+            self.settled_revision = 0;
+            return ControllerAction::Watch;
         }
+        self.sample_loads(now_ms);
         let mut next = map.clone();
         self.measure(&mut next);
         next.revision += 1;
         let unchanged = next.clone();
         self.mark_dead(&mut next, now_ms);
         self.advance_moves(&mut next, now_ms);
+        self.advance_tables(&mut next, now_ms);
         let awaits_voters = self.change_voters(&mut next);
         let plan = planner::plan(&next);
         let awaits_reports = self.start_moves(&mut next, &plan, map.revision);
@@ -133,7 +212,7 @@ impl Controller {
         if next != unchanged {
             return ControllerAction::Propose(Box::new(next));
         }
-        if is_moving || awaits_voters || awaits_reports {
+        if is_moving || awaits_voters || awaits_reports || next.table_change.is_some() {
             return ControllerAction::Poll;
         }
         let is_complete =
@@ -141,9 +220,41 @@ impl Controller {
         if !is_complete || !plan.is_empty() {
             return ControllerAction::Watch;
         }
-        self.settled_revision = map.revision;
+        // The tools plan from the stored measurements, and would wait for obsolete steps.
+        if !planner::is_complete(map) && planner::is_complete(&next) {
+            return ControllerAction::Propose(Box::new(next));
+        }
+        (self.settled_revision, self.recheck_at_ms) = (map.revision, now_ms + RECHECK_MS);
         self.reports.clear();
         ControllerAction::Wait
+    }
+
+    /// Updates the load of each partition whose leader has been observed for long enough.
+    fn sample_loads(&mut self, now_ms: u64) {
+        for (&leader, report) in &self.reports {
+            for &(id, operations) in report.details.iter().flat_map(|one| &one.operations) {
+                let first = LoadSample { leader, operations, at_ms: now_ms, per_second: None };
+                let sample = self.loads.entry(id).or_insert(first);
+                let elapsed_ms = now_ms.saturating_sub(sample.at_ms);
+                match operations.checked_sub(sample.operations).filter(|_| sample.leader == leader)
+                {
+                    None => *sample = first,
+                    Some(count) if elapsed_ms >= RECHECK_MS => {
+                        let per_second = Some(count.saturating_mul(1_000) / elapsed_ms);
+                        *sample = LoadSample { per_second, ..first };
+                    }
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+
+    fn advance_tables(&mut self, map: &mut ClusterMap, now_ms: u64) {
+        let Some(change) = &map.table_change else { return };
+        if self.table_phase.0 != change.revision {
+            self.table_phase = (change.revision, now_ms);
+        }
+        tables::advance(map, &self.reports, now_ms.saturating_sub(self.table_phase.1));
     }
 
     fn mark_dead(&mut self, map: &mut ClusterMap, now_ms: u64) {
@@ -265,14 +376,18 @@ impl Controller {
             }
         }
         let mut first_steps = plan.to_vec();
-        first_steps.dedup_by_key(|step| step.partition);
+        first_steps.dedup_by_key(|step| map.schema.copies_of(step.partition).next());
         first_steps.sort_by_key(|step| !step.from.is_some_and(|from| map.members[&from].is_dead));
         let mut is_waiting = false;
         for PlannedMove { partition, from, to } in first_steps {
+            // The replicas of an eventual table move one at a time, so that they never share a node.
+            let is_moving =
+                |copy: PartitionId| map.placement.assignments[copy.index()].moving.is_some();
+            let is_busy = map.schema.copies_of(partition).any(is_moving);
             let assignment = &mut map.placement.assignments[partition.index()];
             let phase = if to.is_some() { MovePhase::Copy } else { MovePhase::Switch };
             let moving = Move { id: map.revision, from, to, phase, generation: 0 };
-            if assignment.moving.is_some() || !self.is_safe(assignment, moving) {
+            if is_busy || !self.is_safe(assignment, moving) {
                 continue;
             }
             is_waiting = true;

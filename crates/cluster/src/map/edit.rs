@@ -3,12 +3,15 @@
 //! Every edit is idempotent, so it can be repeated after a conflict or an unknown outcome.
 
 use super::controller::has_quorum;
-use super::{ClusterMap, Member, MemberState, planner};
-use crate::placement::MovePhase;
+use super::{ClusterMap, Member, MemberState, planner, policies, tables};
+use crate::placement::{Assignment, MovePhase};
+use crate::version;
+use quorate_base::class::{Class, REPLICAS};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::node::{NODES_MAX, Node, Service};
+use quorate_base::schema::Schema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The valid rates of a move, in bytes per second.
@@ -16,6 +19,8 @@ const RATES: RangeInclusive<u64> = 64 << 10..=1 << 40;
 
 /// The maximum length of a host name or a zone, in bytes.
 const NAME_BYTES_MAX: usize = 253;
+
+const FINALIZE: &str = "upgrade all nodes, and run `admin upgrade finalize`";
 
 /// A request to change the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +44,13 @@ pub enum MapEdit {
     Undrain(NodeId),
     /// Moves everything off a node, and then removes it.
     Decommission(NodeId),
+    /// Replaces the partitions whose only replica is on an unreachable node with empty ones on other
+    /// nodes. An eventual table refills them from its other replicas.
+    Abandon(NodeId),
+    /// Changes the tables. The schema must result from [`Schema::changed`].
+    SetSchema(Schema),
+    /// Raises the active version, after which no node can return to an older release.
+    Finalize(u32),
     /// Changes the number of replicas of the storage class with this index.
     SetReplicas(usize, u8),
     /// Stops (true) or resumes (false) starting moves.
@@ -121,14 +133,32 @@ fn apply_one(
             map.members.remove(node);
             map.removed.insert(*node);
         }
-        MapEdit::Decommission(node) => member(map, *node)?.state = MemberState::Leaving,
+        MapEdit::Decommission(node) => {
+            member(map, *node)?.state = MemberState::Leaving;
+            if map.has_flexible_tables() && !reachable.contains(node) {
+                abandon(map, *node, reachable, |map, id| !map.is_used(id))?;
+            }
+        }
+        MapEdit::Abandon(_) | MapEdit::SetSchema(_) if !map.has_flexible_tables() => {
+            return Err(format!("this needs a newer cluster version: {FINALIZE}"));
+        }
+        // A reachable node can pass its replicas on.
+        MapEdit::Abandon(node) if reachable.contains(node) => {}
+        MapEdit::Abandon(node) => abandon(map, *node, reachable, |_, _| true)?,
+        MapEdit::SetSchema(next) => tables::begin(map, next, reachable)?,
+        MapEdit::Finalize(version) => finalize(map, *version)?,
         MapEdit::SetReplicas(class, replicas) => {
-            let class = map.classes.get_mut(*class).filter(|class| class.is_movable);
-            let class = class.ok_or("only strong tables with a log can change their replicas")?;
-            if ![1, 3, 5, 7].contains(replicas) {
+            if !map.schema.class(*class).is_some_and(Class::uses_raft) {
+                return Err("only strong tables with a log can change their replicas".into());
+            }
+            if map.table_change.is_some() {
+                return Err("the tables are still changing: wait, and try again".into());
+            }
+            if !REPLICAS.contains(replicas) {
                 return Err(format!("{replicas} replicas are invalid: use 1, 3, 5 or 7"));
             }
-            class.replicas = *replicas;
+            map.classes[*class].replicas = *replicas;
+            map.schema.set_replicas(|range| map.classes[range].replicas);
         }
         MapEdit::Pause(is_paused) => map.moves.is_paused = *is_paused,
         MapEdit::Cancel => cancel(map),
@@ -228,7 +258,8 @@ fn drain(
     };
     let remaining: BTreeSet<NodeId> = reachable.iter().copied().filter(stays).collect();
     // An eventual or in-memory table has no quorum to lose.
-    let mut held = map.placement.held_by(node).filter(|id| map.class_of(*id).is_movable && !force);
+    let has_votes = |id| map.schema.class_of(id).is_some_and(Class::uses_raft) && map.is_used(id);
+    let mut held = map.placement.held_by(node).filter(|id| has_votes(*id) && !force);
     let endangered = held.find(|id| !has_quorum(map.placement.replicas(*id), &remaining));
     drop(held);
     if let Some(partition) = endangered {
@@ -239,6 +270,71 @@ fn drain(
     }
     member(map, node)?.state = MemberState::Drained;
     Ok(())
+}
+
+/// Gives each selected partition whose only replica is on `node` an empty one on another node. So it
+/// does for an in-memory partition whose handover to `node` has stalled.
+fn abandon(
+    map: &mut ClusterMap,
+    node: NodeId,
+    reachable: &BTreeSet<NodeId>,
+    is_selected: impl Fn(&ClusterMap, PartitionId) -> bool,
+) -> Result<(), String> {
+    let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for (id, _) in map.members.iter().filter(|(id, one)| one.may_hold() && reachable.contains(id)) {
+        counts.insert(*id, map.placement.held_by(*id).count());
+    }
+    for id in map.placement.partitions() {
+        let assignment = &map.placement.assignments[id.index()];
+        let &[source] = &assignment.replicas[..] else { continue };
+        let is_handed_over = assignment
+            .moving
+            .is_some_and(|one| one.to == Some(node) && one.phase != MovePhase::Copy);
+        if source != node && !is_handed_over || !is_selected(map, id) {
+            continue;
+        }
+        if is_handed_over && map.schema.class_of(id).is_some_and(Class::is_logged) {
+            return Err(format!(
+                "node {source} was handing partition {id} over to node {node}: try again in 15 s. If \
+                 this error remains, stop node {source}, run `admin recover --node {source} --lost \
+                 {node}`, and start it again"
+            ));
+        }
+        if assignment.moving.is_some_and(|moving| moving.phase == MovePhase::Switch) {
+            return Err(format!("partition {id} may have reached another node: try again in 10 s"));
+        }
+        let has_copy = |other| {
+            map.schema.copies_of(id).any(|copy| copy != id && map.placement.holds(copy, other))
+        };
+        let free = counts.iter_mut().filter(|(other, _)| !has_copy(**other));
+        let Some((&to, count)) = free.min_by_key(|(_, count)| **count) else {
+            return Err(format!("no node can take partition {id}: add a node first"));
+        };
+        *count += 1;
+        let (replicas, since) = (vec![to], [(to, map.revision + 1)].into());
+        map.placement.assignments[id.index()] =
+            Assignment { replicas, since, ..Assignment::default() };
+    }
+    Ok(())
+}
+
+fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), String> {
+    if version <= map.version {
+        return Ok(());
+    }
+    let supported = |member: &Member| member.newest_version.min(version::NEWEST);
+    match map.members.iter().find(|(_, member)| supported(member) < version) {
+        None => {
+            (map.version, map.classes) = (version, policies(&map.schema, version));
+            Ok(())
+        }
+        Some((node, Member { newest_version: 0, .. })) => Err(format!(
+            "node {node} is unreachable, so its release is unknown: start or decommission it first"
+        )),
+        Some((node, _)) => {
+            Err(format!("node {node} does not support version {version}: upgrade it"))
+        }
+    }
 }
 
 fn cancel(map: &mut ClusterMap) {
@@ -262,6 +358,7 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
     for member in future.members.values_mut().filter(|one| one.state == MemberState::Joining) {
         member.state = MemberState::Active;
     }
+    future.members.values_mut().for_each(|member| member.is_unreachable = false);
     let planned = planner::complete(&future);
     let holders = future.members.values().filter(|member| member.may_hold()).count();
     for (partition, assignment) in planned.placement.iter() {
@@ -271,11 +368,14 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
         if let Some(node) = stuck.filter(|_| !class.is_movable) {
             return Err(format!(
                 "node {node} holds partition {partition} of an eventual or in-memory table, which \
-                 cannot move: replace the node with a new one that has the same id"
+                 cannot move yet: {FINALIZE}"
             ));
         }
         let replicas = usize::from(class.replicas);
-        if class.is_movable && (stuck.is_some() || assignment.replicas.len() != replicas) {
+        // A class without tables can keep fewer replicas than it had.
+        let is_incomplete = assignment.replicas.len() != replicas && map.is_used(partition);
+        if class.is_movable && (stuck.is_some() || is_incomplete) {
+            let replicas = replicas.max(map.schema.copies_of(partition).count());
             let nodes = if replicas == 1 { "node" } else { "nodes" };
             return Err(match holders < replicas {
                 true => format!(
@@ -283,12 +383,21 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
                      available: add a node first, or lower `replicas`"
                 ),
                 false => format!(
-                    "no node can take a replica of partition {partition} within its memory limit \
-                     and the zone rule: add a node first"
+                    "no node can take a replica of partition {partition} within its memory, its \
+                     disk and the zone rule: add a node first"
                 ),
             });
         }
         let current = map.placement.replicas(partition);
+        if let [node] = current
+            && is_leaving(&node)
+            && !reachable.contains(node)
+        {
+            return Err(format!(
+                "only node {node} holds partition {partition}, and it is unreachable: restart it, \
+                 or pass --force to discard the keys that no other node has"
+            ));
+        }
         if current.iter().any(|node| is_leaving(&node)) && !has_quorum(current, reachable) {
             return Err(format!(
                 "the replicas cannot move with {}: restart or replace the missing nodes first",

@@ -7,20 +7,36 @@
 //!    into one zone. Add or remove replicas until each partition has its class's number.
 //! 2. **Balance.** Move replicas from the node with the most to the node with the fewest, while
 //!    their counts differ by at least two.
+//! 3. **Even out.** While a node holds far more bytes than the mean, swap one of its large replicas
+//!    for a small one.
 //!
-//! Each balancing step reduces the sum of the squared counts, so the plan cannot oscillate. A
-//! replica without a valid destination stays where it is.
+//! Each step reduces the sum of the squared counts or, with equal counts, of the squared sizes. The
+//! plan therefore cannot oscillate. A replica without a valid destination stays where it is.
+//!
+//! The replicas of an eventual table are separate partitions. The planner treats them as the replicas
+//! of the first one.
+
+mod leaders;
+
+pub use self::leaders::choose_leaders;
 
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
+use quorate_base::class::Mode;
 use quorate_base::ids::{NodeId, PartitionId};
 use serde::Serialize;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The share of a node's memory limit that the planner may fill, in percent.
+/// The share of a node's capacity that the planner may fill, in percent.
 const FILL_PERCENT_MAX: u64 = 90;
+
+/// The amount by which a node may exceed the mean size: a tenth of it, and this many bytes.
+const EXCESS_BYTES_MAX: u64 = 64 << 20;
+
+/// The maximum number of swaps that one plan makes per class. Later plans continue with the rest.
+const SWAPS_MAX: usize = 32;
 
 /// A change of one replica that the plan needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,12 +93,32 @@ pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
 /// Returns the map as it is after all moves and the whole plan.
 pub fn complete(map: &ClusterMap) -> ClusterMap {
     let (draft, mut map) = (PlanDraft::planned(map), map.clone());
-    for (assignment, nodes) in map.placement.assignments.iter_mut().zip(&draft.planned) {
-        let replicas = nodes.iter().map(|node| draft.nodes[*node].id).collect();
-        *assignment = Assignment { replicas, bytes: assignment.bytes, ..Assignment::default() };
+    for (id, nodes) in map.placement.partitions().zip(&draft.planned) {
+        let nodes: Vec<NodeId> = nodes.iter().map(|node| draft.nodes[*node].id).collect();
+        let each = (nodes.len() / map.schema.copies_of(id).count()).max(1);
+        for (copy, replicas) in map.schema.copies_of(id).zip(nodes.chunks(each)) {
+            let assignment = &mut map.placement.assignments[copy.index()];
+            let Assignment { bytes, load, .. } = *assignment;
+            *assignment =
+                Assignment { replicas: replicas.into(), bytes, load, ..Default::default() };
+        }
     }
     choose_leaders(&mut map, true);
     map
+}
+
+/// Returns whether all replicas and preferred leaders are where the plan puts them.
+pub fn is_complete(map: &ClusterMap) -> bool {
+    let planned = complete(map).placement;
+    map.placement
+        .iter()
+        .all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
+}
+
+/// Returns whether moving `amount` from a node to another one that has `gap` less is worth it: it
+/// must at least halve their difference.
+fn narrows(gap: u64, amount: u64) -> bool {
+    amount > 0 && amount.saturating_mul(2).abs_diff(gap) <= gap / 2
 }
 
 /// A node and its planned load. The planner identifies it by its index.
@@ -91,6 +127,7 @@ struct NodeLoad {
     /// The index of the node's zone. A node without a zone has one of its own.
     zone: usize,
     may_hold: bool,
+    is_reachable: bool,
     bytes_max: u64,
     bytes: u64,
     /// The number of the node's replicas in all classes.
@@ -114,8 +151,18 @@ impl PlanDraft<'_> {
     fn planned(map: &ClusterMap) -> PlanDraft<'_> {
         let mut draft = PlanDraft::new(map);
         let count = map.partitions_per_class();
+        let holders = draft.nodes.iter().filter(|node| node.may_hold).count();
         for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.is_movable) {
-            draft.plan_class(index * count..(index + 1) * count, class.replicas.into());
+            let replicas = match map.schema.class(index).map(|class| class.mode) {
+                Some(Mode::Eventual { copy: 1.. }) => continue,
+                Some(Mode::Eventual { .. }) => None,
+                _ if map.is_used(PartitionId((index * count) as u16)) => {
+                    Some(class.replicas.into())
+                }
+                // A class without tables must not keep a node from leaving.
+                _ => Some(usize::from(class.replicas).min(holders.saturating_sub(1) | 1)),
+            };
+            draft.plan_class(index * count..(index + 1) * count, replicas);
         }
         draft
     }
@@ -129,6 +176,7 @@ impl PlanDraft<'_> {
                 id: member.node.id,
                 zone: first.unwrap_or(index),
                 may_hold: member.may_hold(),
+                is_reachable: !member.is_unreachable,
                 bytes_max: match member.capacity {
                     0 => u64::MAX,
                     capacity => capacity / 100 * FILL_PERCENT_MAX,
@@ -143,8 +191,8 @@ impl PlanDraft<'_> {
             |member: &Member| matches!(member.state, MemberState::Active | MemberState::Drained);
         let staying = nodes.iter().zip(&members).filter(|(_, member)| stays(member));
         let zones = staying.map(|(node, _)| node.zone).collect::<BTreeSet<_>>().len();
-        let mut current = Vec::new();
-        for assignment in &map.placement.assignments {
+        let mut current = vec![Vec::new(); map.placement.len()];
+        for (id, assignment) in map.placement.iter() {
             let index = |id| nodes.binary_search_by_key(&id, |node| node.id).ok();
             let held: Vec<usize> =
                 assignment.replicas_after_move().into_iter().filter_map(index).collect();
@@ -152,12 +200,13 @@ impl PlanDraft<'_> {
                 nodes[*node].replicas += 1;
                 nodes[*node].bytes = nodes[*node].bytes.saturating_add(assignment.bytes);
             }
-            current.push(held);
+            current[map.schema.copies_of(id).next().unwrap_or(id).index()].extend(held);
         }
         PlanDraft { map, nodes, zones, planned: current.clone(), current }
     }
 
-    fn plan_class(&mut self, partitions: Range<usize>, replicas: usize) {
+    /// Plans one class. `replicas` is `None` if their number is fixed.
+    fn plan_class(&mut self, partitions: Range<usize>, replicas: Option<usize>) {
         self.nodes.iter_mut().for_each(|node| node.partitions.clear());
         for partition in partitions.clone() {
             for node in &self.planned[partition] {
@@ -165,10 +214,15 @@ impl PlanDraft<'_> {
             }
         }
         for partition in partitions {
-            self.resize(partition, replicas);
+            replicas.into_iter().for_each(|replicas| self.resize(partition, replicas));
             self.repair(partition);
         }
         while self.balance() {}
+        for _ in 0..SWAPS_MAX {
+            let Some((heavy, light, large, small)) = self.best_swap() else { break };
+            self.change(large, Some(heavy), Some(light));
+            small.into_iter().for_each(|small| self.change(small, Some(light), Some(heavy)));
+        }
     }
 
     /// Adds or removes replicas. It adds them in pairs, because an even number tolerates no more
@@ -234,6 +288,47 @@ impl PlanDraft<'_> {
         }
     }
 
+    /// Returns a node that is far above the mean size, a lighter node, and the partitions that they
+    /// should exchange. The lighter node gives none if it has fewer.
+    fn best_swap(&self) -> Option<(usize, usize, usize, Option<usize>)> {
+        let mut order: Vec<usize> =
+            (0..self.nodes.len()).filter(|node| self.nodes[*node].may_hold).collect();
+        order.sort_by_key(|node| self.nodes[*node].bytes);
+        let total = order.iter().map(|node| self.nodes[*node].bytes).fold(0, u64::saturating_add);
+        let (heavy, mean) = (*order.last()?, total / order.len() as u64);
+        if self.nodes[heavy].bytes.saturating_sub(mean) <= mean / 10 + EXCESS_BYTES_MAX {
+            return None;
+        }
+        order.into_iter().find_map(|light| {
+            let gap = self.nodes[heavy].bytes - self.nodes[light].bytes;
+            let has_fewer = self.load(light).0 < self.load(heavy).0;
+            let smalls = self.movable(light, heavy).map(Some).chain(has_fewer.then_some(None));
+            let smalls: Vec<Option<usize>> = smalls.collect();
+            let amount = |large, small: Option<usize>| {
+                self.bytes(large).saturating_sub(small.map_or(0, |small| self.bytes(small)))
+            };
+            let pairs = self
+                .movable(heavy, light)
+                .flat_map(|large| smalls.iter().map(move |small| (large, *small)));
+            let (large, small) = pairs
+                .filter(|(large, small)| narrows(gap, amount(*large, *small)))
+                .min_by_key(|(large, small)| amount(*large, *small).abs_diff(gap / 2))?;
+            Some((heavy, light, large, small))
+        })
+    }
+
+    fn bytes(&self, partition: usize) -> u64 {
+        self.map.placement.assignments[partition].bytes
+    }
+
+    /// Returns the partitions of the class that can move between two nodes.
+    fn movable(&self, from: usize, to: usize) -> impl Iterator<Item = usize> {
+        let fits = move |partition: &usize| {
+            self.accepts(*partition, Some(from), to, self.planned[*partition].len())
+        };
+        self.nodes[from].partitions.iter().copied().filter(fits)
+    }
+
     /// Returns the key by which nodes are ordered, from the least loaded one.
     fn load(&self, node: usize) -> (usize, usize, usize) {
         (self.nodes[node].partitions.len(), self.nodes[node].replicas, node)
@@ -260,6 +355,7 @@ impl PlanDraft<'_> {
         let leaves_zone = from.is_some_and(|from| self.nodes[from].zone == node.zone);
         let bytes = self.map.placement.assignments[partition].bytes;
         node.may_hold
+            && node.is_reachable
             && !planned.contains(&to)
             && self.in_zone(planned, to) - usize::from(leaves_zone) < self.zone_max(replicas)
             && node.bytes.saturating_add(bytes) <= node.bytes_max
@@ -277,19 +373,17 @@ impl PlanDraft<'_> {
 
     /// Returns the partition that is cheapest to move between two nodes. Redirecting a planned copy
     /// costs nothing. Otherwise the partition with the fewest changes wins, so that moves can run
-    /// in parallel.
+    /// in parallel, and then the one that leaves both nodes with the most similar sizes.
     fn best_partition(&self, from: usize, to: usize) -> Option<usize> {
+        let gap = self.nodes[from].bytes.saturating_sub(self.nodes[to].bytes);
         let cost = |partition: &usize| {
             let (current, planned) = (&self.current[*partition], &self.planned[*partition]);
             let copies = usize::from(current.contains(&from)) + usize::from(!current.contains(&to));
             let changes = planned.iter().filter(|node| !current.contains(node)).count();
             let is_moving = self.map.placement.assignments[*partition].moving.is_some();
-            (copies, changes + usize::from(is_moving))
+            (copies, changes + usize::from(is_moving), self.bytes(*partition).abs_diff(gap / 2))
         };
-        let fits = |partition: &usize| {
-            self.accepts(*partition, Some(from), to, self.planned[*partition].len())
-        };
-        self.nodes[from].partitions.iter().copied().filter(fits).min_by_key(cost)
+        self.movable(from, to).min_by_key(cost)
     }
 
     fn worst_replica(&self, partition: usize) -> Option<usize> {
@@ -332,103 +426,11 @@ impl PlanDraft<'_> {
                 return steps;
             }
             current.extend(to);
+            let id = PartitionId(partition as u16);
+            let position = self.current[partition].iter().position(|node| Some(*node) == from);
+            let copy = position.and_then(|at| self.map.schema.copies_of(id).nth(at));
             let [from, to] = [from, to].map(|node| node.map(|node| self.nodes[node].id));
-            steps.push(PlannedMove { partition: PartitionId(partition as u16), from, to });
+            steps.push(PlannedMove { partition: copy.unwrap_or(id), from, to });
         }
-    }
-}
-
-/// Replaces the preferred leaders that are drained or dead. If `is_balancing`, also evens out the
-/// number of preferred leaders per node in each class.
-pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
-    let count = map.partitions_per_class();
-    let leads = |member: &&Member| member.state == MemberState::Active && !member.is_dead;
-    let eligible: Vec<NodeId> = map.members.values().filter(leads).map(|one| one.node.id).collect();
-    for (class, assignments) in map.classes.iter().zip(map.placement.assignments.chunks_mut(count))
-    {
-        if !class.is_movable {
-            continue;
-        }
-        let led = eligible.iter().map(|node| (*node, BTreeSet::new())).collect();
-        let mut leaders = Leaders { assignments, led };
-        leaders.replace_ineligible();
-        while is_balancing && leaders.shift() {}
-    }
-}
-
-/// The preferred leaders of one storage class.
-struct Leaders<'a> {
-    assignments: &'a mut [Assignment],
-    /// The partitions that prefer each eligible node, as indexes into `assignments`.
-    led: BTreeMap<NodeId, BTreeSet<usize>>,
-}
-
-impl Leaders<'_> {
-    fn replace_ineligible(&mut self) {
-        let mut orphans = Vec::new();
-        for (partition, assignment) in self.assignments.iter().enumerate() {
-            match self.led.get_mut(&assignment.replicas[0]) {
-                Some(led) => drop(led.insert(partition)),
-                None => orphans.push(partition),
-            }
-        }
-        for partition in orphans {
-            let replicas = self.assignments[partition].replicas.iter();
-            let counts = replicas.filter_map(|node| Some((self.led.get(node)?.len(), *node)));
-            if let Some((_, node)) = counts.min() {
-                self.prefer(partition, node);
-            }
-        }
-    }
-
-    /// Takes one leader from a busy node, and gives one to a node that has at least two fewer. The
-    /// two may share no partition, so a breadth-first search finds a chain of nodes between them.
-    /// Returns false if there is no such chain.
-    fn shift(&mut self) -> bool {
-        let mut sources: Vec<NodeId> = self.led.keys().copied().collect();
-        sources.sort_by_key(|node| Reverse(self.led[node].len()));
-        // For each visited node, the partition through which the search reached it.
-        let mut reached: BTreeMap<NodeId, Option<usize>> = BTreeMap::new();
-        for source in sources {
-            if reached.contains_key(&source) {
-                continue;
-            }
-            reached.insert(source, None);
-            let mut queue = VecDeque::from([source]);
-            while let Some(node) = queue.pop_front() {
-                for &partition in &self.led[&node] {
-                    for &next in &self.assignments[partition].replicas {
-                        let Some(led) =
-                            self.led.get(&next).filter(|_| !reached.contains_key(&next))
-                        else {
-                            continue;
-                        };
-                        reached.insert(next, Some(partition));
-                        if led.len() + 2 <= self.led[&source].len() {
-                            self.pass_along(next, &reached);
-                            return true;
-                        }
-                        queue.push_back(next);
-                    }
-                }
-            }
-        }
-        false
-    }
-
-    /// Makes each node of the chain that ends at `last` lead the partition that reached it.
-    fn pass_along(&mut self, mut last: NodeId, reached: &BTreeMap<NodeId, Option<usize>>) {
-        while let Some(partition) = reached[&last] {
-            let previous = self.assignments[partition].replicas[0];
-            self.prefer(partition, last);
-            last = previous;
-        }
-    }
-
-    fn prefer(&mut self, partition: usize, node: NodeId) {
-        let replicas = &mut self.assignments[partition].replicas;
-        self.led.entry(replicas[0]).and_modify(|led| _ = led.remove(&partition));
-        self.led.entry(node).and_modify(|led| _ = led.insert(partition));
-        replicas.sort_by_key(|other| *other != node);
     }
 }

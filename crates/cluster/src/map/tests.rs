@@ -1,8 +1,11 @@
-use super::controller::{Controller, ControllerAction, LeaderReport};
+use super::controller::{Controller, ControllerAction, LeaderReport, ReportDetails};
 use super::edit::{self, MapEdit};
 use super::*;
 use crate::placement::{MovePhase, MoveResult};
+use quorate_base::class::{Conflict, Mode};
+use quorate_base::ids::{TABLES, TableIndex};
 use quorate_base::node::Advertise;
+use quorate_base::schema::TableOptions;
 use quorate_testkit::rng::SeededRng;
 
 const PARTITION_BYTES: u64 = 1 << 20;
@@ -35,6 +38,11 @@ struct Model {
     capacity: BTreeMap<NodeId, u64>,
     /// The number of replicas that have been copied.
     copies: usize,
+    /// The size of each partition, and its operations per ms.
+    bytes: fn(PartitionId) -> u64,
+    load: fn(PartitionId) -> u64,
+    /// The table whose keys the leaders report.
+    occupied: Option<TableIndex>,
 }
 
 impl Model {
@@ -44,12 +52,24 @@ impl Model {
             (first..first + usize::from(replicas)).map(|at| nodes[at % nodes.len()].id)
         };
         let placement = Placement::new((0..partitions).map(|at| ring(at).collect()).collect());
-        let classes = vec![ClassPolicy { replicas, is_movable: true }];
+        let class = Class { replicas, ..Class::default_for(1) };
+        let options = TableOptions { name: None, conflict: Conflict::Siblings, read: 1, write: 1 };
+        let schema = Schema::new(partitions as u16, &vec![(class, options); TABLES]);
         let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
-        let map = ClusterMap::new(&nodes, classes, PartitionId(0), placement, moves);
+        let map =
+            ClusterMap::new(&nodes, schema, PartitionId(0), placement, moves, version::NEWEST);
         let (map, mut controller) = (planner::complete(&map), Controller::default());
         nodes.iter().for_each(|node| controller.set_reachable(node.id, true));
-        Model { map, controller, now_ms: 0, capacity: BTreeMap::new(), copies: 0 }
+        Model {
+            map,
+            controller,
+            now_ms: 0,
+            capacity: BTreeMap::new(),
+            copies: 0,
+            bytes: |_| PARTITION_BYTES,
+            load: |_| 0,
+            occupied: None,
+        }
     }
 
     fn of(nodes: u16, partitions: usize, replicas: u8) -> Model {
@@ -80,14 +100,18 @@ impl Model {
                 MovePhase::Copy => responds.then_some((moving.id, MoveResult::Copied(7))),
                 MovePhase::Switch => responds.then_some((moving.id, MoveResult::Switched)),
             });
-            let report = LeaderReport { partition, bytes: PARTITION_BYTES, result };
+            let report = LeaderReport { partition, bytes: (self.bytes)(partition), result };
             leader.into_iter().for_each(|leader| led.entry(*leader).or_default().push(report));
         }
         for node in reachable {
             let capacity = self.capacity.get(&node).copied().unwrap_or(0);
             let led = led.remove(&node).unwrap_or_default();
-            let viable = led.iter().map(|one| one.partition).collect();
-            let report = PollReport { revision: self.map.revision, capacity, led, viable };
+            let viable: Vec<_> = led.iter().map(|one| one.partition).collect();
+            let operations =
+                viable.iter().map(|id| (*id, (self.load)(*id) * self.now_ms)).collect();
+            let (empty, occupied) = (viable.clone(), self.occupied);
+            let details = Some(ReportDetails { operations, is_drained: true, empty, occupied });
+            let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
         }
     }
@@ -284,7 +308,7 @@ fn node_receives_no_more_than_its_memory_allows() {
     model.settle();
     assert_eq!(model.counts()[3], 4);
     let refusal = model.edit(&[MapEdit::Decommission(NodeId(1))]).unwrap_err();
-    assert!(refusal.contains("memory limit"), "{refusal}");
+    assert!(refusal.contains("within its memory"), "{refusal}");
 }
 
 #[test]
@@ -369,6 +393,16 @@ fn switch_is_abandoned_only_if_neither_node_can_lead() {
 }
 
 #[test]
+fn forced_removal_does_not_discard_a_source_whose_destination_died() {
+    let mut model = Model::of(1, 2, 1);
+    model.join(node(2, None));
+    model.step_until(MovePhase::Switch);
+    model.map.version = crate::version::FLEXIBLE_TABLES;
+    let refusal = edit::apply(&model.map, &[MapEdit::Abandon(NodeId(2))], &[NodeId(1)].into());
+    assert!(refusal.unwrap_err().contains("admin recover --node 1 --lost 2"));
+}
+
+#[test]
 fn drain_moves_only_leaders() {
     let mut model = Model::of(3, 12, 3);
     model.edit(&[MapEdit::Drain { node: NodeId(1), force: false }]).unwrap();
@@ -446,4 +480,148 @@ fn parse_rejects_an_inconsistent_map() {
         damage(&mut damaged);
         assert_eq!(ClusterMap::parse(damaged.text().as_bytes()), None, "{damaged:?}");
     }
+}
+
+impl Model {
+    /// Starts to move table 1 to another class.
+    fn change_table(&mut self, class: Class) -> Result<(), String> {
+        let mut tables: Vec<_> =
+            TableIndex::all().map(|one| self.map.schema.definition(one)).collect();
+        tables[1].0 = class;
+        let next = self.map.schema.changed(&tables, TableSet::default()).unwrap();
+        self.edit(&[MapEdit::SetSchema(next)])
+    }
+
+    /// Lets a minute pass, so that the controller measures the cluster again.
+    fn recheck(&mut self) {
+        self.now_ms += 60_000;
+        self.step();
+        self.settle();
+    }
+
+    fn total_by_node(&self, amount: impl Fn(PartitionId, &Assignment, NodeId) -> u64) -> Vec<u64> {
+        let total =
+            |node: &NodeId| self.map.placement.iter().map(|(id, one)| amount(id, one, *node)).sum();
+        self.map.members.keys().map(total).collect()
+    }
+}
+
+const EVENTUAL: Class = Class {
+    mode: Mode::Eventual { copy: 0 },
+    replicas: 3,
+    durability: quorate_base::class::Durability::Sync,
+};
+
+#[test]
+fn new_table_opens_only_with_all_its_replicas() {
+    let mut model = Model::of(5, 12, 1);
+    model.change_table(Class::default_for(3)).unwrap();
+    model.settle_with(|map| {
+        let is_complete = map.schema.ids_of(1).all(|id| map.placement.replicas(id).len() == 3);
+        assert!(is_complete || map.closed_tables().contains(TableIndex::new(1).unwrap()));
+    });
+    assert!(model.map.closed_tables().is_empty() && model.map.table_failure.is_none());
+}
+
+#[test]
+fn table_change_is_abandoned_if_the_table_has_keys_or_a_node_is_silent() {
+    for (occupied, reason) in [(TableIndex::new(1), "table 1 has keys"), (None, "node 3 is down")] {
+        let mut model = Model::of(3, 12, 3);
+        model.change_table(EVENTUAL).unwrap();
+        model.occupied = occupied;
+        model.controller.set_reachable(NodeId(3), occupied.is_some());
+        model.settle();
+        assert!(model.map.table_failure.as_ref().unwrap().contains(reason));
+        assert!(model.map.closed_tables().is_empty() && model.map.placement.len() == 12);
+    }
+}
+
+#[test]
+fn replicas_of_an_eventual_table_never_share_a_node() {
+    let mut model = Model::new((1..=3).map(zoned), 12, 3);
+    let check = |map: &ClusterMap| {
+        for copies in map.schema.virtual_partitions().into_iter().map(|one| one.copies) {
+            let count =
+                |node: &NodeId| copies.iter().filter(|id| map.placement.holds(**id, *node)).count();
+            assert!(map.members.keys().all(|node| count(node) <= 1));
+        }
+    };
+    model.change_table(EVENTUAL).unwrap();
+    model.settle_with(check);
+    (4..=9).for_each(|id| model.join(zoned(id)));
+    model.settle_with(check);
+    assert_eq!(model.total_by_node(|_, one, node| one.replicas.contains(&node).into()), [8; 9]);
+    model.controller.set_reachable(NodeId(1), false);
+    let edits = [
+        MapEdit::Decommission(NodeId(1)),
+        MapEdit::Decommission(NodeId(2)),
+        MapEdit::Abandon(NodeId(1)),
+    ];
+    assert!(model.edit(&edits[..2]).unwrap_err().contains("--force"));
+    model.edit(&edits).unwrap();
+    model.settle_with(check);
+    assert_eq!(model.map.members.len(), 7);
+}
+
+#[test]
+fn uneven_sizes_are_evened_out_once() {
+    for nodes in 4..=15 {
+        let mut model = Model::of(nodes, 60, 3);
+        model.bytes = |id| u64::from(1 + id.0 * id.0 % 7 + 12 * u16::from(id.0 % 15 == 0)) << 28;
+        model.poll();
+        model.settle();
+        let bytes = model.total_by_node(|id, one, node| {
+            (model.bytes)(id) * u64::from(one.replicas.contains(&node))
+        });
+        let mean = bytes.iter().sum::<u64>() / u64::from(nodes);
+        assert!(bytes.iter().all(|held| *held <= mean + mean / 10 + (64 << 20)), "{bytes:?}");
+        let revision = model.map.revision;
+        model.recheck();
+        assert_eq!(model.map.revision, revision);
+    }
+}
+
+#[test]
+fn busy_leaders_are_spread_once() {
+    let mut model = Model::of(3, 12, 3);
+    model.load = |id| if id.0 % 3 == 0 { 10 } else { 1 };
+    let busiest = |model: &Model| {
+        let loads = model
+            .total_by_node(|id, one, node| (model.load)(id) * u64::from(one.replicas[0] == node));
+        loads.into_iter().max().unwrap()
+    };
+    assert_eq!(busiest(&model), 40);
+    (0..3).for_each(|_| model.recheck());
+    let revision = model.map.revision;
+    (0..3).for_each(|_| model.recheck());
+    assert_eq!((busiest(&model), model.map.revision, model.copies), (22, revision, 0));
+}
+
+#[test]
+fn upgrade_is_finalized_only_once_all_members_support_it() {
+    let mut model = Model::of(3, 12, 3);
+    model.map.version = version::OLDEST;
+    assert!(model.map.text().starts_with('{'));
+    assert!(model.change_table(EVENTUAL).unwrap_err().contains("upgrade finalize"));
+    let finalize = [MapEdit::Finalize(version::NEWEST)];
+    (1..=2).for_each(|id| model.controller.set_version(NodeId(id), version::NEWEST));
+    model.controller.set_version(NodeId(3), version::OLDEST);
+    assert!(model.edit(&finalize).unwrap_err().contains("node 3 does not support"));
+    model.controller.set_version(NodeId(3), version::NEWEST);
+    model.controller.set_reachable(NodeId(2), false);
+    assert!(model.edit(&finalize).unwrap_err().contains("node 2 is unreachable"));
+    model.controller.set_reachable(NodeId(2), true);
+    model.edit(&finalize).unwrap();
+    // The previous release parses the text as plain JSON.
+    assert!(serde_json::from_str::<ClusterMap>(&model.map.text()).is_err());
+    assert_eq!(ClusterMap::parse(model.map.text().as_bytes()).unwrap().version, version::NEWEST);
+}
+
+#[test]
+fn decommission_does_not_wait_for_an_unreachable_destination() {
+    let mut model = Model::of(6, 12, 1);
+    model.controller.set_reachable(NodeId(2), false);
+    model.edit(&[MapEdit::Decommission(NodeId(6))]).unwrap();
+    model.settle();
+    assert!(model.map.removed.contains(&NodeId(6)) && !model.map.members[&NodeId(2)].is_dead);
 }

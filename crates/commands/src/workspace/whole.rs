@@ -18,7 +18,6 @@ use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, OpCode, OpHead};
-use quorate_cluster::slots::Partitions;
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
@@ -96,8 +95,12 @@ impl Workspace {
         place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
     ) -> Result<(), AbortReason> {
-        let partitions = if is_of_all { place.slot_map.all() } else { place.partitions() };
-        for (partition, timestamp) in partitions.iter().zip(open(partitions, source)?) {
+        let partitions = match is_of_all {
+            true => place.slot_map.all_except(Default::default()),
+            false => place.partitions().iter().collect(),
+        };
+        let timestamps = open(partitions.iter().copied(), source)?;
+        for (partition, timestamp) in partitions.into_iter().zip(timestamps) {
             let mut flush = Batch::new();
             flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
             self.record_effect(&flush.op(0), timestamp)?;
@@ -129,7 +132,7 @@ impl Workspace {
             args.push(b"count");
             args.push(count.as_bytes());
         }
-        open(place.partitions(), source)?;
+        open(place.partitions().iter(), source)?;
         let (mut scan, mut step) = (ClusterScan::new(code, args.argv(), place), Batch::new());
         while scan.step(&mut step).is_some() {
             scan.on_reply(source.read_table(&step.op(0)).ok_or(AbortReason::MissingKey)?);
@@ -178,9 +181,11 @@ impl Workspace {
 /// Requests access to whole partitions from the key source, and returns their timestamps. Tries
 /// every partition before failing with `MissingKey`, so that the source learns of all missing ones
 /// in one run.
-fn open(partitions: Partitions, source: &mut dyn KeySource) -> Result<Vec<Millis>, AbortReason> {
-    let timestamps: Vec<Option<Millis>> =
-        partitions.iter().map(|id| source.open_whole(id)).collect();
+fn open(
+    partitions: impl Iterator<Item = PartitionId>,
+    source: &mut dyn KeySource,
+) -> Result<Vec<Millis>, AbortReason> {
+    let timestamps: Vec<Option<Millis>> = partitions.map(|id| source.open_whole(id)).collect();
     timestamps.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)
 }
 
@@ -192,7 +197,7 @@ fn read_partitions(
     place: &RoutingContext<'_>,
     source: &mut dyn KeySource,
 ) -> Result<Vec<Vec<u8>>, AbortReason> {
-    open(place.partitions(), source)?;
+    open(place.partitions().iter(), source)?;
     let mut ops = Batch::new();
     for partition in partitions {
         let head = OpHead { table: place.table, ..OpHead::without_keys(code, partition) };

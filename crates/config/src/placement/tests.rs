@@ -122,14 +122,12 @@ fn eventual_replicas_are_on_distinct_nodes() {
     let config = cluster(3, 4, eventual);
     let (two, three) = (TableIndex::new(2).unwrap(), TableIndex::new(3).unwrap());
     assert_eq!(config.classes().len(), 6);
-    assert_eq!(
-        (config.first_virtual_partition(two), config.first_virtual_partition(three)),
-        (Some(24), Some(28))
-    );
-    let replicas = config.virtual_partition_replicas();
+    assert_eq!([two, three].map(|table| config.schema().addressed_range(table)), [6, 7]);
+    let replicas = config.schema().virtual_partitions();
     assert_eq!(replicas.len(), 8);
-    let nodes =
-        |place: usize| replicas[place].iter().map(|copy| config.leader_of(*copy).0).collect();
+    let nodes = |place: usize| {
+        replicas[place].copies.iter().map(|copy| config.leader_of(*copy).0).collect()
+    };
     let all: Vec<Vec<u16>> = (0..8).map(nodes).collect();
     let three_each = [[10, 20, 30], [10, 20, 30], [20, 30, 10], [30, 10, 20]];
     assert_eq!(all[..4], three_each);

@@ -392,7 +392,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             three(&format!("partitions: 4096\ntables:\n{}", eventual)),
-            "c.yaml:6:13: partitions: too many for 28 storage classes (an eventual class counts as its replicas plus one); the maximum is 2340",
+            "c.yaml:6:13: partitions: too many for 28 storage classes (an eventual class counts as its replicas plus one); the maximum is 2194",
         ),
     ];
     let wrong: Vec<_> = cases
@@ -418,7 +418,7 @@ fn too_many_nodes_are_refused() {
 #[test]
 fn omitted_settings_use_defaults() {
     let config = config(&with("")).expect("valid");
-    assert_eq!(config.partitions, 12);
+    assert_eq!(config.partitions, 60);
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config.log_level, LevelFilter::Info);
     assert_eq!(config.bind, None);

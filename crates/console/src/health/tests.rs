@@ -303,3 +303,14 @@ fn margin_is_the_number_of_failures_without_an_outage() {
         }
     }
 }
+
+#[test]
+fn only_replica_is_unavailable_while_its_handover_has_no_leader() {
+    let mut fixture = Fixture::new(2, &[(Strong, 1, true)]);
+    let source = &mut fixture.node(1).replicas[0];
+    (source.voters, source.serving) = (vec![2], false);
+    assert_eq!(fixture.health().unavailable, [0]);
+    let destination = ReplicaObservation { serving: true, ..fixture.node(1).replicas[0].clone() };
+    fixture.node(2).replicas.push(destination);
+    assert_eq!(fixture.health().level, HealthLevel::Healthy);
+}

@@ -139,7 +139,10 @@ impl<M: StateMachine> Bucket<M> {
                 let number = queue.next_number();
                 queue.round = Some(RepairRound {
                     number,
-                    summary: copy.progress.summary(partition.replica().last_timestamp()),
+                    summary: RoundSummary {
+                        sender: self.replicas.logs_writers.then_some(*from),
+                        ..copy.progress.summary(partition.replica().last_timestamp())
+                    },
                     receiver: None,
                     nodes: Vec::new(),
                     requested: BTreeSet::new(),

@@ -44,6 +44,11 @@ impl ActiveSet {
         }
     }
 
+    /// Adds active partitions until there are `count`.
+    pub(super) fn grow(&mut self, count: usize) {
+        self.is_active.resize(count, true);
+    }
+
     /// Makes all partitions active.
     pub(super) fn insert_all(&mut self) {
         self.is_active.fill(true);

@@ -217,9 +217,8 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns the total memory usage of either the active or the dormant partitions.
     fn usage_of(&self, active: bool) -> MemoryUsage {
         let mut usage = MemoryUsage::default();
-        let ids = self.liveness.topology.placement().partitions();
-        let ids = ids.filter(|id| self.active.contains(*id) == active);
-        for tables in ids.filter_map(|id| Some(self.partition(id)?.replica().tables())) {
+        let selected = self.partitions().filter(|one| self.active.contains(one.id()) == active);
+        for tables in selected.map(|partition| partition.replica().tables()) {
             usage.total += tables.bytes();
             usage.garbage += tables.garbage_bytes();
             for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {

@@ -14,9 +14,11 @@ use super::Bucket;
 use super::leadership::transferee;
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
-use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
+use quorate_base::ids::{
+    AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet,
+};
 use quorate_batch::machine::StateMachine;
-use quorate_cluster::map::controller::{LeaderReport, PollReport};
+use quorate_cluster::map::controller::{LeaderReport, PollReport, ReportDetails};
 use quorate_cluster::placement::{Assignment, Move, MovePhase, MoveResult, Placement};
 use quorate_consensus::{Group, MemberChange, Members, Progress};
 use std::collections::BTreeMap;
@@ -147,7 +149,10 @@ impl<M: StateMachine> Bucket<M> {
         let placement = self.balancer.placement().clone();
         for partition in self.active.select(&mut self.partitions) {
             let (id, announcements) = (partition.id(), &self.announcements);
-            let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads());
+            // The snapshot for a new replica of an eventual table must name its writer.
+            let copy = partition.replica().tables().eventual();
+            let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
+            let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads() && is_ready);
             let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
                 continue;
             };
@@ -210,8 +215,29 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions().filter(|partition| partition.is_led_here()).map(report).collect()
     }
 
-    /// Adopts a new placement. It must have as many partitions as the previous one.
+    /// Adds the load of the partitions that this node leads to a report, and whether they have keys of
+    /// the `closed` tables.
+    pub fn report_details(&mut self, closed: TableSet, now: Now, details: &mut ReportDetails) {
+        let led = self.partitions().filter(|one| one.is_led_here());
+        let led: Vec<_> = led.map(|one| (one.id(), one.operations())).collect();
+        details.operations.extend(&led);
+        for (id, _) in led.into_iter().filter(|_| !closed.is_empty()) {
+            let Some(partition) = self.partition_mut(id) else { continue };
+            // A deposed leader lacks later writes, and an acknowledged one may still hold its locks.
+            let leads = partition.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now));
+            let is_locked = partition.locks().is_some_and(|locks| locks.holds_any_of(closed));
+            match closed.iter().find(|table| partition.replica().tables().has_keys(*table)) {
+                Some(table) => details.occupied = Some(table),
+                None => details.empty.extend((leads && !is_locked).then_some(id)),
+            }
+        }
+    }
+
+    /// Adopts a new placement. It must have at least as many partitions as the previous one.
     pub fn set_placement(&mut self, placement: Arc<Placement>) {
+        self.partitions.resize_with(placement.len(), || None);
+        self.is_dirty.resize(placement.len(), false);
+        self.active.grow(placement.len());
         for (id, assignment) in placement.iter() {
             if self.balancer.placement().assignment(id) != Some(assignment) {
                 self.active.insert(id);
@@ -224,20 +250,59 @@ impl<M: StateMachine> Bucket<M> {
     /// that still leads or has waiting clients stays, so the caller must try again.
     ///
     /// The caller must have dispatched the outbox, so that no write of a deleted replica remains.
-    pub fn drop_replicas(&mut self, partitions: &[PartitionId]) -> bool {
+    /// Freeing a large replica takes long, so it goes to `removed`.
+    pub fn drop_replicas(
+        &mut self,
+        partitions: &[PartitionId],
+        removed: &mut Vec<Partition<M>>,
+    ) -> bool {
         let mut is_done = true;
         for &id in partitions {
             let Some(partition) = self.partition_mut(id) else { continue };
             let has_resigned = partition.pipeline_mut().is_some_and(|one| one.group_mut().resign());
-            if has_resigned || partition.has_waiting_requests() {
+            // An in-memory partition never steps down. It is dropped only if an operator has abandoned it.
+            if has_resigned || partition.pipeline().is_some() && partition.has_waiting_requests() {
                 is_done = false;
                 continue;
             }
-            self.partitions[id.index()] = None;
+            removed.extend(self.partitions[id.index()].take());
+            self.active.insert(id);
             self.suspects.remove(&id);
             self.unverified.remove(&id);
             self.balancer.forget(id);
+            self.replicas.forget(id);
         }
+        is_done
+    }
+
+    /// Gives an in-memory partition the log of a new group, through which it can move.
+    pub fn open_log(&mut self, id: PartitionId, group: Group) {
+        if let Some(partition) = self.partition_mut(id) {
+            partition.open_log(group);
+        }
+    }
+
+    /// Starts an election if the local replica is its group's only voter.
+    pub fn campaign_if_alone(&mut self, id: PartitionId) {
+        let is_running = self.paused_messages.is_none();
+        let group =
+            self.partition_mut(id).and_then(Partition::pipeline_mut).map(|one| one.group_mut());
+        group
+            .filter(|group| is_running && group.members().is_single_voter())
+            .into_iter()
+            .for_each(Group::campaign);
+    }
+
+    /// Lets these in-memory partitions continue without the logs of their moves, and returns whether all
+    /// do. Otherwise the caller must flush, and try again.
+    pub fn close_logs(&mut self, ids: &[PartitionId], now: Now, out: &mut super::Outbox) -> bool {
+        let (mut is_done, mut turn) = (true, self.ready_output.take().unwrap_or_default());
+        for &id in ids {
+            let Some(partition) = self.partition_mut(id) else { continue };
+            is_done &= partition.close_log(now, &mut out.effects, &mut turn);
+            self.finish(id, &mut turn, out);
+        }
+        self.ready_output = Some(turn);
         is_done
     }
 

@@ -11,16 +11,18 @@ use quorate_consensus::{Group, GroupConfig};
 
 impl<M: StateMachine> Bucket<M> {
     /// Selects the cluster's partitions whose keys exist only in their leader's memory. Call this
-    /// before [`Bucket::place`].
+    /// before they are [placed](Bucket::place).
     pub fn set_leader_only(&mut self, partitions: impl Iterator<Item = PartitionId>) {
         self.leader_only = partitions.collect();
     }
 
-    /// Adds a replicated partition to this Bucket.
+    /// Adds a replica to this Bucket.
     pub fn place(&mut self, mut partition: Partition<M>) {
         let id = partition.id();
         partition.local.is_leader_only = self.leader_only.contains(&id);
-        self.replicas.begin(&mut partition, self.incarnation);
+        let assignment = self.balancer.placement().assignment(id);
+        let since = assignment.and_then(|one| one.since(partition.node())).unwrap_or(0);
+        self.replicas.begin(&mut partition, self.incarnation, since);
         if !is_voter(&partition) {
             self.unverified.insert(id);
         }
@@ -96,7 +98,12 @@ impl<M: StateMachine> Bucket<M> {
     /// Records the replicas that a node has announced. Its replicas of earlier generations have lost
     /// their state.
     pub fn record_replicas(&mut self, node: NodeId, replicas: &[AnnouncedReplica]) {
-        for replica in replicas {
+        // Version 25 announces the writer of an eventual table as if it were a founding replica.
+        let is_writer = |one: &&AnnouncedReplica| {
+            one.since == AnnouncedReplica::WRITER
+                || one.since == 0 && self.replicas.is_eventual(one.partition)
+        };
+        for replica in replicas.iter().filter(|one| !is_writer(one)) {
             self.announcements.record(node, *replica);
             self.active.insert(replica.partition);
         }

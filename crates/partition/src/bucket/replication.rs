@@ -14,10 +14,12 @@ use super::Bucket;
 use super::anti_entropy::RepairRound;
 use super::tombstones::TombstoneCollector;
 use crate::Partition;
+use quorate_base::class::Conflict;
 use quorate_base::ids::{
     Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex, WriterName,
 };
 use quorate_base::rules::{Rule, enabled};
+use quorate_base::schema::VirtualPartition;
 use quorate_batch::machine::{Quorum, StateMachine};
 use quorate_consensus::ReplicaId;
 use quorate_store::eventual::delta::ReplicationDelta;
@@ -26,7 +28,6 @@ use quorate_store::eventual::progress::{
 };
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::Tables;
-use quorate_store::tables::eventual::EventualReplica;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -149,6 +150,7 @@ impl HandoffQueue {
         let summary = self.round.take_if(|round| round.is_complete())?.summary;
         let is_known = self.acked.as_ref().is_some_and(|acked| {
             (&acked.watermark, &acked.retired) == (&summary.watermark, &summary.retired)
+                && acked.sender == summary.sender
                 && acked.timestamp >= awaited.min(summary.timestamp)
         });
         (!is_known).then_some(summary)
@@ -219,14 +221,17 @@ pub struct ReplicationStatus {
 /// The configuration and replication state of a Bucket's eventual replicas.
 #[derive(Debug, Default)]
 pub(super) struct EventualReplicas {
-    rules: [Option<SiblingRule>; TABLES],
+    /// The cluster's virtual partitions, by the partition of each of their replicas.
+    virtuals: BTreeMap<PartitionId, Arc<VirtualPartition>>,
+    /// Whether the logs name their writer IDs.
+    pub(super) logs_writers: bool,
     /// The writer IDs that local replicas use in place of their raft replica IDs.
     writers: Vec<WriterName>,
     /// The default read and write quorums of each table.
     pub(super) quorums: [Quorum; TABLES],
-    /// The routing table for logical partitions: the first logical partition number, and the local
-    /// replica, if any, that serves each logical partition.
-    own: (usize, Vec<Option<PartitionId>>),
+    /// The partition that serves each ID: the local replica for a virtual ID, and otherwise the ID
+    /// itself. Later IDs serve themselves too.
+    served_by: Vec<PartitionId>,
     /// The remote replicas of each local replica.
     pub(super) others: BTreeMap<PartitionId, Vec<PartitionId>>,
     /// The local replica that last sent queued keys. The replicas take turns, starting after it.
@@ -236,9 +241,9 @@ pub(super) struct EventualReplicas {
 }
 
 impl EventualReplicas {
-    fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
-        let (first, own) = &self.own;
-        own.get(requested.index() - first).copied().flatten().unwrap_or(requested)
+    /// Returns whether a partition, on any node, is a replica of eventual tables.
+    pub(super) fn is_eventual(&self, id: PartitionId) -> bool {
+        self.virtuals.contains_key(&id)
     }
 
     /// Returns the last known address of a remote replica, or `ReplicaAddress::UNKNOWN`.
@@ -247,30 +252,57 @@ impl EventualReplicas {
     }
 
     /// Initialises a partition's eventual replication state, if it is a replica of eventual tables.
+    /// `since` is the revision of the cluster map that assigned it to this node.
     pub(super) fn begin<M: StateMachine>(
-        &self,
+        &mut self,
         partition: &mut Partition<M>,
         incarnation: Incarnation,
+        since: u64,
     ) {
-        let Some(others) = self.others.get(&partition.id()) else { return };
-        let replica = match partition.pipeline() {
+        let (id, node) = (partition.id(), partition.node());
+        let Some(shared) = self.virtuals.get(&id).cloned() else { return };
+        let first = match partition.pipeline() {
             Some(pipeline) => pipeline.group().id(),
-            // Without a log, every incarnation starts empty and needs a new writer ID.
+            // Without a log, a replica starts empty and needs a new writer ID. It can start more than
+            // once in an incarnation, but only with another assignment.
             None if enabled(Rule::LostReplicasGetNewIds) => {
-                ReplicaId::new(partition.node(), incarnation.0 as u32)
+                let number = incarnation.0.wrapping_add(since.wrapping_mul(0x9e37_79b9));
+                ReplicaId::new(node, number as u32)
             }
-            None => ReplicaId::new(partition.node(), 0),
+            None => ReplicaId::new(node, 0),
         };
-        let id = partition.id();
-        let group = others.iter().copied().fold(id, PartitionId::min);
-        let progress = partition.local.replica.restored_progress.take().unwrap_or_default();
-        let timestamp = partition.local.replica.last_timestamp();
-        let tables = partition.local.replica.tables_mut();
-        let mut copy = EventualReplica::new((replica, group), *progress, self.rules, tables);
-        copy.written_at = (timestamp > Millis(0)).then_some(timestamp);
-        let writers = self.writers.iter().filter(|writer| writer.copy == id);
-        copy.writers = writers.copied().collect();
-        tables.eventual = Some(Box::new(copy));
+        let rules = shared.conflicts.map(|conflict| conflict.map(sibling_rule));
+        let has_log = partition.pipeline().is_some();
+        partition.local.logs_writers = self.logs_writers;
+        let copy = partition.local.replica.begin_eventual((first, shared.copies[0]), rules);
+        copy.may_have_lost_writes = has_log;
+        // The IDs of an earlier replica on this node are below the first one of this replica.
+        let is_later =
+            |one: &&WriterName| one.copy == id && ReplicaId::new(node, one.number) > first;
+        copy.writers = self.writers.iter().filter(is_later).filter(|_| has_log).copied().collect();
+        copy.own = copy.writers.last().map_or(first, |last| ReplicaId::new(node, last.number));
+
+        self.others.insert(id, shared.copies.iter().copied().filter(|copy| *copy != id).collect());
+        let known = self.served_by.len() as u16;
+        self.served_by.extend((known..=shared.id.0).map(PartitionId));
+        self.served_by[shared.id.index()] = id;
+    }
+
+    /// Discards the state of a replica that has been deleted.
+    pub(super) fn forget(&mut self, id: PartitionId) {
+        let Some(shared) = self.others.remove(&id).and(self.virtuals.get(&id)) else { return };
+        self.served_by[shared.id.index()] = shared.id;
+        self.queues.retain(|(from, _), _| *from != id);
+        self.collectors.remove(&id);
+    }
+}
+
+fn sibling_rule(conflict: Conflict) -> SiblingRule {
+    match conflict {
+        Conflict::Siblings => SiblingRule::All,
+        Conflict::Order => SiblingRule::Greatest,
+        Conflict::LastWrite => SiblingRule::Latest,
+        Conflict::Merge => SiblingRule::Merged,
     }
 }
 
@@ -294,40 +326,31 @@ pub struct ReplicaMessage {
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Configures local partitions as replicas of eventual tables.
-    ///
-    /// - `rules`: how each table presents concurrent writes.
-    /// - `others`: the remote replicas of each local replica.
-    /// - `requested_ids`: all replicas of each logical partition, which any one of them can serve.
-    ///   Logical partitions are numbered after the raft groups.
-    /// - `writers`: see [`WriterName`].
-    pub fn set_eventual(
-        &mut self,
-        rules: [Option<SiblingRule>; TABLES],
-        others: BTreeMap<PartitionId, Vec<PartitionId>>,
-        requested_ids: &[Vec<PartitionId>],
-        writers: &[WriterName],
-    ) {
-        self.replicas.writers = writers.to_vec();
-        let is_here = |copy: &&PartitionId| others.contains_key(copy);
-        let own = requested_ids.iter().map(|replicas| replicas.iter().find(is_here).copied());
-        self.replicas.own = (self.partitions.len(), own.collect());
-        (self.replicas.rules, self.replicas.others) = (rules, others);
-        let (replicas, incarnation) = (&self.replicas, self.incarnation);
-        self.partitions
-            .iter_mut()
-            .flatten()
-            .for_each(|partition| replicas.begin(partition, incarnation));
+    /// Sets the cluster's partitions of eventual tables, for the replicas that are placed afterwards.
+    /// `logs_writers` makes all logs name their writer IDs, which needs cluster version 26.
+    pub fn set_eventual(&mut self, virtuals: Vec<VirtualPartition>, logs_writers: bool) {
+        for shared in virtuals.into_iter().map(Arc::new) {
+            self.replicas.virtuals.extend(shared.copies.iter().map(|copy| (*copy, shared.clone())));
+        }
+        if std::mem::replace(&mut self.replicas.logs_writers, logs_writers) != logs_writers {
+            for id in self.replicas.others.keys().copied().collect::<Vec<_>>() {
+                self.partition_mut(id)
+                    .into_iter()
+                    .for_each(|one| one.local.logs_writers = logs_writers);
+            }
+        }
     }
 
-    /// Maps a logical partition of eventual tables to the local replica that serves it. Other
-    /// partition IDs are returned unchanged.
+    /// Sets the writer IDs that the data directory records. Call this before [`Bucket::place`].
+    pub fn set_writers(&mut self, writers: &[WriterName]) {
+        self.replicas.writers = writers.to_vec();
+    }
+
+    /// Maps a virtual partition to the local replica that serves it. Other partition IDs are returned
+    /// unchanged.
     #[inline]
     pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
-        match requested.index() < self.partitions.len() {
-            true => requested,
-            false => self.replicas.local_replica_for(requested),
-        }
+        self.replicas.served_by.get(requested.index()).copied().unwrap_or(requested)
     }
 
     /// Returns whether this Bucket has replicas of eventual tables.
@@ -354,6 +377,11 @@ impl<M: StateMachine> Bucket<M> {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
             let tables = partition.local.replica.tables_mut();
             let Some(copy) = tables.eventual.as_mut() else { continue };
+            if copy.replica.node() != copy.own.node() {
+                // The partition is moving, and the other node sends these writes.
+                copy.delta = ReplicationDelta::default();
+                continue;
+            }
             let mut waits = |to: &PartitionId| {
                 let Some(queues) = queues.get_mut(&(*from, *to)) else { return false };
                 if queues

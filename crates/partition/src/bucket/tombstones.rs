@@ -10,7 +10,7 @@
 
 use super::Bucket;
 use super::replication::ReplicaMessage;
-use quorate_base::ids::{Millis, Now, PartitionId, ReplicaId};
+use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_store::eventual::context::{Context, Dot};
@@ -77,12 +77,13 @@ impl TombstoneCollector {
     }
 
     /// Returns a summary for the replica to apply to itself, if its watermark, log timestamp or set
-    /// of retired writers has to advance. An idle replica logs nothing.
+    /// of retired writers has to advance. An idle replica logs nothing. `is_alone` tells whether the
+    /// Raft group has no other member.
     fn advance(
         &mut self,
         copy: &EventualReplica,
         timestamp: Millis,
-        peers: usize,
+        (peers, is_alone): (usize, bool),
         now: Now,
     ) -> Option<Vec<u8>> {
         let (own, progress) = (copy.replica, &copy.progress);
@@ -91,9 +92,11 @@ impl TombstoneCollector {
         self.retiring.retain(|writer| !progress.is_retired(*writer));
         // The numbers of a burst of writes can run some milliseconds ahead of its timestamp.
         let written = copy.written_at.map(|at| Dot::before(own, Millis(at.0 + ADVANCE_MS)));
+        let handed_over = || progress.predecessors().filter(|_| is_alone);
         let is_behind = written.is_some_and(|dot| !progress.watermark().contains(dot))
             || timestamp < self.awaited
             || !self.unknown.is_empty()
+            || handed_over().next().is_some()
             || progress.drained_writers(own.node(), peers).next().is_some();
         if self.retiring.is_empty() && (!is_behind || now.mono < self.advance_at) {
             return None;
@@ -104,7 +107,8 @@ impl TombstoneCollector {
         for replica in std::mem::take(&mut self.unknown) {
             summary.watermark.add(Dot { replica, number: 1 });
         }
-        progress.drained_writers(own.node(), peers).for_each(|dot| summary.watermark.add(dot));
+        let finished = progress.drained_writers(own.node(), peers).chain(handed_over());
+        finished.for_each(|dot| summary.watermark.add(dot));
         Some(summary.to_bytes())
     }
 }
@@ -144,7 +148,15 @@ impl<M: StateMachine> Bucket<M> {
         let expired_everywhere = partition.local.timestamp(now).min(peer_clocks);
         let collector = self.replicas.collectors.entry(id).or_default();
         let copy = partition.replica().tables().eventual()?;
-        let summary = collector.advance(copy, partition.replica().last_timestamp(), peers, now);
+        let is_removed =
+            |node| self.liveness.incarnations.get(&node) == Some(&Incarnation::REMOVED);
+        let watermark = copy.progress.watermark();
+        let is_open = |writer: ReplicaId| !watermark.contains(Dot::last_possible(writer));
+        collector.retire(watermark.writers().filter(|one| is_removed(one.node()) && is_open(*one)));
+        let is_alone =
+            partition.pipeline().is_none_or(|one| one.group().members().all().len() == 1);
+        let timestamp = partition.replica().last_timestamp();
+        let summary = collector.advance(copy, timestamp, (peers, is_alone), now);
         writers.push(copy.replica);
         let envelope = ReplicationEnvelope { from: copy.replica, to: copy.address() };
         // Another replica can extend a CRDT value's time to live without rewriting its elements.

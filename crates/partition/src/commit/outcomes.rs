@@ -149,7 +149,10 @@ impl Leader {
             return;
         }
         let known = cx.local.replica.txn_status(txn).is_some();
-        if !known && cx.local.pipeline.is_none() && primary_incarnation != cx.local.incarnation {
+        // An in-memory partition has a log while it moves.
+        let is_in_memory =
+            cx.local.pipeline.is_none() || primary_incarnation != Incarnation::REPLICATED;
+        if !known && is_in_memory && primary_incarnation != cx.local.incarnation {
             cx.send(requester, ToPartition::Lost { txn });
             return;
         }

@@ -30,6 +30,8 @@ struct StatusQuery {
     /// had exited.
     incarnations: Vec<(Incarnation, bool)>,
     coordinator: Option<TxnStatus>,
+    /// Whether the primary itself has reported that it has no record of the transaction.
+    is_lost: bool,
 }
 
 impl StatusQuery {
@@ -70,6 +72,33 @@ impl StatusQueries {
         self.0.remove(&txn);
     }
 
+    /// Returns whether a transaction's primary has lost its state.
+    pub(super) fn is_primary_lost(
+        &self,
+        txn: TxnId,
+        primary: PartitionId,
+        incarnation: Incarnation,
+        liveness: &Liveness,
+    ) -> bool {
+        liveness.primary_lost_state(primary, incarnation)
+            || self.0.get(&txn).is_some_and(|query| query.is_lost)
+    }
+
+    /// Handles the primary's report that it has lost its state.
+    pub(super) fn on_lost<M: StateMachine>(
+        &mut self,
+        txn: TxnId,
+        liveness: &Liveness,
+        cx: &mut CommitContext<'_, M>,
+    ) {
+        self.ask(txn, liveness, cx);
+        let primary = cx.local.replica.intents().get(&txn).map(|intent| intent.primary);
+        if let Some((query, primary)) = self.0.get_mut(&txn).zip(primary) {
+            // Otherwise the restart of the primary's node is about to be observed here.
+            query.is_lost = liveness.has_moved(primary);
+        }
+    }
+
     /// Returns whether no outcome can still arrive from the primary or the Coordinator. Queries the
     /// Coordinator if only its answer is missing.
     pub(super) fn no_outcome_can_arrive<M: StateMachine>(
@@ -82,7 +111,7 @@ impl StatusQueries {
             return true;
         }
         let Some(intent) = cx.local.replica.intents().get(&txn) else { return true };
-        if !liveness.primary_lost_state(intent.primary, intent.primary_incarnation) {
+        if !self.is_primary_lost(txn, intent.primary, intent.primary_incarnation, liveness) {
             return false;
         }
         match self.0.get(&txn) {

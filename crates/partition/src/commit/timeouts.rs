@@ -118,7 +118,12 @@ impl Leader {
                 self.poll(txn, cx);
             } else if primary == id {
                 self.propose_decision(txn, Decision::Abort, cx);
-            } else if liveness.primary_lost_state(primary, primary_incarnation) {
+            } else if self.status_queries.is_primary_lost(
+                txn,
+                primary,
+                primary_incarnation,
+                liveness,
+            ) {
                 self.status_queries.ask(txn, liveness, cx);
                 if let Some(decision) = self.status_queries.conclude(txn, liveness, cx.local) {
                     self.propose_decision(txn, decision, cx);

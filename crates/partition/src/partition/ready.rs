@@ -107,8 +107,8 @@ impl<M: StateMachine> Partition<M> {
         pipeline.drive(now, output);
         turn.messages.append(&mut output.messages);
         if let Some(members) = &output.members {
-            // Skip a joint configuration: another change follows when it ends.
-            if !members.is_joint() {
+            // Skip a joint configuration or one with learners: another change follows.
+            if !members.is_joint() && members.learners.is_empty() {
                 let voters: Vec<String> = members.voters.iter().map(ToString::to_string).collect();
                 let voters = voters.join(", ");
                 let id = self.local.id;
@@ -242,7 +242,10 @@ impl<M: StateMachine> Partition<M> {
         let (term, elected) = (Term(group.term()), group.leader());
         let may_serve =
             group.is_serving() || !enabled(Rule::LeadersApplyFirst) && group.role() == Role::Leader;
-        let serves = may_serve && (self.is_led_here() || self.local.try_init_clock(now));
+        let serves = may_serve
+            && !self.pipeline().is_some_and(|pipeline| pipeline.is_closing)
+            && self.local.try_claim_writer()
+            && (self.is_led_here() || self.local.try_init_clock(now));
         if self.is_led_here() && (!serves || term != self.local.term) {
             self.step_down(now, effects, turn);
         }
@@ -261,7 +264,7 @@ impl<M: StateMachine> Partition<M> {
     /// Becomes leader in `term`. Resets the watches and blocked clients, and takes over the logged
     /// intents.
     #[cold]
-    fn become_leader(
+    pub(super) fn become_leader(
         &mut self,
         term: Term,
         now: Now,
@@ -269,15 +272,15 @@ impl<M: StateMachine> Partition<M> {
         turn: &mut ReadyOutput,
     ) {
         let local = &mut self.local;
-        let Some(pipeline) = &mut local.pipeline else { return };
-        pipeline.become_leader(&mut turn.outcomes);
+        local.pipeline.iter_mut().for_each(|pipeline| pipeline.become_leader(&mut turn.outcomes));
         (turn.leadership_change, turn.leader) = (Some(true), Some((local.node, term)));
         local.term = term;
         local.clock.take_over(now);
         if local.is_leader_only {
             local.discard_keys();
         }
-        if local.replica.tables().eventual().is_some() {
+        let copy = local.replica.tables_mut().eventual.as_mut();
+        if copy.is_some_and(|copy| std::mem::take(&mut copy.may_have_lost_writes)) {
             // Other replicas may have received writes that a power failure removed from this log.
             // Their version numbers derive from timestamps, so skip past those timestamps
             // regardless of the wall clock.

@@ -31,7 +31,7 @@ impl Dot {
 
     /// Returns a dot at or above all writes of `replica`, past or future. Adding it to a watermark
     /// makes that writer's entry final.
-    pub(crate) fn last_possible(replica: ReplicaId) -> Dot {
+    pub fn last_possible(replica: ReplicaId) -> Dot {
         Dot { replica, number: NUMBER_MAX - 1 }
     }
 }

@@ -100,6 +100,9 @@ pub struct RoundSummary {
     pub watermark: Context,
     /// The writers whose messages the sender rejects.
     pub retired: BTreeSet<ReplicaId>,
+    /// The sender's partition, once it logs its writer ids. Its node may then change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sender: Option<PartitionId>,
 }
 
 impl RoundSummary {
@@ -133,7 +136,21 @@ pub struct ReplicationProgress {
     /// Writers that have a successor on their node, because the node lost data. Their messages are
     /// rejected.
     retired: BTreeSet<ReplicaId>,
+    /// The last round from each node. It counts only while replicas cannot move.
     rounds: BTreeMap<NodeId, CompletedRound>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    movable: Option<MovableProgress>,
+}
+
+/// The additional state from cluster version 26 on, in which replicas can move to other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct MovableProgress {
+    /// The writer id that the log named last.
+    writer: Option<ReplicaId>,
+    /// Earlier writers that handed the log to another node, and whose watermark is not final yet.
+    predecessors: BTreeSet<ReplicaId>,
+    /// The last round from each other replica.
+    rounds: BTreeMap<PartitionId, CompletedRound>,
 }
 
 impl ReplicationProgress {
@@ -151,7 +168,37 @@ impl ReplicationProgress {
     /// Returns the summary for an anti-entropy round that begins now, to be sent as the round's
     /// last message.
     pub fn summary(&self, timestamp: Millis) -> RoundSummary {
-        RoundSummary { timestamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
+        RoundSummary {
+            timestamp,
+            watermark: self.watermark.clone(),
+            retired: self.retired.clone(),
+            sender: None,
+        }
+    }
+
+    /// Returns the writer id that the log named last, if it has named any.
+    pub fn logged_writer(&self) -> Option<ReplicaId> {
+        self.movable.as_ref()?.writer
+    }
+
+    /// Records that the log continues under `writer` instead of `previous`.
+    pub(crate) fn set_writer(&mut self, previous: ReplicaId, writer: ReplicaId) {
+        self.add_writer(writer);
+        let movable = self.movable.get_or_insert_default();
+        movable.writer = Some(writer);
+        movable.predecessors.remove(&writer);
+        if previous.node() != writer.node() {
+            movable.predecessors.insert(previous);
+        } else if previous != writer {
+            self.retired.insert(previous);
+        }
+    }
+
+    /// Returns a dot above all writes of each writer that has handed this log over. The replica holds
+    /// all these writes. The dots are final once the writers' nodes have left the Raft group.
+    pub fn predecessors(&self) -> impl Iterator<Item = Dot> {
+        let all = self.movable.iter().flat_map(|movable| &movable.predecessors);
+        all.copied().map(Dot::last_possible)
     }
 
     /// Returns whether messages from `writer` are rejected.
@@ -173,10 +220,17 @@ impl ReplicationProgress {
     /// Records that the replica on node `from` has completed an anti-entropy round to this one, and
     /// merges the summary's watermark and retired writers into this replica's.
     pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
-        let RoundSummary { timestamp, watermark, retired } = summary;
-        self.rounds.insert(from, CompletedRound { timestamp, retired: retired.len() });
+        let RoundSummary { timestamp, watermark, retired, sender } = summary;
+        let round = CompletedRound { timestamp, retired: retired.len() };
+        match sender {
+            Some(sender) => self.movable.get_or_insert_default().rounds.insert(sender, round),
+            None => self.rounds.insert(from, round),
+        };
         self.watermark.join(&watermark);
         self.retired.extend(retired);
+        if let Some(movable) = &mut self.movable {
+            movable.predecessors.retain(|one| !self.watermark.contains(Dot::last_possible(*one)));
+        }
     }
 
     /// Returns the earliest start time among the last rounds of the `peers` other replicas, or 0 if
@@ -201,7 +255,9 @@ impl ReplicationProgress {
     }
 
     fn rounds_of_peers(&self, own: NodeId) -> impl Iterator<Item = &CompletedRound> {
-        self.rounds.iter().filter(move |(node, _)| **node != own).map(|(_, round)| round)
+        let by_node = self.rounds.iter().filter(move |(node, _)| **node != own);
+        let by_node = by_node.map(|(_, round)| round).filter(|_| self.movable.is_none());
+        by_node.chain(self.movable.iter().flat_map(|movable| movable.rounds.values()))
     }
 
     /// Records that all tables were cleared. This changes the address and makes the watermark cover

@@ -20,8 +20,13 @@ pub const LEAF_BITS: u32 = 10;
 /// [`Record`]s encoded as strings.
 #[derive(Debug)]
 pub struct EventualReplica {
-    /// The id under which this replica writes.
+    /// The id under which the current log entries write.
     pub replica: ReplicaId,
+    /// The id under which this node writes while it leads. It differs from `replica` during a move,
+    /// and while the log of an earlier id is replayed.
+    pub own: ReplicaId,
+    /// Whether a power failure may have removed entries from the log, and no later term has begun.
+    pub may_have_lost_writes: bool,
     /// The lowest partition id among the replicas of the same keys.
     pub group: PartitionId,
     /// The watermark and other durable replication state.
@@ -85,11 +90,12 @@ impl TreeNode {
 impl EventualReplica {
     /// Creates the replica state and computes the Merkle leaves from the records in `tables`.
     pub fn new(
-        (replica, group): (ReplicaId, PartitionId),
+        (own, group): (ReplicaId, PartitionId),
         mut progress: ReplicationProgress,
         rules: [Option<SiblingRule>; TABLES],
         tables: &Tables,
     ) -> EventualReplica {
+        let replica = progress.logged_writer().unwrap_or(own);
         progress.add_writer(replica);
         let hasher = tables.hasher();
         let scratch_tables = Box::new(Tables::new(hasher));
@@ -97,6 +103,8 @@ impl EventualReplica {
         let (delta, deleted) = (ReplicationDelta::default(), [0; TABLES]);
         let mut copy = EventualReplica {
             replica,
+            own,
+            may_have_lost_writes: false,
             group,
             progress,
             written_at: None,
@@ -150,12 +158,20 @@ impl EventualReplica {
         (digest.sum ^ key).max(1)
     }
 
-    /// Switches to the writer id that applies to the log entries of `term`.
+    /// Switches to the writer id that applies to the log entries of `term`, unless the log itself
+    /// names its writers.
     pub fn begin_term(&mut self, term: u64) {
-        if let Some(writer) = self.writers.iter().rfind(|writer| term > writer.after) {
+        let renamed = self.writers.iter().rfind(|writer| term > writer.after);
+        if let Some(writer) = renamed.filter(|_| self.progress.logged_writer().is_none()) {
             self.replica = ReplicaId::new(self.replica.node(), writer.number);
             self.progress.add_writer(self.replica);
         }
+    }
+
+    /// Switches to the writer id that a log entry names.
+    pub fn set_writer(&mut self, writer: ReplicaId) {
+        let previous = std::mem::replace(&mut self.replica, writer);
+        self.progress.set_writer(previous, writer);
     }
 
     /// Returns the table's conflict resolution rule, or `None` if the table is not eventual.
@@ -229,6 +245,11 @@ impl Tables {
     #[inline]
     pub fn rule(&self, table: TableIndex) -> Option<SiblingRule> {
         self.eventual.as_ref().and_then(|copy| copy.rule(table))
+    }
+
+    /// Returns whether a table has any key, not counting tombstones.
+    pub fn has_keys(&self, table: TableIndex) -> bool {
+        self.keyspace.len(table) > self.eventual().map_or(0, |copy| copy.deleted(table))
     }
 
     /// Returns the number of items in the eventual tables, including tombstones.

@@ -1,20 +1,19 @@
-//! The commands that change the cluster map: `decommission`, `drain`, `undrain`, `moves` and `apply`.
+//! The commands that change the cluster map: `decommission`, `drain`, `undrain` and `moves`.
 //!
 //! Each sends a list of edits with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and
 //! carries them out by itself, so interrupting the tool stops only its wait.
 
 use super::{Cluster, Node, call, show, unexpected_reply};
+use crate::client::link::Link;
 use clap::Subcommand;
 use indicatif::{HumanBytes, HumanDuration};
 use quorate_base::ids::NodeId;
 use quorate_base::size::Size;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::map::{ClusterMap, MemberState, planner};
-use quorate_config::{Config, Service};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
 use serde_json::Value as Json;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,7 +39,7 @@ pub(super) enum MovesCommand {
     Resume,
     /// Pause, abandon the copies in progress, and cancel all decommissions
     Cancel,
-    /// Set the maximum rate at which a node copies data to one other node
+    /// Set the maximum rate at which a node sends or receives copies of replicas
     Rate {
         /// Bytes per second, such as 64MiB
         #[arg(value_parser = parse_rate)]
@@ -71,12 +70,19 @@ impl Cluster {
         map_of(statuses.max_by_key(rank)?)
     }
 
-    fn required_map(&self) -> Result<ClusterMap, String> {
+    pub(super) fn required_map(&self) -> Result<ClusterMap, String> {
         self.map().ok_or_else(|| "no node reports a cluster map: check `admin status`".to_owned())
     }
 
+    /// Connects to the first node that is ready.
+    pub(super) fn any_link(&self) -> Result<Link, String> {
+        let nodes = self.nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?)));
+        let best = nodes.min_by_key(|(_, status)| status["health"] != "ready");
+        best.ok_or("no node is reachable")?.0.link()
+    }
+
     /// Sends edits to the first node that can store them, and returns the resulting map.
-    fn edit(&self, edits: &[MapEdit], is_dry_run: bool) -> Result<ClusterMap, String> {
+    pub(super) fn edit(&self, edits: &[MapEdit], is_dry_run: bool) -> Result<ClusterMap, String> {
         let edits = serde_json::to_string(edits).map_err(|error| error.to_string())?;
         let args = ["CLUSTER", "RECONFIGURE", &edits, "DRYRUN"];
         let args = &args[..3 + usize::from(is_dry_run)];
@@ -104,7 +110,7 @@ impl Cluster {
 
     /// Reads the status until `is_done` holds for a map of at least this revision, and prints the
     /// progress meanwhile.
-    fn wait(
+    pub(super) fn wait(
         &mut self,
         revision: u64,
         mut is_done: impl FnMut(&Cluster, &ClusterMap) -> Result<bool, String>,
@@ -129,8 +135,14 @@ impl Cluster {
 }
 
 /// Runs `admin decommission`.
-pub(super) fn decommission(mut cluster: Cluster, nodes: &[u16], waits: bool) -> Result<(), String> {
-    let edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
+pub(super) fn decommission(
+    mut cluster: Cluster,
+    nodes: &[u16],
+    waits: bool,
+    force: bool,
+) -> Result<(), String> {
+    let mut edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
+    edits.extend(nodes.iter().filter(|_| force).map(|node| MapEdit::Abandon(NodeId(*node))));
     let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
     if !waits {
         return show(&format!("decommissioning {named}: `admin status` shows the progress"));
@@ -209,7 +221,7 @@ pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Stri
         ),
         MovesCommand::Rate { size } => (
             MapEdit::SetRate(size),
-            format!("a node sends at most {}/s to each other", HumanBytes(size)),
+            format!("a node sends and receives at most {}/s", HumanBytes(size)),
         ),
         MovesCommand::Wait => {
             return wait_until_settled(cluster);
@@ -226,7 +238,8 @@ fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
     cluster.wait(0, |cluster, map| {
         placed_at = is_placed(map).then(|| placed_at.unwrap_or_else(Instant::now));
         let mut partitions = map.placement.iter();
-        are_led = partitions.all(|(id, one)| cluster.leader(id.0) == Some(one.replicas[0].0));
+        are_led = partitions
+            .all(|(id, one)| cluster.leader(id.0) == one.replicas.first().map(|node| node.0));
         Ok(placed_at.is_some_and(|at| are_led || at.elapsed() > LEADERS_TIMEOUT))
     })?;
     show(match are_led {
@@ -237,146 +250,13 @@ fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
 
 /// Returns whether no node is joining or leaving, and no move remains.
 fn is_placed(map: &ClusterMap) -> bool {
-    let planned = planner::complete(map).placement;
-    let (mut states, mut partitions) =
-        (map.members.values().map(|member| member.state), map.placement.iter());
+    let mut states = map.members.values().map(|member| member.state);
     !states.any(|state| matches!(state, MemberState::Joining | MemberState::Leaving))
-        && partitions.all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
+        && map.table_change.is_none()
+        && planner::is_complete(map)
 }
 
-/// Runs `admin apply`: makes the cluster match a configuration file.
-pub(super) fn apply(
-    cluster: &Cluster,
-    config: &Config,
-    is_dry_run: bool,
-    force: bool,
-) -> Result<(), String> {
-    let map = cluster.required_map()?;
-    check_shared_settings(cluster, config)?;
-    let (edits, mut lines) = differences(&map, config);
-    // The default of `replicas` depends on the number of nodes, so this can happen by accident.
-    let lowers_replicas = |edit: &MapEdit| matches!(edit, MapEdit::SetReplicas(class, count) if *count < map.classes[*class].replicas);
-    if !is_dry_run && !force && edits.iter().any(lowers_replicas) {
-        show(&lines.join("\n"))?;
-        return Err("nothing was changed: pass --force to lower the number of replicas".into());
-    }
-    if !edits.is_empty() {
-        let mut next = cluster.edit(&edits, is_dry_run)?;
-        let joining: Vec<u16> = nodes_in(&next, MemberState::Joining).collect();
-        for member in next.members.values_mut().filter(|one| one.state == MemberState::Joining) {
-            member.state = MemberState::Active;
-        }
-        lines.extend(remaining_moves(&next));
-        lines.push(match (is_dry_run, joining.is_empty()) {
-            (true, _) => "nothing was changed, because of --dry-run".into(),
-            (false, true) => "applied: `admin moves wait` waits for the moves".into(),
-            (false, false) => {
-                format!("applied: start {} with this file and --join", numbered("node", joining))
-            }
-        });
-    } else if lines.is_empty() {
-        lines.push("the cluster matches the file".into());
-    }
-    show(&lines.join("\n"))
-}
-
-/// Refuses a file that differs in a setting which cannot change while the cluster serves.
-fn check_shared_settings(cluster: &Cluster, config: &Config) -> Result<(), String> {
-    let Some(status) = cluster.nodes.iter().find_map(|node| node.status.as_ref()) else {
-        return Ok(());
-    };
-    let running: BTreeMap<String, String> = status["shared_settings"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|pair| Some((pair[0].as_str()?.to_owned(), pair[1].as_str()?.to_owned())))
-        .collect();
-    for (field, value) in config.shared_settings() {
-        let Some(old) = running.get(&field).filter(|old| **old != value) else { continue };
-        let restore = "make a backup, and restore it into a new cluster";
-        let remedy = match field.split(" of ").next().unwrap_or_default() {
-            "storage class" => format!(
-                "tables with equal settings share their partitions, and can change only together. \
-                 Change all of them, or {restore}"
-            ),
-            "durability" if old == "none" || value == "none" => restore.to_owned(),
-            "durability" | "read" | "write" | "replication.election_timeout" => {
-                "stop all nodes, and start them with this file".to_owned()
-            }
-            _ => restore.to_owned(),
-        };
-        return Err(format!(
-            "{field} cannot change from {old} to {value} while the cluster serves: {remedy}"
-        ));
-    }
-    Ok(())
-}
-
-/// Returns the edits that make a map match a configuration, and a description of each difference.
-fn differences(map: &ClusterMap, config: &Config) -> (Vec<MapEdit>, Vec<String>) {
-    let (mut edits, mut lines) = (Vec::new(), Vec::new());
-    let mut add = |edit: Option<MapEdit>, line: String| {
-        edits.extend(edit);
-        lines.push(line);
-    };
-    for node in config.nodes() {
-        let id = node.id;
-        let Some(member) = map.members.get(&id) else {
-            add(
-                Some(MapEdit::Join(node.clone())),
-                format!("add node {id} at {}", node.address(Service::Peer)),
-            );
-            continue;
-        };
-        if member.state == MemberState::Leaving {
-            add(
-                Some(MapEdit::Undrain(id)),
-                format!("keep node {id}, which is being decommissioned"),
-            );
-        }
-        if member.node.zone != node.zone {
-            let zone = node.zone.as_deref().unwrap_or("none");
-            add(
-                Some(MapEdit::SetZone(id, node.zone.clone())),
-                format!("set the zone of node {id} to {zone}"),
-            );
-        }
-        if !member.node.has_addresses_of(node) {
-            add(
-                None,
-                format!("node {id} has other addresses: restart it with this file to change them"),
-            );
-        }
-    }
-    for (id, member) in map.members.iter().filter(|(id, _)| config.node(**id).is_none()) {
-        if member.state != MemberState::Leaving {
-            add(Some(MapEdit::Decommission(*id)), format!("decommission node {id}"));
-        }
-    }
-    for (index, (class, policy)) in config.classes().iter().zip(&map.classes).enumerate() {
-        if class.is_movable() && class.replicas != policy.replicas {
-            let tables =
-                config.tables().iter().filter(|table| config.class_of_table(table.index) == index);
-            let tables = numbered("table", tables.map(|table| table.index.index() as u16));
-            let line = format!(
-                "change the replicas of {tables} from {} to {}",
-                policy.replicas, class.replicas
-            );
-            add(Some(MapEdit::SetReplicas(index, class.replicas)), line);
-        }
-    }
-    let (rate, rebuild_after) = (config.moves.rate, config.moves.rebuild_after);
-    if rate != map.moves.rate {
-        add(Some(MapEdit::SetRate(rate)), format!("set moves.rate to {}/s", HumanBytes(rate)));
-    }
-    if rebuild_after != Duration::from_millis(map.moves.rebuild_after_ms) {
-        let edit = MapEdit::SetRebuildAfter(rebuild_after.as_millis() as u64);
-        add(Some(edit), format!("set moves.rebuild_after to {} s", rebuild_after.as_secs()));
-    }
-    (edits, lines)
-}
-
-fn nodes_in(map: &ClusterMap, state: MemberState) -> impl Iterator<Item = u16> {
+pub(super) fn nodes_in(map: &ClusterMap, state: MemberState) -> impl Iterator<Item = u16> {
     map.members.values().filter(move |member| member.state == state).map(|member| member.node.id.0)
 }
 
@@ -395,6 +275,10 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
         map.members.values().filter(|one| one.is_dead).map(|one| one.node.id.0).collect();
     lines.extend((!dead.is_empty()).then(|| format!("Dead: {}.", numbered("node", dead))));
     lines.extend(remaining_moves(map));
+    let closed: Vec<u16> = map.closed_tables().iter().map(|table| table.index() as u16).collect();
+    if !closed.is_empty() {
+        lines.push(format!("Changing the storage class of {}.", numbered("table", closed)));
+    }
     let planned = planner::complete(map);
     let is_stuck = |(node, member): &(&NodeId, &quorate_cluster::map::Member)| {
         !member.may_hold() && planned.placement.held_by(**node).next().is_some()
@@ -406,6 +290,15 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
             numbered("node", stuck)
         ));
     }
+    let zone = |node: &NodeId| map.members.get(node)?.node.zone.as_ref();
+    let crowded = planned.placement.iter().find_map(|(_, one)| {
+        let count = |name| one.replicas.iter().filter(|node| zone(node) == Some(name)).count();
+        let holds_quorum = |name: &_| count(*name) > 1 && 2 * count(*name) > one.replicas.len();
+        one.replicas.iter().filter_map(zone).find(holds_quorum)
+    });
+    lines.extend(
+        crowded.map(|zone| format!("Zone {zone} holds a quorum: add nodes in other zones.")),
+    );
     if map.moves.is_paused {
         lines.push("Moves are paused until `admin moves resume`.".into());
     }
@@ -421,7 +314,7 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
 }
 
 /// Describes the moves in progress and in the plan, if there are any.
-fn remaining_moves(map: &ClusterMap) -> Option<String> {
+pub(super) fn remaining_moves(map: &ClusterMap) -> Option<String> {
     let planner::RemainingMoves { count, bytes, seconds, .. } = planner::remaining(map)?;
     let time = HumanDuration(Duration::from_secs(seconds));
     Some(match bytes {

@@ -28,8 +28,9 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Adopts a new placement, which must have as many partitions as the previous one.
+    /// Adopts a new placement, which must have at least as many partitions as the previous one.
     pub fn set_placement(&mut self, placement: Arc<Placement>) {
+        self.durability_levels.resize(placement.len(), super::DurabilityLevel::WEAKEST);
         for (id, level) in placement.partitions().zip(&mut self.durability_levels) {
             level.replicas = placement.replicas(id).len() as u8;
         }
@@ -165,8 +166,11 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     /// Returns the reason to reject a request without waiting, if any: the Coordinator would have
-    /// to fetch too many keys, or a partition without a log is unreachable.
+    /// to fetch too many keys, a table is closed, or a partition without a log is unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
+        if let Some((closed, _)) = work.parts.iter().find(|(id, _)| id.is_closed()) {
+            return Some(Refusal::NoLeader(*closed));
+        }
         // Watched keys are locked too, but have their own limit.
         let keys = work.parts.iter().map(|(_, part)| (part.locks.len(), part.watched.len()));
         let gathered: usize = keys.map(|(locked, watched)| locked.saturating_sub(watched)).sum();

@@ -237,11 +237,11 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 10", "format: 11");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 10", "format: 12");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 11; upgrade Quorate");
+    let expected = format!("{DIR}/identity has unknown format 12; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
     let fields = fields.replace("format: 11", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
@@ -383,9 +383,7 @@ fn layout_mismatch_names_the_changed_field() {
     drop(directory);
     let text = refusal(open_as(&layout("6")));
     assert!(text.contains("partitions was 12") && text.contains("is now 6"), "{text}");
-    let mut more = layout("12");
-    more[1].1 += " 4 5";
-    open_as(&more).expect("the cluster map decides the nodes");
+    open_as(&layout("12")[..1]).expect("the cluster map has taken over the other field");
     assert!(refusal(open_as(&[])).contains("--durability"));
     let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(

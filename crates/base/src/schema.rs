@@ -1,0 +1,343 @@
+//! The schema: the storage class of each table, and the partitions of each class.
+//!
+//! Partition ids are divided into *ranges* of equal length. A strong class owns one range. An eventual
+//! class owns one range per replica, and a *virtual* range. Clients address the virtual ids, which any
+//! replica can serve. With 12 partitions per range:
+//!
+//! | Range | Ids | Content |
+//! | --- | --- | --- |
+//! | 0 | 0-11 | A strong class |
+//! | 1, 2 | 12-35 | The two replicas of an eventual class |
+//! | 3 | 36-47 | The virtual ids of that class |
+//! | 4 | 48-59 | A class that was added later |
+//!
+//! Ranges are only appended, because logs and messages in flight contain partition ids. A class that
+//! loses its last table stays empty, until another table can use it.
+
+#[cfg(test)]
+mod tests;
+
+use crate::class::{Class, Conflict, EVENTUAL_REPLICAS_MAX, Mode, REPLICAS};
+use crate::ids::{PartitionId, TABLES, TableIndex, TableSet};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The maximum number of ranges. Nodes size their routing tables for it.
+const RANGES_MAX: usize = 256;
+
+/// The maximum length of a table's name, in bytes.
+const NAME_BYTES_MAX: usize = 256;
+
+/// The tables of a cluster, and the partitions that store them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schema {
+    /// The number of partitions in each range.
+    partitions: u16,
+    ranges: Vec<IdRange>,
+    /// For each table, the index of its class's first range, and its options.
+    tables: Vec<(usize, TableOptions)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum IdRange {
+    Stored(Class),
+    Virtual {
+        /// The range of the first replica.
+        class: usize,
+        /// The tables that the class can store, by index. Replaying a log depends on their conflict
+        /// rules, so these never change.
+        conflicts: BTreeMap<u8, Conflict>,
+    },
+}
+
+/// The settings of a table apart from its class.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableOptions {
+    /// The table's name in the HTTP API.
+    pub name: Option<String>,
+    /// The rule for concurrent writes to an eventual table.
+    pub conflict: Conflict,
+    /// The default read quorum of an eventual table.
+    pub read: u8,
+    /// The default write quorum of an eventual table.
+    pub write: u8,
+}
+
+/// A virtual partition of eventual tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VirtualPartition {
+    /// The id that requests use.
+    pub id: PartitionId,
+    /// The partitions that store its replicas.
+    pub copies: Vec<PartitionId>,
+    /// The conflict rule of each table that it can store.
+    pub conflicts: [Option<Conflict>; TABLES],
+}
+
+/// The reason why a table that has keys cannot take its new settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SchemaConflict {
+    /// The table's partitions cannot take the new mode, conflict rule or durability.
+    NeedsOtherClass(TableIndex),
+    /// Both tables have keys in the same partitions, and would get different settings.
+    SharesClass(TableIndex, TableIndex),
+}
+
+impl Schema {
+    /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal
+    /// classes share their partitions. The virtual ranges come last.
+    pub fn new(partitions: u16, tables: &[(Class, TableOptions)]) -> Schema {
+        let mut schema = Schema { partitions, ..Schema::default() };
+        for (class, options) in tables {
+            let existing = schema.classes().find(|(_, other)| other == class).map(|(at, _)| at);
+            let index = existing.unwrap_or_else(|| schema.append(*class));
+            schema.tables.push((index, options.clone()));
+        }
+        schema.append_virtual_ranges();
+        schema
+    }
+
+    /// Returns the schema with new definitions of all tables. Table 0 and the `occupied` tables keep
+    /// their partitions. Any other table moves to the class that fits it, which may be new.
+    ///
+    /// # Errors
+    /// When a table must keep its partitions, and they cannot take its settings.
+    pub fn changed(
+        &self,
+        tables: &[(Class, TableOptions)],
+        occupied: TableSet,
+    ) -> Result<Schema, SchemaConflict> {
+        let is_fixed = |table: TableIndex| table.index() == 0 || occupied.contains(table);
+        let is_same = |table: TableIndex| self.definition(table).0 == tables[table.index()].0;
+        let mut order: Vec<TableIndex> = TableIndex::all().collect();
+        order.sort_by_key(|table| (!is_fixed(*table), !is_same(*table)));
+        // The first table that has chosen each class. It determines the class's settings.
+        let (mut next, mut owners) = (self.clone(), BTreeMap::<usize, TableIndex>::new());
+        for table in order {
+            let ((class, options), current) = (&tables[table.index()], self.class_of_table(table));
+            let fits = |index: usize| {
+                let conflicts = self.virtual_range(index).map(|(_, conflicts)| conflicts);
+                next.class(index).is_some_and(|old| old.can_become(*class))
+                    && conflicts.is_none_or(|all| all.get(&table.into()) == Some(&options.conflict))
+            };
+            let rival = |index| owners.get(&index).filter(|one| tables[one.index()].0 != *class);
+            let index = match (is_fixed(table), fits(current), rival(current)) {
+                (_, true, None) => current,
+                (true, false, _) => return Err(SchemaConflict::NeedsOtherClass(table)),
+                (true, true, Some(owner)) => {
+                    return Err(SchemaConflict::SharesClass(*owner, table));
+                }
+                (false, ..) => {
+                    let usable =
+                        (0..next.ranges.len()).filter(|at| fits(*at) && rival(*at).is_none());
+                    let best = usable.min_by_key(|at| !owners.contains_key(at));
+                    best.unwrap_or_else(|| next.append(*class))
+                }
+            };
+            owners.entry(index).or_insert(table);
+            let replicas = next.ranges[index..].iter_mut().zip(class.replica_classes());
+            replicas.for_each(|(range, class)| *range = IdRange::Stored(class));
+            next.tables[table.index()] = (index, options.clone());
+        }
+        next.append_virtual_ranges();
+        Ok(next)
+    }
+
+    /// Appends the stored ranges of a class, and returns the index of the first.
+    fn append(&mut self, class: Class) -> usize {
+        let index = self.ranges.len();
+        self.ranges.extend(class.replica_classes().map(IdRange::Stored));
+        index
+    }
+
+    fn append_virtual_ranges(&mut self) {
+        let lacks_range = |(index, class): &(usize, Class)| {
+            class.mode == Mode::Eventual { copy: 0 } && self.virtual_range(*index).is_none()
+        };
+        for (class, _) in self.classes().filter(lacks_range).collect::<Vec<_>>() {
+            let tables = self.tables_of(class).iter();
+            let conflicts = tables.map(|one| (one.into(), self.options(one).conflict)).collect();
+            self.ranges.push(IdRange::Virtual { class, conflicts });
+        }
+    }
+
+    /// Returns the index and the conflict rules of an eventual class's virtual range.
+    fn virtual_range(&self, of: usize) -> Option<(usize, &BTreeMap<u8, Conflict>)> {
+        self.ranges.iter().enumerate().find_map(|(index, range)| match range {
+            IdRange::Virtual { class, conflicts } if *class == of => Some((index, conflicts)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether the schema is consistent. Check any schema from another process with this.
+    pub fn is_valid(&self) -> bool {
+        let is_valid_range = |(index, range): (usize, &IdRange)| match range {
+            IdRange::Virtual { class, .. } => {
+                self.class(*class).is_some_and(|one| one.mode == Mode::Eventual { copy: 0 })
+                    && self.virtual_range(*class).is_some_and(|(first, _)| first == index)
+            }
+            IdRange::Stored(class @ Class { mode: Mode::Eventual { copy }, .. }) => {
+                let is_complete = |first: usize| {
+                    let mut replicas = (first..).zip(class.replica_classes());
+                    replicas.all(|(at, one)| self.class(at) == Some(one))
+                        && self.virtual_range(first).is_some()
+                };
+                *copy < class.replicas
+                    && class.replicas <= EVENTUAL_REPLICAS_MAX
+                    && index.checked_sub(usize::from(*copy)).is_some_and(is_complete)
+            }
+            IdRange::Stored(class) => REPLICAS.contains(&class.replicas) && class.check().is_ok(),
+        };
+        let is_valid_table = |(table, (index, options)): (u8, &(usize, TableOptions))| {
+            let Some(class) = self.class(*index) else { return false };
+            let rule = self.virtual_range(*index).and_then(|(_, conflicts)| conflicts.get(&table));
+            let quorums = [options.read, options.write];
+            let is_name = |name: &String| {
+                (1..=NAME_BYTES_MAX).contains(&name.len())
+                    && name.bytes().all(|byte| byte.is_ascii_graphic())
+                    && self.tables.iter().filter(|(_, other)| other.name == options.name).count()
+                        == 1
+            };
+            options.name.as_ref().is_none_or(is_name)
+                && (!class.is_eventual()
+                    || rule == Some(&options.conflict)
+                        && quorums.iter().all(|quorum| (1..=class.replicas).contains(quorum)))
+        };
+        self.has_room()
+            && self.tables.len() == TABLES
+            && self.ranges.iter().enumerate().all(is_valid_range)
+            && (0..).zip(&self.tables).all(is_valid_table)
+    }
+
+    /// Returns whether all ranges fit below [`Schema::ids_max`].
+    pub fn has_room(&self) -> bool {
+        (1..=self.ids_max()).contains(&(self.ranges.len() * usize::from(self.partitions)))
+    }
+
+    /// Returns the number of partition ids that this schema and its successors can use.
+    pub fn ids_max(&self) -> usize {
+        (RANGES_MAX * usize::from(self.partitions)).min(PartitionId::FIRST_CLOSED.index())
+    }
+
+    /// Returns whether every partition of `earlier` can keep its keys under this schema.
+    pub fn extends(&self, earlier: &Schema) -> bool {
+        let keeps = |pair: (&IdRange, &IdRange)| match pair {
+            (IdRange::Stored(old), IdRange::Stored(new)) => old.can_become(*new),
+            (old, new) => old == new,
+        };
+        self.partitions == earlier.partitions
+            && self.ranges.len() >= earlier.ranges.len()
+            && earlier.ranges.iter().zip(&self.ranges).all(keeps)
+    }
+
+    /// Sets the number of replicas of each class that [uses Raft](Class::uses_raft), given its index.
+    pub fn set_replicas(&mut self, replicas_of: impl Fn(usize) -> u8) {
+        for (index, range) in self.ranges.iter_mut().enumerate() {
+            if let IdRange::Stored(class) = range
+                && class.uses_raft()
+            {
+                class.replicas = replicas_of(index);
+            }
+        }
+    }
+
+    /// Returns the number of partitions in each range.
+    pub fn partitions(&self) -> u16 {
+        self.partitions
+    }
+
+    /// Returns the number of ranges, including the virtual ones.
+    pub fn range_count(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Returns the number of ranges up to the last stored one.
+    pub fn stored_ranges(&self) -> usize {
+        self.classes().last().map_or(0, |(index, _)| index + 1)
+    }
+
+    /// Returns the class of a range, or `None` if the range is virtual or does not exist.
+    pub fn class(&self, range: usize) -> Option<Class> {
+        match self.ranges.get(range)? {
+            IdRange::Stored(class) => Some(*class),
+            IdRange::Virtual { .. } => None,
+        }
+    }
+
+    /// Returns the stored ranges with their classes. An eventual class appears once per replica.
+    pub fn classes(&self) -> impl Iterator<Item = (usize, Class)> {
+        (0..self.ranges.len()).filter_map(|index| Some((index, self.class(index)?)))
+    }
+
+    /// Returns the range of a partition.
+    pub fn range_of(&self, partition: PartitionId) -> usize {
+        usize::from(partition.0 / self.partitions.max(1))
+    }
+
+    /// Returns the class of a partition, or `None` if the id is virtual or unused.
+    pub fn class_of(&self, partition: PartitionId) -> Option<Class> {
+        self.class(self.range_of(partition))
+    }
+
+    /// Returns the ids of a range.
+    pub fn ids_of(&self, range: usize) -> impl Iterator<Item = PartitionId> + Clone + use<> {
+        let first = range as u16 * self.partitions;
+        (first..first + self.partitions).map(PartitionId)
+    }
+
+    /// Returns the first range of a table's class.
+    pub fn class_of_table(&self, table: TableIndex) -> usize {
+        self.tables[table.index()].0
+    }
+
+    /// Returns the range to which a table's requests are addressed.
+    pub fn addressed_range(&self, table: TableIndex) -> usize {
+        let class = self.class_of_table(table);
+        self.virtual_range(class).map_or(class, |(index, _)| index)
+    }
+
+    /// Returns the tables that a range stores.
+    pub fn tables_of(&self, range: usize) -> TableSet {
+        let first = match self.class(range).map(|class| class.mode) {
+            Some(Mode::Eventual { copy }) => range - usize::from(copy),
+            _ => range,
+        };
+        let tables = TableIndex::all().zip(&self.tables);
+        tables.filter(|(_, (class, _))| *class == first).map(|(table, _)| table).collect()
+    }
+
+    /// Returns a table's options.
+    pub fn options(&self, table: TableIndex) -> &TableOptions {
+        &self.tables[table.index()].1
+    }
+
+    /// Returns a table's class and options.
+    pub fn definition(&self, table: TableIndex) -> (Class, TableOptions) {
+        let class = self.class(self.class_of_table(table)).unwrap_or(Class::IN_MEMORY);
+        (class, self.options(table).clone())
+    }
+
+    /// Returns all partitions that store the same keys as this one, including itself, in order.
+    pub fn copies_of(&self, partition: PartitionId) -> impl Iterator<Item = PartitionId> + use<> {
+        let (before, count) = match self.class_of(partition) {
+            Some(Class { mode: Mode::Eventual { copy }, replicas, .. }) => (copy, replicas),
+            _ => (0, 1),
+        };
+        let (step, first) = (self.partitions, partition.0 - u16::from(before) * self.partitions);
+        (0..u16::from(count)).map(move |copy| PartitionId(first + copy * step))
+    }
+
+    /// Returns the virtual partitions.
+    pub fn virtual_partitions(&self) -> Vec<VirtualPartition> {
+        let mut all = Vec::new();
+        for (index, range) in self.ranges.iter().enumerate() {
+            let IdRange::Virtual { class, conflicts } = range else { continue };
+            let conflicts = std::array::from_fn(|table| conflicts.get(&(table as u8)).copied());
+            all.extend(self.ids_of(index).zip(self.ids_of(*class)).map(|(id, first)| {
+                VirtualPartition { id, copies: self.copies_of(first).collect(), conflicts }
+            }));
+        }
+        all
+    }
+}

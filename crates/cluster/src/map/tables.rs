@@ -1,0 +1,193 @@
+//! Changes of the tables while the cluster serves.
+//!
+//! A table that has keys keeps its partitions, and only their settings change. An empty table can
+//! move to another storage class. No node may write to its old partitions afterwards, so the table is
+//! *closed* first, and rejects all commands until the change ends:
+//!
+//! | Phase | Every node | The phase ends when |
+//! | --- | --- | --- |
+//! | `Closing` | Closes the tables, and syncs each class that will be synced | All members have finished their earlier requests and synced their logs |
+//! | `Verifying` | Counts the keys of the closed tables | All leaders have found none |
+//! | `Opening` | Uses the new schema, and creates its partitions | The tables' partitions have leaders and all their replicas |
+//!
+//! The first two phases need all members, and are abandoned after a timeout. A new partition starts
+//! with one replica, and gains the others through ordinary moves.
+
+use super::controller::PollReport;
+use super::{ClusterMap, policies};
+use crate::placement::Assignment;
+use quorate_base::class::Mode;
+use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_base::schema::Schema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The time in ms after which a phase that needs all members is abandoned.
+const PHASE_MS_MAX: u64 = 15_000;
+
+/// A change of the tables that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableChange {
+    /// The schema after the change.
+    pub next: Schema,
+    /// The tables that move to other partitions.
+    pub closed: Vec<TableIndex>,
+    /// The current step.
+    pub phase: TablePhase,
+    /// The revision that began the phase.
+    pub revision: u64,
+}
+
+/// A step of a [`TableChange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TablePhase {
+    /// The nodes stop using the tables.
+    Closing,
+    /// The leaders check that the tables are empty.
+    Verifying,
+    /// The nodes create the new partitions.
+    Opening,
+}
+
+impl TableChange {
+    pub(super) fn is_valid(&self, map: &ClusterMap) -> bool {
+        let is_client_table = |table: &TableIndex| *table != TableIndex::CATALOG;
+        self.next.is_valid()
+            && self.next.extends(&map.schema)
+            && self.closed.iter().all(is_client_table)
+    }
+}
+
+/// Starts the change to the schema `next`, unless the map has it or is changing to it.
+pub(super) fn begin(
+    map: &mut ClusterMap,
+    next: &Schema,
+    reachable: &BTreeSet<NodeId>,
+) -> Result<(), String> {
+    match &map.table_change {
+        Some(change) if change.next == *next => return Ok(()),
+        Some(_) => return Err("the tables are still changing: wait, and try again".into()),
+        None if map.schema == *next => return Ok(()),
+        None => {}
+    }
+    if !next.has_room() {
+        return Err("no partition ids are left: restore a backup into a new cluster".into());
+    }
+    if !next.is_valid() || !next.extends(&map.schema) {
+        return Err("the tables have changed since the plan was made: try again".into());
+    }
+    let has_moved = |table: &_| next.class_of_table(*table) != map.schema.class_of_table(*table);
+    let closed: Vec<TableIndex> = TableIndex::all().filter(has_moved).collect();
+    if closed.contains(&TableIndex::default()) {
+        return Err("table 0 cannot change its storage class".into());
+    }
+    // A node whose file has no durable table would not open its log, or read this map.
+    if !TableIndex::all().any(|table| next.definition(table).0.is_logged()) {
+        return Err(
+            "the cluster keeps its map in a log: keep one durable table, even if empty".into()
+        );
+    }
+    if let Some(node) = map.members.keys().find(|node| !reachable.contains(node)) {
+        return Err(format!("node {node} is unreachable: start or decommission it first"));
+    }
+    if map.moves.is_paused && !closed.is_empty() {
+        return Err("new partitions need moves: run `admin moves resume` first".into());
+    }
+    check_holders(map, next)?;
+    let (phase, revision) = (TablePhase::Closing, map.revision + 1);
+    map.table_change = Some(TableChange { next: next.clone(), closed, phase, revision });
+    (map.defines_tables, map.table_failure) = (true, None);
+    Ok(())
+}
+
+fn holders(map: &ClusterMap) -> Vec<NodeId> {
+    map.members.values().filter(|member| member.may_hold()).map(|one| one.node.id).collect()
+}
+
+fn check_holders(map: &ClusterMap, next: &Schema) -> Result<(), String> {
+    let nodes = holders(map).len();
+    let mut replicas = TableIndex::all().map(|table| (table, next.definition(table).0.replicas));
+    replicas.find(|(_, count)| usize::from(*count) > nodes).map_or(Ok(()), |(table, count)| {
+        Err(format!("table {table} needs {count} nodes, but {nodes} can hold it: add nodes first"))
+    })
+}
+
+/// Takes the change to its next phase if the reports allow it. `waited_ms` is the age of the phase.
+pub(super) fn advance(
+    map: &mut ClusterMap,
+    reports: &BTreeMap<NodeId, PollReport>,
+    waited_ms: u64,
+) {
+    let Some(change) = map.table_change.take() else { return };
+    let current = || reports.iter().filter(|(_, report)| report.revision >= change.revision);
+    let details = || current().filter_map(|(node, one)| Some((*node, one.details.as_ref()?)));
+    let timed_out =
+        |problem: String| if waited_ms < PHASE_MS_MAX { Ok(None) } else { Err(problem) };
+    let outcome = match change.phase {
+        TablePhase::Closing => {
+            let drained: BTreeSet<NodeId> =
+                details().filter(|(_, one)| one.is_drained).map(|(node, _)| node).collect();
+            match map.members.keys().find(|node| !drained.contains(node)) {
+                Some(node) => timed_out(format!("node {node} is down, or a client keeps it busy")),
+                None => Ok(Some(TablePhase::Verifying)),
+            }
+        }
+        TablePhase::Verifying => {
+            let empty: BTreeSet<&PartitionId> = details().flat_map(|(_, one)| &one.empty).collect();
+            let mut stored = map.placement.iter().filter(|(_, one)| !one.replicas.is_empty());
+            let unchecked = stored.find(|(id, _)| !empty.contains(id) && !change.closed.is_empty());
+            let unchecked = unchecked.map(|(id, _)| id);
+            drop(stored);
+            match (details().find_map(|(_, one)| one.occupied), unchecked) {
+                (Some(table), _) => Err(format!("table {table} has keys")),
+                (None, Some(id)) => timed_out(format!("partition {id} is unavailable")),
+                (None, None) => switch(map, &change.next).map(|()| Some(TablePhase::Opening)),
+            }
+        }
+        TablePhase::Opening => {
+            let led = current().flat_map(|(_, report)| &report.led).map(|led| led.partition);
+            if current().count() == reports.len() && are_ready(map, &change, &led.collect()) {
+                return;
+            }
+            Ok(None)
+        }
+    };
+    match outcome {
+        Ok(None) => map.table_change = Some(change),
+        Ok(Some(phase)) => {
+            map.table_change = Some(TableChange { phase, revision: map.revision, ..change });
+        }
+        Err(problem) => map.table_failure = Some(problem),
+    }
+}
+
+/// Puts the new schema into force, and gives each new partition its first replica.
+fn switch(map: &mut ClusterMap, next: &Schema) -> Result<(), String> {
+    check_holders(map, next)?;
+    let nodes = holders(map);
+    for range in map.classes.len()..next.stored_ranges() {
+        let copy = next.class(range).map(|class| match class.mode {
+            Mode::Eventual { copy } => usize::from(copy),
+            Mode::Strong | Mode::LeaderOnly => 0,
+        });
+        for index in 0..usize::from(next.partitions()) {
+            let node = copy.map(|copy| nodes[(index + copy) % nodes.len()]);
+            let since = node.map(|node| (node, map.revision)).into_iter().collect();
+            let replicas = Vec::from_iter(node);
+            map.placement.assignments.push(Assignment { replicas, since, ..Assignment::default() });
+        }
+    }
+    (map.classes, map.schema) = (policies(next, map.version), next.clone());
+    Ok(())
+}
+
+/// Returns whether all partitions of the closed tables have a leader and enough replicas.
+fn are_ready(map: &ClusterMap, change: &TableChange, led: &BTreeSet<PartitionId>) -> bool {
+    let schema = &map.schema;
+    let firsts =
+        change.closed.iter().flat_map(|table| schema.ids_of(schema.class_of_table(*table)));
+    firsts.flat_map(|id| schema.copies_of(id)).all(|id| {
+        led.contains(&id) && map.placement.replicas(id).len() >= map.class_of(id).replicas.into()
+    })
+}

@@ -1,0 +1,97 @@
+//! Cluster versions, which let nodes of adjacent releases work together.
+//!
+//! A build supports a range of versions. The cluster map holds the *active* version, which limits the
+//! formats that any node writes or sends. `admin upgrade finalize` raises it once all nodes support a
+//! newer one. Until then, each node can return to the previous release.
+//!
+//! | Version | Data format | Additions |
+//! | --- | --- | --- |
+//! | 25 | 10 | The cluster map |
+//! | 26 | 11 | Tables in the map. Writer ids in the logs of eventual tables. Moves of eventual and in-memory partitions. |
+//!
+//! To change a format or the effect of a command:
+//!
+//! 1. Raise [`NEWEST`], unless that has happened since the last release.
+//! 2. Add a constant for the feature. Use the new behaviour only if the active version has reached it.
+//! 3. Accept the new format regardless of the active version, because other nodes may adopt it first.
+
+/// The newest version that this build supports. A new cluster starts with it.
+pub const NEWEST: u32 = 26;
+
+/// The oldest version that this build supports.
+pub const OLDEST: u32 = 25;
+
+/// The version from which tables can change, and all partitions can move.
+pub const FLEXIBLE_TABLES: u32 = 26;
+
+/// The name under which handshakes and join requests list the sender's newest version among its
+/// settings. Version 25 would reject a message with a further field.
+pub const NEWEST_FIELD: &str = "newest version";
+
+/// The versions that a node can use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VersionRange {
+    /// The version that the node uses now. It cannot return to an older one.
+    pub active: u32,
+    /// The newest version that the node's build supports.
+    pub newest: u32,
+}
+
+impl VersionRange {
+    /// Returns the range of a node that has sent this version and these settings.
+    pub fn of(active: u32, settings: &[(String, String)]) -> VersionRange {
+        let newest = settings.iter().find(|(field, _)| field == NEWEST_FIELD);
+        let newest = newest.and_then(|(_, value)| value.parse().ok());
+        VersionRange { active, newest: newest.unwrap_or(active) }
+    }
+
+    /// Checks that a node with this range can work with a node that has `other`.
+    ///
+    /// # Errors
+    /// The problem and its remedy, as the predicate of a sentence about the other node.
+    pub fn check(self, other: VersionRange) -> Result<(), String> {
+        let VersionRange { active, newest } = other;
+        if active < OLDEST {
+            return Err(format!(
+                "uses protocol version {active}, which is older than {OLDEST}: upgrade it one \
+                 release at a time, and run `admin upgrade finalize` after each"
+            ));
+        }
+        if active > self.newest {
+            return Err(format!(
+                "uses protocol version {active}, but this node supports at most {}: run the same \
+                 release on both, or upgrade this node's cluster first",
+                self.newest
+            ));
+        }
+        if newest < self.active {
+            return Err(format!(
+                "supports at most protocol version {newest}, but the upgrade to {} has been \
+                 finalized: run the cluster's release on it",
+                self.active
+            ));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_work_together_if_their_ranges_overlap() {
+        let range = |active, newest| VersionRange { active, newest };
+        let (old, new, finalized) = (range(25, 25), range(25, 26), range(26, 26));
+        for (own, other) in [(new, old), (old, new), (new, finalized), (finalized, new)] {
+            assert_eq!(own.check(other), Ok(()));
+        }
+        for (own, other, remedy) in [
+            (finalized, old, "run the cluster's release"),
+            (new, range(24, 24), "one release at a time"),
+            (finalized, range(27, 28), "upgrade this node's cluster first"),
+        ] {
+            assert!(own.check(other).unwrap_err().contains(remedy));
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The Raft log that an in-memory partition has while it moves to another node.
+//!
+//! The source founds a group on top of its keys. The move then works as for any other partition with
+//! one replica, and the destination discards the log afterwards. To clients and Coordinators, both
+//! steps look like a change of leader.
+
+use super::{LINGER, Partition, ReadyOutput};
+use crate::effect::PartitionEffect;
+use crate::proposals::ProposalPipeline;
+use crate::snapshots::Snapshots;
+use quorate_base::ids::{Now, Term};
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::Group;
+
+impl<M: StateMachine> Partition<M> {
+    /// Continues an in-memory partition as the only voter of a new group. The next ready cycle ends
+    /// the current term.
+    pub(crate) fn open_log(&mut self, group: Group) {
+        self.local.pipeline = Some(Box::new(ProposalPipeline::new(group)));
+    }
+
+    /// Takes a step towards continuing without the log, and returns whether the log is gone. A ready
+    /// cycle must run between two calls.
+    pub(crate) fn close_log(
+        &mut self,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) -> bool {
+        let leads = self.is_led_here();
+        let Some(pipeline) = self.pipeline_mut() else { return true };
+        // Only a leader has certainly applied all entries.
+        pipeline.is_closing |= leads;
+        if leads || !pipeline.is_closing || !pipeline.is_idle() {
+            return false;
+        }
+        let term = Term(pipeline.group().term() + 1);
+        (self.local.pipeline, self.snapshots) = (None, Snapshots::default());
+        self.local.replica.abandon_snapshot();
+        self.local.replica.linger(LINGER);
+        self.become_leader(term, now, effects, turn);
+        true
+    }
+}

@@ -1,0 +1,357 @@
+//! `admin apply`: makes a running cluster match a configuration file.
+//!
+//! The tables change first, because that needs all members. The eviction settings follow, and then
+//! the nodes and the replica counts, whose moves the cluster carries out by itself.
+
+use super::membership::{nodes_in, remaining_moves};
+use super::{Cluster, call, show, unexpected_reply};
+use crate::client::link::Link;
+use indicatif::HumanBytes;
+use quorate_base::class::Class;
+use quorate_base::ids::{TableIndex, TableSet};
+use quorate_base::schema::{Schema, SchemaConflict, TableOptions};
+use quorate_cluster::barrier::FIXED_SETTINGS;
+use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::map::{ClusterMap, MemberState};
+use quorate_config::{Config, Service};
+use quorate_console::health::numbered;
+use quorate_resp::Value;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const RESTORE: &str = "make a backup, and restore it into a new cluster";
+
+/// The options of `admin apply`.
+#[derive(Debug, clap::Args)]
+pub(super) struct ApplyOptions {
+    /// The configuration file; by default the one of --config
+    pub(super) file: Option<PathBuf>,
+    /// Only print the plan
+    #[arg(long)]
+    dry_run: bool,
+    /// Apply the file even if it lowers the number of replicas
+    #[arg(long)]
+    force: bool,
+    /// Delete all keys of this table, so that it can change its storage class
+    #[arg(long, value_name = "TABLE", value_parser = parse_table)]
+    drop: Vec<TableIndex>,
+}
+
+fn parse_table(text: &str) -> Result<TableIndex, String> {
+    let table = text.parse().ok().filter(|index| (1..16).contains(index)).and_then(TableIndex::new);
+    table.ok_or_else(|| "expected a table from 1 to 15".into())
+}
+
+/// Runs the command.
+pub(super) fn run(
+    mut cluster: Cluster,
+    config: &Config,
+    options: &ApplyOptions,
+) -> Result<(), String> {
+    let map = cluster.required_map()?;
+    let config = &config.clone().with_default_partitions(map.partitions_per_class() as u16);
+    check_fixed_settings(&cluster, config, &map)?;
+    // A node of version 25 reports no schema.
+    let map = match map.schema == Schema::default() {
+        true => map.with_configured(config.schema()).ok_or("the file has other tables")?,
+        false => map,
+    };
+    let mut link = cluster.any_link()?;
+    let next = plan_tables(&mut link, &map.schema, config, options)?;
+    let (mut edits, mut lines) = differences(&map, config);
+    let settings = eviction_differences(&mut link, &map.schema, config)?;
+    let dropped = &options.drop;
+    // Repeating a command must not delete the keys that were written since its first run.
+    if let Some(table) =
+        dropped.iter().find(|at| next.definition(**at) == map.schema.definition(**at))
+    {
+        return Err(format!("the file does not change table {table}: remove `--drop {table}`"));
+    }
+    lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
+    lines.extend(describe_tables(&map.schema, &next));
+    lines.extend(settings.iter().map(|(name, value)| format!("set {name} to {value}")));
+    if lines.is_empty() {
+        return show("the cluster matches the file");
+    }
+    show(&lines.join("\n"))?;
+
+    let replicas = |schema: &Schema, range| schema.class(range).map_or(0, |class| class.replicas);
+    let mut ranges = map.schema.classes().map(|(range, _)| range);
+    // The default of `replicas` depends on the number of nodes, so this can happen by accident.
+    let is_lowered = |range| {
+        replicas(&next, range) < replicas(&map.schema, range)
+            && map.schema.ids_of(range).any(|id| map.is_used(id))
+    };
+    if !options.dry_run && !options.force && ranges.any(is_lowered) {
+        return Err("nothing was changed: pass --force to lower the number of replicas".into());
+    }
+    let mut resized = map.schema.clone();
+    resized.set_replicas(|range| replicas(&next, range));
+    // Unless the map defines the tables, each node derives their partitions from this file.
+    let is_implied =
+        map.defines_tables || (config.schema(), config.catalog()) == (&next, map.catalog);
+    if resized == next && is_implied && dropped.is_empty() {
+        let changed =
+            next.classes().filter(|(at, class)| class.replicas != replicas(&map.schema, *at));
+        edits.extend(changed.map(|(range, class)| MapEdit::SetReplicas(range, class.replicas)));
+    } else {
+        let change = [MapEdit::SetSchema(next)];
+        cluster.edit(&change, true)?;
+        if !options.dry_run {
+            if !edits.is_empty() {
+                cluster.edit(&edits, true)?;
+            }
+            dropped.iter().try_for_each(|table| delete_keys(&mut link, *table))?;
+            let revision = cluster.edit(&change, false)?.revision;
+            cluster.wait(revision, |_, map| match &map.table_failure {
+                Some(reason) if !dropped.is_empty() => {
+                    Err(format!("the keys were deleted, but the tables were not changed: {reason}"))
+                }
+                Some(reason) => Err(format!("the tables were not changed: {reason}")),
+                None => Ok(map.table_change.is_none()),
+            })?;
+        }
+    }
+    for (name, value) in settings.iter().filter(|_| !options.dry_run) {
+        expect_success(&mut link, &["CONFIG", "SET", name, value])?;
+    }
+    let result = if edits.is_empty() { None } else { Some(cluster.edit(&edits, options.dry_run)?) };
+    show(&conclusion(result, options.dry_run).join("\n"))
+}
+
+/// Returns the last lines of the output. `map` results from the edits, if there were any.
+fn conclusion(map: Option<ClusterMap>, is_dry_run: bool) -> Vec<String> {
+    let joining: Vec<u16> =
+        map.iter().flat_map(|map| nodes_in(map, MemberState::Joining)).collect();
+    let moves = map.and_then(|mut map| {
+        for member in map.members.values_mut().filter(|one| one.state == MemberState::Joining) {
+            member.state = MemberState::Active;
+        }
+        remaining_moves(&map)
+    });
+    let last = match (is_dry_run, joining.is_empty(), &moves) {
+        (true, ..) => "nothing was changed, because of --dry-run".into(),
+        (false, false, _) => {
+            format!("applied: start {} with this file and --join", numbered("node", joining))
+        }
+        (false, true, Some(_)) => "applied: `admin moves wait` waits for the moves".into(),
+        (false, true, None) => "applied".into(),
+    };
+    moves.into_iter().chain([last]).collect()
+}
+
+/// Refuses a file that differs in a setting which cannot change while the cluster serves.
+fn check_fixed_settings(
+    cluster: &Cluster,
+    config: &Config,
+    map: &ClusterMap,
+) -> Result<(), String> {
+    let status = cluster.nodes.iter().find_map(|node| node.status.as_ref());
+    let running = status.and_then(|status| status["shared_settings"].as_array());
+    for (field, value) in config.shared_settings() {
+        let pair = running.into_iter().flatten().find(|pair| pair[0] == field);
+        let Some(old) = pair.and_then(|pair| pair[1].as_str()).filter(|old| *old != value) else {
+            continue;
+        };
+        let remedy = match field.as_str() {
+            "partitions" => RESTORE,
+            fixed if FIXED_SETTINGS.contains(&fixed) => {
+                "stop all nodes, and start them with this file"
+            }
+            _ if map.has_flexible_tables() => continue,
+            _ if !config.classes().iter().any(|class| class.is_logged()) => {
+                "stop all nodes, and start them with this file"
+            }
+            _ => "upgrade all nodes, and run `admin upgrade finalize` first",
+        };
+        return Err(format!(
+            "{field} cannot change from {old} to {value} while the cluster serves: {remedy}"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the schema for the file's tables. The cluster checks again that the tables which move are
+/// empty.
+fn plan_tables(
+    link: &mut Link,
+    schema: &Schema,
+    config: &Config,
+    options: &ApplyOptions,
+) -> Result<Schema, String> {
+    let wanted: Vec<_> = config.tables().iter().map(|table| table.definition()).collect();
+    if let Ok(next) = schema.changed(&wanted, TableIndex::all().collect()) {
+        return Ok(next);
+    }
+    let mut occupied = TableSet::default();
+    for table in TableIndex::all().filter(|table| !options.drop.contains(table)) {
+        expect_success(link, &["SELECT", &table.to_string()])?;
+        if expect_success(link, &["DBSIZE"])? != Value::Int(0) {
+            occupied.insert(table);
+        }
+    }
+    schema.changed(&wanted, occupied).map_err(|conflict| match conflict {
+        SchemaConflict::NeedsOtherClass(table) if table.index() == 0 => format!(
+            "table 0 can change only its replicas, and between `sync` and `interval`: use another \
+             table, or {RESTORE}"
+        ),
+        SchemaConflict::NeedsOtherClass(table) => format!(
+            "table {table} has keys, so its partitions cannot take these settings: copy the keys to a \
+             new table, pass `--drop {table}` to delete them, or {RESTORE}"
+        ),
+        SchemaConflict::SharesClass(one, other) => format!(
+            "table {other} has keys in the partitions of table {one}, so both need the same replicas \
+             and durability: change both, copy the keys to a new table, or pass `--drop {other}` to \
+             delete them"
+        ),
+    })
+}
+
+/// Describes the changes of the tables, with one line for all tables that change alike.
+fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
+    let fields = |(class, options): (Class, TableOptions)| {
+        let eventual = |value: String| if class.is_eventual() { value } else { "none".into() };
+        [
+            ("name", options.name.unwrap_or_else(|| "none".into())),
+            ("mode", class.mode.name().into()),
+            ("replicas", class.of_keys().replicas.to_string()),
+            ("durability", class.of_keys().durability.name().into()),
+            ("conflict rule", eventual(options.conflict.name().into())),
+            ("read quorum", eventual(options.read.to_string())),
+            ("write quorum", eventual(options.write.to_string())),
+        ]
+    };
+    let mut changes: Vec<((&str, String, String), Vec<u16>)> = Vec::new();
+    for table in TableIndex::all() {
+        let pairs = fields(old.definition(table)).into_iter().zip(fields(new.definition(table)));
+        for ((field, was), (_, now)) in pairs.filter(|(was, now)| was != now) {
+            let (change, index) = ((field, was, now), table.index() as u16);
+            match changes.iter_mut().find(|(other, _)| *other == change) {
+                Some((_, tables)) => tables.push(index),
+                None => changes.push((change, vec![index])),
+            }
+        }
+    }
+    let line = |((field, was, now), tables)| {
+        format!("change the {field} of {} from {was} to {now}", numbered("table", tables))
+    };
+    changes.into_iter().map(line).collect()
+}
+
+/// Returns the memory budgets and eviction policies of tables that differ from the running ones, as
+/// `CONFIG` settings.
+fn eviction_differences(
+    link: &mut Link,
+    schema: &Schema,
+    config: &Config,
+) -> Result<Vec<(String, String)>, String> {
+    let mut get = |name: &str| match expect_success(link, &["CONFIG", "GET", name])? {
+        Value::Array(pair) => match &pair[..] {
+            [_, Value::Bulk(value)] => Ok(String::from_utf8_lossy(value).into_owned()),
+            _ => Err(format!("the node has no setting {name}")),
+        },
+        other => Err(unexpected_reply(&other)),
+    };
+    let (total, mut differences) = (get("maxmemory")?.parse().unwrap_or(0), Vec::new());
+    for table in config.tables() {
+        let [budget, eviction] =
+            ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
+        if get(&budget)? != table.memory.bytes(total).to_string() {
+            differences.push((budget, table.memory.to_string()));
+        }
+        let (policy, running) =
+            (table.eviction.map_or("default", |policy| policy.name()), get(&eviction)?);
+        // An eventual table reports `noeviction`, which hides any policy that it had before.
+        let (class, _) = schema.definition(table.index);
+        if (class.is_eventual() || running != policy) && !table.class.is_eventual() {
+            differences.push((eviction, policy.to_owned()));
+        }
+    }
+    Ok(differences)
+}
+
+/// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.
+fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), String> {
+    expect_success(link, &["SELECT", &table.to_string()])?;
+    if expect_success(link, &["FLUSHDB"]).is_ok() {
+        return Ok(());
+    }
+    let mut cursor = "0".to_owned();
+    loop {
+        let reply = expect_success(link, &["SCAN", &cursor, "COUNT", "1000"])?;
+        let Value::Array(parts) = &reply else { return Err(unexpected_reply(&reply)) };
+        let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else {
+            return Err(unexpected_reply(&reply));
+        };
+        for key in keys {
+            let Value::Bulk(key) = key else { continue };
+            let reply = link.send(&[b"DEL".into(), key.clone()]).and_then(|()| link.receive());
+            if let error @ Value::Error(_) = reply.map_err(|error| error.to_string())? {
+                return Err(format!("DEL: {}", unexpected_reply(&error)));
+            }
+        }
+        cursor = String::from_utf8_lossy(next).into_owned();
+        if cursor == "0" {
+            return Ok(());
+        }
+    }
+}
+
+fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, String> {
+    match call(link, args)? {
+        error @ Value::Error(_) => Err(format!("{}: {}", args.join(" "), unexpected_reply(&error))),
+        reply => Ok(reply),
+    }
+}
+
+/// Returns the edits that make the nodes and the move settings of a map match a configuration, and a description of each difference.
+fn differences(map: &ClusterMap, config: &Config) -> (Vec<MapEdit>, Vec<String>) {
+    let (mut edits, mut lines) = (Vec::new(), Vec::new());
+    let mut add = |edit: Option<MapEdit>, line: String| {
+        edits.extend(edit);
+        lines.push(line);
+    };
+    for node in config.nodes() {
+        let id = node.id;
+        let Some(member) = map.members.get(&id) else {
+            add(
+                Some(MapEdit::Join(node.clone())),
+                format!("add node {id} at {}", node.address(Service::Peer)),
+            );
+            continue;
+        };
+        if member.state == MemberState::Leaving {
+            add(
+                Some(MapEdit::Undrain(id)),
+                format!("keep node {id}, which is being decommissioned"),
+            );
+        }
+        if member.node.zone != node.zone {
+            let zone = node.zone.as_deref().unwrap_or("none");
+            add(
+                Some(MapEdit::SetZone(id, node.zone.clone())),
+                format!("set the zone of node {id} to {zone}"),
+            );
+        }
+        if !member.node.has_addresses_of(node) {
+            add(
+                None,
+                format!("node {id} has other addresses: restart it with this file to change them"),
+            );
+        }
+    }
+    for (id, member) in map.members.iter().filter(|(id, _)| config.node(**id).is_none()) {
+        if member.state != MemberState::Leaving {
+            add(Some(MapEdit::Decommission(*id)), format!("decommission node {id}"));
+        }
+    }
+    let (rate, rebuild_after) = (config.moves.rate, config.moves.rebuild_after);
+    if rate != map.moves.rate {
+        add(Some(MapEdit::SetRate(rate)), format!("set moves.rate to {}/s", HumanBytes(rate)));
+    }
+    if rebuild_after != Duration::from_millis(map.moves.rebuild_after_ms) {
+        let edit = MapEdit::SetRebuildAfter(rebuild_after.as_millis() as u64);
+        add(Some(edit), format!("set moves.rebuild_after to {} s", rebuild_after.as_secs()));
+    }
+    (edits, lines)
+}

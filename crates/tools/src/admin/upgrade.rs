@@ -1,0 +1,73 @@
+//! `admin upgrade`: shows the versions of a cluster and of its nodes, and finalizes an upgrade.
+
+use super::{Cluster, Node, show};
+use clap::Subcommand;
+use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::version::OLDEST;
+use quorate_console::health::numbered;
+
+/// The subcommands of `admin upgrade`.
+#[derive(Debug, Subcommand)]
+pub(super) enum UpgradeCommand {
+    /// Show the cluster's active version, and the release of each node
+    Status,
+    /// Activate the newest version; no node can return to the previous release afterwards
+    Finalize,
+}
+
+/// Returns the newest version that a node supports, unless it is down.
+fn newest(node: &Node) -> Option<u32> {
+    // Version 25 does not report the field.
+    Some(node.status.as_ref()?["newest_version"].as_u64().map_or(OLDEST, |version| version as u32))
+}
+
+/// Returns a line on the upgrade in progress, if any node supports more than the active version.
+pub(super) fn summary(cluster: &Cluster) -> Option<String> {
+    let (map, target) = (cluster.map()?, cluster.nodes.iter().filter_map(newest).max()?);
+    let behind = cluster.nodes.iter().filter(|node| newest(node) != Some(target));
+    let behind: Vec<u16> = behind.map(|node| node.id).collect();
+    // A cluster without a durable table stores no version. Version 25 reports no schema.
+    let has_map =
+        map.schema.range_count() == 0 || map.schema.classes().any(|(_, class)| class.is_logged());
+    (target > map.version && has_map).then(|| match behind.is_empty() {
+        true => {
+            format!("All nodes support version {target}: `admin upgrade finalize` activates it.")
+        }
+        false => format!("The upgrade to version {target} waits for {}.", numbered("node", behind)),
+    })
+}
+
+/// Runs the command.
+pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), String> {
+    let active = cluster.required_map()?.version;
+    if matches!(command, UpgradeCommand::Status) {
+        let describe = |node: &Node| match (&node.status, newest(node)) {
+            (Some(status), Some(newest)) => {
+                let release = status["version"].as_str().unwrap_or_default();
+                format!("node {}: release {release}, supports version {newest}", node.id)
+            }
+            _ => format!("node {}: unreachable", node.id),
+        };
+        let mut lines = vec![format!("The active version is {active}.")];
+        lines.extend(cluster.nodes.iter().map(describe).chain(summary(&cluster)));
+        return show(&lines.join("\n"));
+    }
+    let target = cluster.nodes.iter().filter_map(newest).max().unwrap_or(active);
+    if target <= active {
+        return show(&format!(
+            "version {active} is already active, and no node supports a newer one"
+        ));
+    }
+    // An older node would not understand the request.
+    if let Some(old) =
+        cluster.nodes.iter().find(|node| newest(node).is_some_and(|one| one < target))
+    {
+        return Err(format!("node {} does not support version {target}: upgrade it", old.id));
+    }
+    let revision = cluster.edit(&[MapEdit::Finalize(target)], false)?.revision;
+    cluster.wait(revision, |cluster, _| {
+        let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
+        Ok(statuses.all(|status| status["map"]["version"] == target))
+    })?;
+    show(&format!("version {target} is active: nodes can no longer return to the previous release"))
+}
