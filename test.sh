@@ -2,7 +2,7 @@
 # Runs the tests. CONTRIBUTING.md describes each suite.
 #
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
-#   ./test.sh all          also the seven suites below
+#   ./test.sh all          also the eight suites below
 #   ./test.sh redis        compares replies with Redis 8 and Valkey 9; needs .ci/install
 #   ./test.sh clients      redis-py, two browsers and Prometheus; needs Python 3.11 with venv,
 #                          Chromium, prometheus and promtool
@@ -12,6 +12,7 @@
 #                          redis-server, redis-cli and curl
 #   ./test.sh kubernetes   the Helm chart, in network namespaces; needs Python 3.11 with venv, helm
 #                          and curl
+#   ./test.sh upgrade      a rolling upgrade from the previous cluster version; needs the git history
 #   ./test.sh simulation   whole clusters in simulated time, under faults; needs Python 3.11 and git
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
@@ -42,7 +43,7 @@ redis() {
     step "comparison with redis-server and redis-cli"
     require redis-server redis-server-8 valkey-server redis-cli script
     binary_test --test differential
-    binary_test --test cluster -- --ignored
+    binary_test --test cluster -- --ignored --skip upgrade::
 }
 
 clients() {
@@ -69,6 +70,32 @@ kubernetes() {
     step "the Helm chart"
     require helm curl ip
     python_tests kubernetes
+}
+
+# The previous build is that of the last commit before the newest version was raised. Set
+# QUORATE_PREVIOUS to use a released binary instead.
+upgrade() {
+    step "rolling upgrade from the previous cluster version"
+    if [[ -z ${QUORATE_PREVIOUS:-} ]]; then
+        require git
+        local file=crates/cluster/src/version.rs raised dir
+        raised=$(git log --max-count=1 --format=%H -S"$(grep 'const NEWEST:' $file)" -- $file)
+        if ! git rev-parse --quiet --verify "$raised^" >/dev/null; then
+            echo "test.sh: the previous version is not in this clone: run git fetch --unshallow" >&2
+            exit 1
+        fi
+        dir=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous/$raised")
+        if [[ ! -x $dir/quorate ]]; then
+            mkdir -p "$dir/source"
+            git archive "$raised^" | tar -x -C "$dir/source"
+            cargo build --locked --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir/source/target" \
+                --config profile.dev.debug=false --config profile.dev.incremental=false
+            mv "$dir/source/target/debug/quorate" "$dir/quorate"
+            rm -rf "$dir/source"
+        fi
+        export QUORATE_PREVIOUS=$dir/quorate
+    fi
+    binary_test --test cluster -- --ignored upgrade::
 }
 
 # The first seed is derived from the sources. Every change therefore gets new seeds, and a failure in
@@ -119,7 +146,7 @@ python_tests() {
 }
 
 case ${1:-rust} in
-    rust | redis | clients | frameworks | examples | kubernetes | simulation | memory) "${1:-rust}" ;;
+    rust | redis | clients | frameworks | examples | kubernetes | upgrade | simulation | memory) "${1:-rust}" ;;
     all)
         rust
         redis
@@ -127,11 +154,12 @@ case ${1:-rust} in
         frameworks
         examples
         kubernetes
+        upgrade
         simulation
         memory
         ;;
     *)
-        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|simulation|memory]" >&2
+        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|upgrade|simulation|memory]" >&2
         exit 2
         ;;
 esac

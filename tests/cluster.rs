@@ -120,12 +120,16 @@ mod stalls;
 mod standalone;
 #[path = "cluster/survival.rs"]
 mod survival;
+#[path = "cluster/tables.rs"]
+mod tables;
 #[path = "cluster/tools.rs"]
 mod tools;
 #[path = "cluster/tracking.rs"]
 mod tracking;
 #[path = "cluster/transactions.rs"]
 mod transactions;
+#[path = "cluster/upgrade.rs"]
+mod upgrade;
 #[path = "cluster/wire.rs"]
 mod wire;
 #[path = "cluster/workload.rs"]

@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The time within which all moves must finish.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 const KEYS: usize = 600;
 
 /// Returns the configuration with the given nodes, and `more` appended.
-fn yaml_of(cluster: &Cluster, nodes: &[u16], more: &str) -> String {
+pub fn yaml_of(cluster: &Cluster, nodes: &[u16], more: &str) -> String {
     let is_listed = |line: &&str| {
         !line.starts_with("  - { id: ")
             || nodes.iter().any(|id| line.contains(&format!("id: {id},")))
@@ -33,21 +33,21 @@ fn spawn_joining(cluster: &mut Cluster, id: u16, through: u16, more: &str) {
     cluster.spawn_customised(id, |command| _ = command.args(["--join", &address]));
 }
 
-fn join(cluster: &mut Cluster, through: u16, more: &str) -> u16 {
+pub fn join(cluster: &mut Cluster, through: u16, more: &str) -> u16 {
     let id = cluster.add_ports();
     spawn_joining(cluster, id, through, more);
     cluster.wait_ready(id);
     id
 }
 
-fn map(cluster: &Cluster, id: u16) -> Json {
+pub fn map(cluster: &Cluster, id: u16) -> Json {
     eventually("the node reports its map", TIMEOUT, || {
         Some(cluster.status(id)?.get("map")?.clone())
     })
 }
 
 /// Returns the partitions of which a node has a replica, according to the node itself.
-fn held(cluster: &Cluster, id: u16) -> Option<BTreeSet<u64>> {
+pub fn held(cluster: &Cluster, id: u16) -> Option<BTreeSet<u64>> {
     Some(
         cluster.status(id)?["replicas"]
             .as_array()?
@@ -59,7 +59,7 @@ fn held(cluster: &Cluster, id: u16) -> Option<BTreeSet<u64>> {
 
 /// Waits until the nodes are the only members, no move is in progress, and their numbers of replicas
 /// differ by at most one and add up to `replicas`.
-fn wait_balanced(cluster: &Cluster, nodes: &[u16], replicas: usize) {
+pub fn wait_balanced(cluster: &Cluster, nodes: &[u16], replicas: usize) {
     eventually("the replicas are balanced", SETTLE_TIMEOUT, || {
         let map = &cluster.status(nodes[0])?["map"];
         let is_moving = map["placement"].as_array()?.iter().any(|one| one["moving"].is_object());
@@ -72,12 +72,19 @@ fn wait_balanced(cluster: &Cluster, nodes: &[u16], replicas: usize) {
     });
 }
 
-fn fill(client: &mut Client) {
+/// Connects to a node, and selects a table.
+pub fn on_table(cluster: &Cluster, id: u16, table: u8) -> Client {
+    let mut client = cluster.connect(id);
+    assert_eq!(client.call(&format!("SELECT {table}")), "OK");
+    client
+}
+
+pub fn fill(client: &mut Client) {
     let writes: Vec<String> = (0..KEYS).map(|key| format!("SET key:{key} {key}")).collect();
     assert!(client.pipeline(&writes).iter().all(|reply| reply == "OK"));
 }
 
-fn assert_filled(client: &mut Client) {
+pub fn assert_filled(client: &mut Client) {
     let keys: Vec<String> = (0..KEYS).map(|key| format!("key:{key}")).collect();
     let expected: Vec<_> = (0..KEYS).map(|key| Some(key.to_string())).collect();
     assert_eq!(eventually("the keys can be read", TIMEOUT, || client.mget(&keys).ok()), expected);
@@ -98,7 +105,7 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
 }
 
 /// Runs writes, transactions, scripts and scans until `stop` is set. Any error fails the test.
-fn work_without_errors(mut client: Client, name: &str, stop: &AtomicBool) {
+pub fn work_without_errors(mut client: Client, name: &str, stop: &AtomicBool) {
     let script = "redis.call('INCR',KEYS[1])return(redis.call('INCR',KEYS[2]))";
     for round in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let (one, other) = (format!("{name}:{}", round % 7), format!("{name}:x{}", round % 5));
@@ -354,32 +361,99 @@ fn join_needs_the_secret_and_the_same_tables() {
     cluster.wait_log(id, &["installed snapshot"]);
 }
 
-#[test]
-fn eventual_and_in_memory_tables_stay_in_place_and_block_a_decommission() {
-    let tables = "tables:
+/// An in-memory table, two eventual tables whose writes reach all replicas, and an unreplicated one.
+pub const MIXED_TABLES: &str = "tables:
   - { index: 1, replicas: 1, durability: none }
-  - { index: 2, mode: eventual, replicas: 3 }
+  - { index: 2, mode: eventual, replicas: 2, write: 2, conflict: merge }
   - { index: 3, replicas: 1 }
+  - { index: 4, mode: eventual, replicas: 2, write: 2, conflict: merge, durability: none }
 ";
-    let mut cluster = Cluster::start_with(tables);
-    let on_table = |cluster: &Cluster, id, table: u8| {
-        let mut client = cluster.connect(id);
-        assert_eq!(client.call(&format!("SELECT {table}")), "OK");
-        client
-    };
-    (0..=3).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
-    join(&mut cluster, 1, tables);
-    admin_ok(&cluster, &["moves", "wait"]);
-    // A quarter of the replicas of tables 0 and 3.
-    assert_eq!(held(&cluster, 4).unwrap().len(), 9 + 3);
-    [0, 1, 3].into_iter().for_each(|table| assert_filled(&mut on_table(&cluster, 4, table)));
-    eventually("the eventual table is readable", TIMEOUT, || {
-        (on_table(&cluster, 4, 2).call("GET key:7") == "\"7\"").then_some(())
+
+/// Counts, and writes and deletes keys in an eventual table until `stop` is set. Any error fails the
+/// test.
+fn count_without_errors(mut client: Client, stop: &AtomicBool) {
+    for round in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        for key in (0..8).map(|key| format!("counter:{key}")) {
+            assert_eq!(client.call(&format!("INCR {key}")), round.to_string());
+        }
+        assert_eq!(client.call(&format!("SET short:{round} 1")), "OK");
+        assert_eq!(client.call(&format!("DEL short:{round}")), "1");
+    }
+}
+
+#[test]
+fn eventual_and_in_memory_tables_move_without_errors() {
+    let mut cluster = Cluster::start_with(MIXED_TABLES);
+    (1..=4).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let (_stop, stop) = (StopOnDrop(&stop), &stop);
+        let [in_memory, merged, unlogged] = [1, 2, 4].map(|table| on_table(&cluster, 3, table));
+        scope.spawn(move || work_without_errors(in_memory, "work", stop));
+        scope.spawn(move || count_without_errors(merged, stop));
+        scope.spawn(move || count_without_errors(unlogged, stop));
+        join(&mut cluster, 1, MIXED_TABLES);
+        wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 72);
+        join(&mut cluster, 1, MIXED_TABLES);
+        admin_ok(&cluster, &["decommission", "1", "2"]);
+        wait_balanced(&cluster, &[3, 4, 5], 36 + 72);
     });
+    (1..=4).for_each(|table| assert_filled(&mut on_table(&cluster, 5, table)));
+    wait_for_tombstones(&cluster, &[3, 4, 5], 2 * (KEYS as u64 + 8));
+    admin_ok(&cluster, &["status", "--verify"]);
+    // The logs of the moves are gone, so a restart loses the node's share of the in-memory table.
+    cluster.kill(4);
+    cluster.spawn(4);
+    eventually("node 4 serves again", TIMEOUT, || {
+        let keys = on_table(&cluster, 3, 1).call("DBSIZE").parse::<usize>().ok()?;
+        assert!((1..KEYS).contains(&keys), "{keys}");
+        Some(())
+    });
+    assert_filled(&mut on_table(&cluster, 3, 2));
+}
+
+/// Waits until the eventual tables of `MIXED_TABLES` store two records per key, and no tombstone.
+fn wait_for_tombstones(cluster: &Cluster, nodes: &[u16], keys: u64) {
+    let is_eventual = |one: &&Json| matches!(one["id"].as_u64(), Some(24..48 | 60..));
+    let records = |id: &u16| -> Option<u64> {
+        let status = cluster.status(*id)?;
+        status["replicas"]
+            .as_array()?
+            .iter()
+            .filter(is_eventual)
+            .map(|one| one["items"].as_u64())
+            .sum()
+    };
+    eventually("the tombstones are collected", SETTLE_TIMEOUT, || {
+        (nodes.iter().map(records).sum::<Option<u64>>()? == 2 * keys).then_some(())
+    });
+}
+
+#[test]
+fn dead_node_with_sole_replicas_is_decommissioned_only_with_force() {
+    let mut cluster = Cluster::start_with(MIXED_TABLES);
+    (0..=4).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
+    join(&mut cluster, 1, MIXED_TABLES);
+    wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 72);
+    cluster.kill(1);
+    (2..=4).for_each(|id| _ = cluster.wait_log(id, &["lost node 1"]));
     let (code, _, error) = admin(&cluster, &["decommission", "1"]);
-    assert!(code == Some(1) && error.contains("eventual or in-memory table"), "{error}");
-    admin_ok(&cluster, &["decommission", "4"]);
-    [0, 1, 3].into_iter().for_each(|table| assert_filled(&mut on_table(&cluster, 2, table)));
+    assert!(code == Some(1) && error.contains("pass --force to discard"), "{error}");
+    admin_ok(&cluster, &["decommission", "1", "--force"]);
+    wait_balanced(&cluster, &[2, 3, 4], 36 + 72);
+    for table in [1, 3] {
+        let mut client = on_table(&cluster, 2, table);
+        assert!((1..KEYS).contains(&client.call("DBSIZE").parse().unwrap()));
+        fill(&mut client);
+    }
+    for table in [2, 4] {
+        let mut client = on_table(&cluster, 2, table);
+        eventually("the eventual table is refilled", TIMEOUT, || {
+            (client.call("DBSIZE") == KEYS.to_string()).then_some(())
+        });
+        (0..KEYS).for_each(|key| _ = client.call(&format!("DEL key:{key}")));
+    }
+    wait_for_tombstones(&cluster, &[2, 3, 4], 0);
 }
 
 #[test]
@@ -398,12 +472,7 @@ fn node_refuses_to_start_without_the_map_that_its_replicas_follow() {
 fn node_with_an_empty_disk_and_an_old_map_does_not_found_a_moved_partition_again() {
     let tables = "tables: [{ index: 1, replicas: 1 }]\n";
     let mut cluster = Cluster::start_with(tables);
-    let on_table = |cluster: &Cluster, id| {
-        let mut client = cluster.connect(id);
-        assert_eq!(client.call("SELECT 1"), "OK");
-        client
-    };
-    fill(&mut on_table(&cluster, 1));
+    fill(&mut on_table(&cluster, 1, 1));
     let before = held(&cluster, 1).unwrap();
     cluster.kill(3);
     let new = cluster.add_ports();
@@ -420,7 +489,7 @@ fn node_with_an_empty_disk_and_an_old_map_does_not_found_a_moved_partition_again
     assert!(!held(&cluster, 1).unwrap().contains(&moved));
     [2, 4].into_iter().for_each(|id| cluster.spawn(id));
     eventually("all partitions serve again", SETTLE_TIMEOUT, || {
-        on_table(&cluster, 2).call("DBSIZE").parse::<usize>().ok().filter(|keys| *keys > 0)
+        on_table(&cluster, 2, 1).call("DBSIZE").parse::<usize>().ok().filter(|keys| *keys > 0)
     });
 }
 

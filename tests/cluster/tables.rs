@@ -1,0 +1,231 @@
+//! Tables that are added, changed and dropped with `admin apply` while the cluster serves.
+
+use crate::harness::{Cluster, StopOnDrop, TIMEOUT, eventually, http};
+use crate::membership::{
+    MIXED_TABLES, assert_filled, fill, join, map, on_table, work_without_errors, yaml_of,
+};
+use crate::operations::{admin, admin_ok};
+use quorate_base::class::Class;
+use quorate_base::ids::{TableIndex, TableSet};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::edit::MapEdit;
+use std::sync::atomic::AtomicBool;
+
+fn write_tables(cluster: &Cluster, tables: &str) {
+    cluster.write("cluster.yaml", &yaml_of(cluster, &[1, 2, 3], tables));
+}
+
+fn assert_refused(cluster: &Cluster, reason: &str) {
+    let (code, _, error) = admin(cluster, &["apply"]);
+    assert!(code == Some(1) && error.contains(reason), "{error}");
+}
+
+#[test]
+fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
+    let cluster = Cluster::start();
+    fill(&mut cluster.connect(1));
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let (_stop, stop, client) = (StopOnDrop(&stop), &stop, cluster.connect(2));
+        scope.spawn(move || work_without_errors(client, "work", stop));
+        let more = "  - { index: 5, name: fast, durability: interval, eviction: allkeys-lru, memory: 10% }\n";
+        write_tables(&cluster, &format!("{MIXED_TABLES}{more}"));
+        let plan = admin_ok(&cluster, &["apply", "--dry-run"]);
+        assert!(plan.contains("change the mode of tables 2, 4 from strong to eventual"), "{plan}");
+        assert_eq!(map(&cluster, 1)["revision"], 1);
+        admin_ok(&cluster, &["apply"]);
+        assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
+        // Table 5 has all its replicas before it accepts a write.
+        assert_eq!(
+            map(&cluster, 1)["placement"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|one| one["replicas"][2].is_u64())
+                .count(),
+            24
+        );
+        for table in 1..=5 {
+            eventually("all nodes have opened the table", TIMEOUT, || {
+                (1..=3).all(|id| on_table(&cluster, id, table).call("DBSIZE") == "0").then_some(())
+            });
+            fill(&mut on_table(&cluster, 1, table));
+            assert_filled(&mut on_table(&cluster, 3, table));
+        }
+        assert!(on_table(&cluster, 2, 4).call("RPUSH list a").contains("eventual tables"));
+        assert_eq!(
+            http(cluster.ports(2).http, "/tables/fast/keys/key:7").unwrap(),
+            (200, "7".into())
+        );
+        assert!(cluster.connect(3).call("CONFIG GET maxmemory-policy.5").contains("allkeys-lru"));
+        admin_ok(&cluster, &["status", "--verify"]);
+
+        write_tables(&cluster, "tables: [{ index: 3, replicas: 1 }]\n");
+        assert_refused(&cluster, "pass `--drop 1`");
+        admin_ok(&cluster, &["apply", "--drop", "1", "--drop", "2", "--drop", "4", "--drop", "5"]);
+    });
+    assert_eq!(on_table(&cluster, 1, 2).call("RPUSH key:1 a"), "1");
+    assert_filled(&mut on_table(&cluster, 2, 3));
+    admin_ok(&cluster, &["status", "--verify"]);
+}
+
+#[test]
+fn changed_tables_outlive_restarts_lost_disks_and_old_files() {
+    let mut cluster = Cluster::start();
+    write_tables(&cluster, MIXED_TABLES);
+    admin_ok(&cluster, &["apply"]);
+    fill(&mut on_table(&cluster, 1, 2));
+    cluster.write("node-1.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    for id in 1..=3 {
+        cluster.kill(id);
+    }
+    cluster.start_all();
+    cluster.wait_log(1, &["other tables than the cluster map"]);
+    assert_filled(&mut on_table(&cluster, 1, 2));
+
+    // The file's tables imply other partition ids than the cluster has given them.
+    cluster.kill(2);
+    std::fs::remove_dir_all(cluster.data(2)).unwrap();
+    cluster.write(
+        "node-2.yaml",
+        &yaml_of(&cluster, &[1, 2, 3], "tables: [{ index: 1, mode: eventual }]\n"),
+    );
+    cluster.spawn(2);
+    assert!(!cluster.process(2).wait().success());
+    cluster.wait_log(2, &["has changed its tables", "restart this node"]);
+    cluster.kill(2);
+    cluster.spawn(2);
+    let new = join(&mut cluster, 1, "");
+    admin_ok(&cluster, &["moves", "wait"]);
+    eventually("the eventual table is complete", TIMEOUT, || {
+        (on_table(&cluster, new, 2).call("DBSIZE") == "600").then_some(())
+    });
+}
+
+#[test]
+fn table_with_keys_changes_its_settings_but_not_its_partitions() {
+    let cluster = Cluster::start_with("tables: [{ index: 1, replicas: 1 }]\n");
+    (0..=2).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
+    write_tables(
+        &cluster,
+        "tables: [{ index: 1, replicas: 1 }, { index: 2, durability: interval }]\n",
+    );
+    assert_refused(&cluster, "table 2 has keys in the partitions of table 0");
+    write_tables(&cluster, "tables: [{ index: 1, replicas: 1, durability: none }]\n");
+    assert_refused(&cluster, "table 1 has keys, so its partitions cannot take these settings");
+
+    let text = yaml_of(&cluster, &[1, 2, 3], "tables: [{ index: 1, durability: sync }]\n");
+    cluster.write("cluster.yaml", &text.replacen("durability: sync", "durability: interval", 1));
+    admin_ok(&cluster, &["apply"]);
+    admin_ok(&cluster, &["moves", "wait"]);
+    let status = cluster.status(2).unwrap();
+    assert_eq!(status["map"]["placement"].as_array().unwrap().len(), 24);
+    eventually("the classes have their new settings", TIMEOUT, || {
+        let classes = &cluster.status(2)?["tables"];
+        (classes[0]["durability"] == "interval" && classes[1]["replicas"] == 3).then_some(())
+    });
+    assert!(cluster.connect(3).call("CONFIG GET appendfsync").contains("everysec"));
+    (0..=2).for_each(|table| assert_filled(&mut on_table(&cluster, 3, table)));
+}
+
+#[test]
+fn cluster_abandons_the_change_of_a_table_that_has_received_a_key() {
+    let cluster = Cluster::start();
+    let schema = ClusterMap::parse(map(&cluster, 1).to_string().as_bytes()).unwrap().schema;
+    let mut tables: Vec<_> = TableIndex::all().map(|table| schema.definition(table)).collect();
+    tables[1].0 = Class::IN_MEMORY;
+    let edit = MapEdit::SetSchema(schema.changed(&tables, TableSet::default()).unwrap());
+    let (mut client, mut blocked, mut other) =
+        (on_table(&cluster, 2, 1), on_table(&cluster, 3, 1), cluster.connect(3));
+    assert_eq!(client.call("SET late 1"), "OK");
+    blocked.send(&["BLPOP", "queue", "0"]);
+    other.send(&["BLPOP", "queue", "0"]);
+    eventually("both clients are blocked", TIMEOUT, || {
+        cluster.connect(3).call("INFO clients").contains("blocked_clients:2").then_some(())
+    });
+    let edits = serde_json::to_string(&[edit]).unwrap();
+    cluster.connect(1).query(&["CLUSTER", "RECONFIGURE", &edits]).unwrap();
+    cluster.wait_log(2, &["the tables were not changed: table 1 has keys"]);
+    eventually("the table is open", TIMEOUT, || (client.call("GET late") == "\"1\"").then_some(()));
+    assert!(blocked.query(&["PING"]).is_err());
+    assert_eq!(cluster.connect(1).call("RPUSH queue job"), "1");
+    assert!(other.next(TIMEOUT).unwrap().contains("job"));
+}
+
+#[test]
+fn file_without_a_partition_count_keeps_that_of_the_data() {
+    let mut cluster = Cluster::new(1);
+    let text = yaml_of(&cluster, &[1], "");
+    for expected in [12, 60] {
+        if expected == 12 {
+            cluster.start_all();
+            cluster.kill(1);
+        }
+        cluster.write("cluster.yaml", &text.replace("partitions: 12\n", ""));
+        cluster.start_all();
+        assert_eq!(cluster.status(1).unwrap()["partitions"], expected);
+        assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
+        cluster.kill(1);
+        std::fs::remove_dir_all(cluster.data(1)).unwrap();
+    }
+}
+
+#[test]
+fn change_of_class_aborts_its_watchers_and_ignores_monitors() {
+    let cluster = Cluster::start();
+    let (mut watcher, mut other, mut monitor) =
+        (on_table(&cluster, 2, 5), cluster.connect(2), cluster.connect(3));
+    assert_eq!(monitor.call("MONITOR"), "OK");
+    assert_eq!([watcher.call("WATCH lock"), other.call("WATCH lock")], ["OK", "OK"]);
+    write_tables(&cluster, "tables: [{ index: 5, durability: interval }]\n");
+    admin_ok(&cluster, &["apply"]);
+    eventually("the table is open", TIMEOUT, || {
+        (on_table(&cluster, 2, 5).call("SET lock first NX") == "OK").then_some(())
+    });
+    let exec = |client: &mut crate::harness::Client| {
+        assert_eq!([client.call("MULTI"), client.call("SET lock second")], ["OK", "QUEUED"]);
+        client.call("EXEC").contains("OK")
+    };
+    assert!(!exec(&mut watcher) && exec(&mut other));
+    assert_eq!(watcher.call("WATCH lock"), "OK");
+    assert!(exec(&mut watcher));
+}
+
+#[test]
+fn drop_deletes_the_keys_of_a_table_that_keeps_its_partitions() {
+    let cluster = Cluster::start_with("tables: [{ index: 1, replicas: 1 }]\n");
+    fill(&mut on_table(&cluster, 1, 1));
+    write_tables(&cluster, "");
+    admin_ok(&cluster, &["apply", "--drop", "1"]);
+    eventually("the table is open and empty", TIMEOUT, || {
+        (on_table(&cluster, 1, 1).call("DBSIZE") == "0").then_some(())
+    });
+    fill(&mut on_table(&cluster, 1, 1));
+    let (code, _, error) = admin(&cluster, &["apply", "--drop", "1"]);
+    assert!(code == Some(1) && error.contains("does not change table 1"), "{error}");
+    assert_filled(&mut on_table(&cluster, 1, 1));
+}
+
+#[test]
+fn eviction_policy_does_not_return_after_a_time_as_an_eventual_table() {
+    let cluster = Cluster::start();
+    for settings in ["memory: 10%, eviction: allkeys-lru", "mode: eventual", "memory: 10%"] {
+        write_tables(&cluster, &format!("tables: [{{ index: 1, {settings} }}]\n"));
+        admin_ok(&cluster, &["apply"]);
+    }
+    eventually("all nodes have the default policy", TIMEOUT, || {
+        let policy = |id| cluster.connect(id).call("CONFIG GET maxmemory-policy.1");
+        (1..=3).all(|id| policy(id).contains("default")).then_some(())
+    });
+}
+
+#[test]
+fn last_durable_table_cannot_be_dropped() {
+    let mut cluster = Cluster::new(1);
+    let in_memory = yaml_of(&cluster, &[1], "").replacen("durability: sync", "durability: none", 1);
+    cluster
+        .write("cluster.yaml", &format!("{in_memory}tables: [{{ index: 1, durability: sync }}]\n"));
+    cluster.start_all();
+    cluster.write("cluster.yaml", &in_memory);
+    assert_refused(&cluster, "keep one durable table");
+}
