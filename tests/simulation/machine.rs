@@ -34,6 +34,9 @@ const KILL_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The time limit of an orderly shutdown, as in the binary.
 const STOP_MAX: Duration = Duration::from_secs(15);
 
+/// Parts of the messages with which a new node exits, because it needs other tables or another release.
+const RESTART_REASONS: [&str; 2] = ["has changed its tables", "has been finalized"];
+
 /// The number of times that a removed node is started.
 const REFUSALS_MAX: u32 = 3;
 
@@ -95,6 +98,9 @@ pub struct Machine {
     may_be_removed: Cell<bool>,
     /// The number of processes that have exited because the node has been removed.
     refusals: Cell<u32>,
+    /// The newest cluster version of the installed release, and of the running process.
+    release: Cell<u32>,
+    running_release: Cell<u32>,
     /// Whether the current process has a reason to exit by itself.
     may_exit: Cell<bool>,
     /// The last time at which the node could not be expected to answer its clients.
@@ -158,7 +164,7 @@ impl Machine {
         id: u16,
         address: IpAddr,
         config: Arc<Config>,
-        is_founder: bool,
+        (is_founder, release): (bool, u32),
         timing: Timing,
         mut rng: Rng,
     ) -> Machine {
@@ -192,6 +198,8 @@ impl Machine {
             may_be_drained: Cell::new(false),
             may_be_removed: Cell::new(false),
             refusals: Cell::new(0),
+            release: Cell::new(release),
+            running_release: Cell::new(release),
             may_exit: Cell::new(false),
             disturbed: Cell::default(),
         }
@@ -217,6 +225,16 @@ impl Machine {
     /// Lets the supervisor start a node that is not a founder.
     pub fn install(&self) {
         self.is_installed.set(true);
+    }
+
+    /// Installs the release with this newest version, and restarts a process that runs another one.
+    pub fn set_release(&self, release: u32) {
+        self.release.set(release);
+        if self.running_release.get() != release && self.is_joining.get() {
+            self.kill(Exit::Crash);
+        } else if self.running_release.get() != release {
+            self.shut_down();
+        }
     }
 
     /// Sets the node that the next process joins through. With `restart`, ends a process that is still
@@ -411,6 +429,7 @@ impl Machine {
     fn launch(self: &Rc<Self>) -> Threads {
         trace!(format!("node {}", self.id), "the process starts");
         self.is_stopping.send_replace(false);
+        self.running_release.set(self.release.get());
         self.apply_disk_conditions();
         let mut threads = Threads::new(self.clone(), self.rng.borrow_mut().fork());
         // The number of workers may differ between nodes, and change at a restart.
@@ -449,6 +468,7 @@ async fn serve(
         process_id: id.0.into(),
         boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),
         stop: exit_fatally,
+        newest_version: with_running(|machine| machine.running_release.get()),
         failpoint: Default::default(),
     };
     let (_reloader, credentials) = watch::channel(Arc::default());
@@ -486,7 +506,8 @@ async fn serve(
     with_running(|machine| machine.kill(Exit::Crash));
 }
 
-/// Ends the running process. A node may exit by itself only after a disk failure or its removal.
+/// Ends the running process. A node may exit by itself only after a disk failure, its removal, or
+/// for one of the [`RESTART_REASONS`].
 fn exit_fatally(reason: &str) {
     with_running(|machine| {
         if machine.is_exiting() {
@@ -495,7 +516,8 @@ fn exit_fatally(reason: &str) {
         trace!(format!("node {}", machine.id), "exits: {reason}");
         if machine.may_be_removed.get() && reason.contains("removed") {
             machine.refusals.update(|count| count + 1);
-        } else if !machine.may_exit.get() {
+        } else if !machine.may_exit.get() && !RESTART_REASONS.iter().any(|one| reason.contains(one))
+        {
             fail("a node exits only if its disk fails", &format!("node {}: {reason}", machine.id));
         }
         network::with(|network| network.limit_writes(machine.address, Some(0)));

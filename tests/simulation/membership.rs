@@ -1,4 +1,4 @@
-//! Changes of a cluster's nodes and replica counts, which `--resize` adds to a run.
+//! Changes of a cluster's nodes, replica counts and releases, which `--resize` adds to a run.
 //!
 //! The cluster forms from any subset of the machines. An operator then starts the others with
 //! `--join`, and requests random changes while the faults occur. After the faults, the cluster must
@@ -11,6 +11,7 @@ use crate::scenario::{Shape, pick};
 use fastrand::Rng;
 use quorate_base::ids::NodeId;
 use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::version::{NEWEST, OLDEST};
 use serde_json::Value as Json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -33,26 +34,35 @@ pub struct Membership {
     pub replicas: u16,
     /// Whether the operator changes anything.
     pub is_resized: bool,
+    /// The newest version of the release with which the machines start.
+    pub release: u32,
 }
 
 impl Membership {
     /// Returns the membership of a cluster that never changes.
     pub fn fixed(shape: &Shape) -> Membership {
         let (machines, replicas) = (shape.nodes, shape.replicas);
-        Membership { machines, founders: (1..=machines).collect(), replicas, is_resized: false }
+        Membership {
+            machines,
+            founders: (1..=machines).collect(),
+            replicas,
+            is_resized: false,
+            release: NEWEST,
+        }
     }
 
-    /// Returns a random membership. With `has_fixed_tables`, the final nodes found the cluster, because
-    /// the partitions of such tables cannot move.
-    pub fn random(rng: &mut Rng, shape: &Shape, has_fixed_tables: bool) -> Membership {
+    /// Returns a random membership. With `has_tables`, the final nodes found the cluster, because the
+    /// tables need them.
+    pub fn random(rng: &mut Rng, shape: &Shape, has_tables: bool) -> Membership {
         let machines = shape.nodes + rng.u16(1..=3);
         let mut membership = Membership { machines, is_resized: true, ..Membership::fixed(shape) };
-        if !has_fixed_tables {
+        if !has_tables {
             let count = rng.u16(1..=machines);
             membership.founders = rng.choose_multiple(1..=machines, count.into());
             membership.founders.sort_unstable();
             membership.replicas = if count < shape.replicas { 1 } else { shape.replicas };
         }
+        membership.release = pick(rng, &[NEWEST, NEWEST, OLDEST]);
         membership
     }
 }
@@ -62,7 +72,8 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
     if !context.scenario.membership.is_resized {
         return Ok(());
     }
-    let mut operator = Operator { context, rng: context.rng(), restarted: Instant::now() };
+    let mut operator =
+        Operator { context, rng: context.rng(), restarted: Instant::now(), has_finalized: false };
     while !faults_ended() {
         let longest_ms = pick(&mut operator.rng, &[300, 1_500, 5_000]);
         sleep(Duration::from_millis(operator.rng.u64(..longest_ms))).await;
@@ -70,6 +81,8 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
         let machine = operator.random_machine();
         if !machine.is_installed() {
             machine.install();
+        } else if context.scenario.membership.release < NEWEST && operator.rng.bool() {
+            operator.upgrade(machine).await?;
         } else {
             let edit = operator.random_edit(machine);
             operator.request(edit).await?;
@@ -83,6 +96,8 @@ struct Operator<'a> {
     rng: Rng,
     /// The last time at which nodes that had not joined were restarted.
     restarted: Instant,
+    /// Whether the operator has tried to finalize the upgrade, and so no longer rolls back.
+    has_finalized: bool,
 }
 
 impl<'a> Operator<'a> {
@@ -109,6 +124,22 @@ impl<'a> Operator<'a> {
             10 => MapEdit::SetRate(pick(rng, &[64 << 10, 64 << 20])),
             _ => MapEdit::Pause(false),
         }
+    }
+
+    /// Upgrades or rolls back a machine, or tries to finalize the upgrade. Restarts wait for the first
+    /// fault, because clients expect no failure before it.
+    async fn upgrade(&mut self, machine: &Machine) -> Checked {
+        match self.rng.u8(..6) {
+            _ if !self.context.has_had_faults() || !machine.has_served() => {}
+            0 if !self.has_finalized => machine.set_release(OLDEST),
+            0 | 1 => {
+                self.has_finalized = true;
+                self.request(MapEdit::Finalize(NEWEST)).await?;
+            }
+            2 => self.context.machines().iter().for_each(|machine| machine.set_release(NEWEST)),
+            _ => machine.set_release(NEWEST),
+        }
+        Ok(())
     }
 
     /// Sends an edit to a random node. The cluster may refuse it.
@@ -144,13 +175,23 @@ impl<'a> Operator<'a> {
         loop {
             ensure!(begun.elapsed() < SETTLE_MAX, "membership changes finish", "the map is {map}");
             self.guide_joining_nodes();
+            if self.context.has_had_faults() {
+                self.context.machines().iter().for_each(|machine| machine.set_release(NEWEST));
+            }
             sleep(Duration::from_millis(500)).await;
             let Some(node) = self.random_serving_node() else { continue };
             let Ok(mut status) = status(node).await else { continue };
             map = status["map"].take();
-            let edits = remaining_edits(&map, &shape, self.context.scenario.membership.machines);
+            let mut edits =
+                remaining_edits(&map, &shape, self.context.scenario.membership.machines);
+            if map["version"] != NEWEST && self.context.has_had_faults() {
+                edits.push(MapEdit::Finalize(NEWEST));
+            }
             let placement = map["placement"].as_array().into_iter().flatten();
-            if edits.is_empty() && !placement.into_iter().any(|one| one["moving"].is_object()) {
+            if edits.is_empty()
+                && map["table_change"].is_null()
+                && !placement.into_iter().any(|one| one["moving"].is_object())
+            {
                 trace!("membership", "the cluster has its final shape: {map}");
                 return Ok(());
             }
@@ -176,10 +217,8 @@ fn remaining_edits(map: &Json, shape: &Shape, machines: u16) -> Vec<MapEdit> {
             false => edits.push(MapEdit::Decommission(NodeId(id))),
         }
     }
-    let mut classes = map["classes"].as_array().into_iter().flatten();
-    let table_class = classes.position(|class| class["is_movable"] == true).unwrap_or_default();
-    if map["classes"][table_class]["replicas"] != shape.replicas {
-        edits.push(MapEdit::SetReplicas(table_class, shape.replicas as u8));
+    if map["classes"][0]["replicas"] != shape.replicas {
+        edits.push(MapEdit::SetReplicas(0, shape.replicas as u8));
     }
     edits
 }

@@ -152,8 +152,14 @@ pub fn run(scenario: Scenario) -> ExitCode {
     for id in 1..=scenario.membership.machines {
         let (address, config) = (sim.lookup(host(id)), Arc::new(scenario.config(id)));
         let is_founder = scenario.membership.founders.contains(&id);
-        let machine =
-            Rc::new(Machine::new(id, address, config, is_founder, scenario.timing, rng.fork()));
+        let machine = Rc::new(Machine::new(
+            id,
+            address,
+            config,
+            (is_founder, scenario.membership.release),
+            scenario.timing,
+            rng.fork(),
+        ));
         machines.push(machine.clone());
         sim.host(host(id), move || {
             let machine = machine.clone();

@@ -172,7 +172,7 @@ fn parse(yaml: &str) -> Config {
 
 /// Returns whether a Raft group acknowledges entries before it has synced them.
 fn may_lose_acknowledged_entries(config: &Config) -> bool {
-    let mut classes = config.classes().iter();
+    let mut classes = config.classes().into_iter();
     classes.any(|class| !class.is_eventual() && class.durability == Durability::Interval)
 }
 

@@ -21,6 +21,7 @@ mod linearizable;
 mod operator;
 mod priorities;
 mod pubsub;
+mod tables;
 mod tracking;
 mod writes;
 
@@ -50,6 +51,8 @@ const MERGE_TABLE: u8 = 3;
 const KEYSPACE_TABLE: u8 = 4;
 /// The source and the target of `MIGRATE`.
 const MIGRATION_TABLES: [u8; 2] = [5, 6];
+/// The table that changes its storage class.
+const CHANGING_TABLE: u8 = 7;
 
 /// A group of clients and the checks of their replies.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -73,6 +76,7 @@ pub enum Workload {
     Keyspace,
     Functions,
     Operator,
+    Tables,
 }
 
 /// Chooses one to three workloads that can run together.
@@ -144,5 +148,6 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Keyspace => keyspace::run(context).await,
         Workload::Functions => functions::run(context).await,
         Workload::Operator => operator::run(context).await,
+        Workload::Tables => tables::run(context).await,
     }
 }
