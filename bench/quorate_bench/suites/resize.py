@@ -1,6 +1,7 @@
 """Moves of replicas: their rate beside Valkey's slot migration, and their effect on clients."""
 
 import csv
+import itertools
 import json
 import math
 import statistics
@@ -18,9 +19,11 @@ from ..system import REPOSITORY, Failure, output_of, wait_until
 MIB = 1 << 20
 MOVE_TIMEOUT = 1800  # seconds
 KEY_SIZE = 16
+_NODE_IDS = itertools.count(4)  # a cluster never reuses an id
 
 suite = Suite(rounds=3, seconds=5.0)
 suite.option("--mib", type=positive(int), default=2048, help="size of the keys and values in MiB")
+suite.option("--partitions", type=positive(int), default=60, help="number of partitions")
 suite.option("--valkey", default="valkey-server", metavar="PATH", help="Valkey 9 or later")
 suite.option("--svg", type=Path, default=REPOSITORY / "bench/results/resize.svg", metavar="FILE",
              help="the chart of section clients")
@@ -32,13 +35,14 @@ def _admin(server, *arguments):
 
 def _join(fleet, server):
     """Starts another Quorate node, with a configuration file of its own."""
-    number, ports = len(server.nodes) + 1, fleet.reserve_ports("client", "peer", "http")
+    number, ports = next(_NODE_IDS), fleet.reserve_ports("client", "peer", "http")
     entry = json.dumps({"id": number, "host": "127.0.0.1", **ports})
     config = server.directory / f"node-{number}.yaml"
     config.write_text(server.config.read_text().replace("nodes: [", f"nodes: [{entry}, "))
     command = [server.program.path, "--role", "node", "--id", number, "--config", config,
                "--threads", 1, "--join", f"127.0.0.1:{server.nodes[0].ports['peer']}"]
     server.nodes.append(fleet.spawn("quorate", command, ports))
+    server.nodes[-1].number = number
 
 
 def _wait_for_moves(server):
@@ -49,7 +53,8 @@ def _wait_for_moves(server):
 
 def _move_with_quorate(bench, keys, value_size):
     """Adds a second node, and returns the number of keys that moved and the seconds taken."""
-    topology = Topology(nodes=1, replicas=1, extra="moves: { rate: 1TiB }")
+    topology = Topology(nodes=1, replicas=1, partitions=bench.options.partitions,
+                        extra="moves: { rate: 1TiB }")
     server = bench.fleet.start(bench.ours, topology)
     bench.fill([server], keys, value_size)
     start = time.monotonic()
@@ -104,51 +109,114 @@ def rate(bench):
         bench.report.add(f"{value_size:,} B values", "rate", "MiB/s", *zip(*rounds), at_least(1))
 
 
-@suite.section(Versus.FIXED)
-def clients(bench):
-    """GET and SET at half of the peak rate, while three nodes grow to six and shrink again."""
-    options, value_size = bench.options, 1024
-    server = bench.fleet.start(bench.ours, SYNCED)
-    keys = options.mib * MIB // (KEY_SIZE + value_size)
+def _filled_cluster(bench):
+    """Returns three synced nodes with their data, and a load of GET and SET for them."""
+    value_size = 1024
+    server = bench.fleet.start(bench.ours, replace(SYNCED, partitions=bench.options.partitions))
+    keys = bench.options.mib * MIB // (KEY_SIZE + value_size)
     bench.fill([server], keys, value_size)
-    load = Load("get:50,set:50", keys=keys, value_size=value_size, all_nodes=True)
-    peak = bench.generate(server, load)["ops_per_second"]
-    load = replace(load, pipeline=None, extra=("--rate", round(peak / 2)))
+    return server, Load("get:50,set:50", keys=keys, value_size=value_size, all_nodes=True)
 
+
+def _grow(bench, server):
+    for _ in range(3):
+        _join(bench.fleet, server)
+    _wait_for_moves(server)
+
+
+def _shrink(server):
+    _admin(server, "decommission", *(node.number for node in server.nodes[3:]))
+    del server.nodes[3:]
+
+
+def _start_load(bench, server, load, rate):
+    """Starts a load at a fixed rate. Returns a function that stops it and returns its seconds."""
+    load = replace(load, pipeline=None, extra=("--rate", rate))
     command = [bench.generator.path, "--role", "bench", "--csv", "-",
                *load.arguments(server, 2 * MOVE_TIMEOUT, seed=2)]
     output = server.directory / "seconds.csv"
     with open(output, "w") as file:
         generator = bench.fleet.spawn("generator", command, stdout=file)
-    start = time.monotonic()
-    time.sleep(options.seconds)
-    times = {"3 to 6 nodes": time.monotonic() - start}
-    for _ in range(3):
-        _join(bench.fleet, server)
-    _wait_for_moves(server)
-    times["6 to 3 nodes"] = time.monotonic() - start
-    _admin(server, "decommission", 4, 5, 6)
-    times["done"] = time.monotonic() - start
-    time.sleep(options.seconds)
-    if generator.process.poll() is not None:
-        raise Failure(f"the load generator exited early:\n{generator.log_tail()}")
-    generator.stop()
 
-    rows = [{name: float(value) for name, value in row.items()}
-            for row in csv.DictReader(output.read_text().splitlines())]
-    first, middle, last = times.values()
-    at_rest, moving = rows[:int(first)], rows[int(first):math.ceil(last)]
-    p99 = [[statistics.median(row["p99_us"] for row in phase)] for phase in (moving, at_rest)]
-    case, add = f"{round(peak / 2):,} op/s", bench.report.add
-    add(case, "p99 moving / at rest", "us", *p99, at_most(2))
-    for name, phase in (("at rest", at_rest), ("moving", moving)):
+    def stop():
+        if generator.process.poll() is not None:
+            raise Failure(f"the load generator exited early:\n{generator.log_tail()}")
+        generator.stop()
+        return [{name: float(value) for name, value in row.items()}
+                for row in csv.DictReader(output.read_text().splitlines())]
+
+    return stop
+
+
+def _failures(rows):
+    return sum(row[name] for row in rows for name in ("errors", "unknown", "disconnects"))
+
+
+@suite.section(Versus.FIXED)
+def clients(bench):
+    """GET and SET at half of the peak rate, while three nodes grow to six and shrink again."""
+    options, (server, load) = bench.options, _filled_cluster(bench)
+    founders = replace(server, nodes=list(server.nodes))
+    # Six nodes that share one machine are slower than three, so the lower peak counts.
+    peak = bench.generate(founders, load)["ops_per_second"]
+    _grow(bench, server)
+    rate = round(min(peak, bench.generate(founders, load)["ops_per_second"]) / 2)
+    _shrink(server)
+
+    stop, start, times = _start_load(bench, founders, load, rate), time.monotonic(), {}
+    for name, step in (("3 to 6 nodes", lambda: _grow(bench, server)),
+                       ("6 to 3 nodes", lambda: _shrink(server))):
+        time.sleep(options.seconds)
+        times[name] = time.monotonic() - start
+        step()
+        times[f"{name[5]} nodes"] = time.monotonic() - start
+    time.sleep(options.seconds)
+    rows = stop()
+
+    grow, six, shrink, three = times.values()
+    moving = rows[int(grow):math.ceil(six)] + rows[int(shrink):math.ceil(three)]
+    at_rest = {3: rows[:int(grow)], 6: rows[math.ceil(six):int(shrink)]}
+    case, add = f"{rate:,} op/s", bench.report.add
+    for nodes, phase in at_rest.items():
+        p99 = [[statistics.median(row["p99_us"] for row in one)] for one in (moving, phase)]
+        add(case, f"p99 moving / {nodes} nodes at rest", "us", *p99, at_most(2))
+    for name, phase in (("at rest", at_rest[3] + at_rest[6]), ("moving", moving)):
         add(case, f"longest wait {name}", "ms", [max(row["max_us"] for row in phase) / 1000])
-    failures = sum(row[name] for row in rows for name in ("errors", "unknown", "disconnects"))
-    add(case, "errors", "requests", [failures], goal=Goal("<=", 0))
-    add(case, "3 to 6 nodes", "s", [middle - first])
-    add(case, "6 to 3 nodes", "s", [last - middle])
+    add(case, "errors", "requests", [_failures(rows)], goal=Goal("<=", 0))
+    add(case, "3 to 6 nodes", "s", [six - grow])
+    add(case, "6 to 3 nodes", "s", [three - shrink])
     panels = {"Operations per second": [row["ok"] for row in rows],
               "p99 latency in ms": [row["p99_us"] / 1000 for row in rows]}
     note = (f"{options.mib:,} MiB in three synced replicas, at half of the peak load. All processes "
             f"share {bench.report.conditions['cores']} cores.")
-    options.svg.write_text(plots.curves("A cluster grows and shrinks under load", note, panels, times))
+    marks = {name: times[name] for name in ("3 to 6 nodes", "6 to 3 nodes")} | {"done": three}
+    options.svg.write_text(plots.curves("A cluster grows and shrinks under load", note, panels, marks))
+
+
+@suite.section(Versus.FIXED)
+def restart(bench):
+    """Each of three nodes restarts in turn, while the next node's clients run at half of its peak."""
+    (server, load), rows, seconds = _filled_cluster(bench), [], 0
+    rate = round(bench.generate(server, replace(load, all_nodes=False))["ops_per_second"] / 2)
+    for index, node in enumerate(server.nodes):
+        stop = _start_load(bench, replace(server, nodes=[server.nodes[index - 1]]), load, rate)
+        start = time.monotonic()
+        node.stop()
+        node.restart()
+        wait_until("the cluster is healthy", lambda: _is_healthy(server), MOVE_TIMEOUT)
+        seconds += time.monotonic() - start
+        # The node takes its leaderships back after five seconds.
+        time.sleep(max(8, bench.options.seconds))
+        rows += stop()
+    case, add = f"{rate:,} op/s", bench.report.add
+    add(case, "three restarts", "s", [seconds], goal=Goal("<=", 60))
+    add(case, "longest wait", "ms", [max(row["max_us"] for row in rows) / 1000], goal=Goal("<=", 200))
+    add(case, "errors", "requests", [_failures(rows)], goal=Goal("<=", 0))
+
+
+def _is_healthy(server):
+    try:
+        _admin(server, "status")
+    except Failure:
+        return False
+    return True
