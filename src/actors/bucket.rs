@@ -607,13 +607,15 @@ impl Handler<NodeUp> for Bucket {
             worker.on_node_up(&hello);
         }
         // The node may have been disconnected when these leaders were elected.
-        let Some(link) = self.worker.as_ref().and_then(|worker| worker.router.link(hello.node))
-        else {
-            return;
-        };
-        for led in self.core.partitions().filter(|one| one.pipeline().is_some()) {
-            if led.is_led_here() {
-                link.do_send(SendPacket(Packet::Leads(led.id(), led.node(), led.term())));
+        let Some(router) = self.worker.as_ref().map(|worker| &worker.router) else { return };
+        let Some(link) = router.link(hello.node) else { return };
+        for led in self.core.partitions().filter(|one| one.is_led_here()) {
+            // An in-memory partition has an announced term only after a move. This node rejects
+            // prepares from a node that does not know it.
+            let term =
+                if led.pipeline().is_some() { led.term() } else { router.topology.term(led.id()) };
+            if term.0 > 0 {
+                link.do_send(SendPacket(Packet::Leads(led.id(), led.node(), term)));
             }
         }
     }

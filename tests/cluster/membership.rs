@@ -430,6 +430,20 @@ fn wait_for_tombstones(cluster: &Cluster, nodes: &[u16], keys: u64) {
 }
 
 #[test]
+fn restarted_node_commits_in_partitions_that_moved_in_memory() {
+    let tables = "tables: [{ index: 1, replicas: 1, durability: none }]\n";
+    let mut cluster = Cluster::start_with(tables);
+    join(&mut cluster, 1, tables);
+    wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 12);
+    cluster.kill(2);
+    cluster.spawn(2);
+    cluster.wait_ready(2);
+    eventually("a transaction over all partitions commits", TIMEOUT, || {
+        (cluster.connect(2).call("FLUSHALL") == "OK").then_some(())
+    });
+}
+
+#[test]
 fn dead_node_with_sole_replicas_is_decommissioned_only_with_force() {
     let mut cluster = Cluster::start_with(MIXED_TABLES);
     (0..=4).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
