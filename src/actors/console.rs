@@ -13,7 +13,7 @@ use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_cluster::map::{ClusterMap, planner};
 use quorate_cluster::slots::SlotRanges;
-use quorate_config::{Config, Mode, Node, Service};
+use quorate_config::{Config, Node, Service, TableMode};
 use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::recorder::Recorder;
 use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequest};
@@ -142,7 +142,7 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
         }
     };
     let is_first =
-        |id: &PartitionId| !matches!(config.class_of(*id).mode, Mode::Eventual { copy: 1.. });
+        |id: &PartitionId| !matches!(config.class_of(*id).mode, TableMode::Eventual { copy: 1.. });
     let addresses = |node: &Node| NodeAddresses {
         id: node.id.0,
         client: node.address(Service::Client),

@@ -2,7 +2,7 @@
 
 use quorate_base::ids::PartitionId;
 use quorate_cluster::placement::Placement;
-use quorate_config::{Config, Durability, Mode};
+use quorate_config::{Config, Durability, TableMode};
 use quorate_console::health::{ReplicaPlace, ReplicationKind, TableLayout};
 
 /// Returns the layout of all tables. Tables with the same class and quorums share an entry.
@@ -11,9 +11,9 @@ pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout>
     for table in config.tables() {
         let class = config.class_of_table(table.index);
         let kind = match table.class.mode {
-            Mode::Strong => ReplicationKind::Strong,
-            Mode::LeaderOnly => ReplicationKind::Failover,
-            Mode::Eventual { .. } => {
+            TableMode::Strong => ReplicationKind::Strong,
+            TableMode::LeaderOnly => ReplicationKind::Failover,
+            TableMode::Eventual { .. } => {
                 ReplicationKind::Eventual { read: table.read, write: table.write }
             }
         };

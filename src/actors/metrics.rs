@@ -38,7 +38,7 @@ use quorate_commands::stats::{
     CommandStats, NodeInfo, NodeStats, PartitionInfo, StorageClassInfo, TableStats, WalStats,
     WriteGuarantee, runs,
 };
-use quorate_config::{Class, Config, Conflict, Durability, Mode, Node, Table};
+use quorate_config::{Class, Config, Conflict, Durability, Node, Table, TableMode};
 use quorate_pubsub::MessageCounts;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -387,12 +387,12 @@ impl Metrics {
         let stats = |(range, class): (usize, Class)| StorageClassInfo {
             tables: self.tables_of(range),
             is_eventual: class.is_eventual(),
-            has_failover: class.mode == Mode::LeaderOnly,
+            has_failover: class.mode == TableMode::LeaderOnly,
             replicas: usize::from(class.of_keys().replicas),
             durability: class.of_keys().durability.name(),
         };
         let is_first =
-            |(_, class): &(_, Class)| !matches!(class.mode, Mode::Eventual { copy: 1.. });
+            |(_, class): &(_, Class)| !matches!(class.mode, TableMode::Eventual { copy: 1.. });
         let all = self.config.schema().classes().filter(is_first).map(stats);
         all.filter(|class| !class.tables.is_empty()).collect()
     }

@@ -396,7 +396,7 @@ fn obsolete_logs(
     let is_obsolete = |(id, held): &(&PartitionId, &HeldReplica)| {
         let has_base =
             held.founders.is_empty() || snapshots.iter().any(|one| one.partition == **id);
-        !map.schema.class_of(**id).is_some_and(Class::is_logged) && !(map.has_log(**id) && has_base)
+        !(map.schema.class_of(**id).is_some_and(Class::is_logged) || map.has_log(**id) && has_base)
     };
     directory.held().into_iter().flatten().filter(is_obsolete).map(|(id, _)| *id).collect()
 }

@@ -18,7 +18,7 @@ pub const EVENTUAL_REPLICAS_MAX: u8 = 7;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Class {
     /// The consistency mode.
-    pub mode: Mode,
+    pub mode: TableMode,
     /// The number of nodes that hold each key. For a strong table, this is one of [`REPLICAS`].
     pub replicas: u8,
     /// The failures that an acknowledged write survives.
@@ -59,7 +59,7 @@ impl Conflict {
 /// A table's consistency mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Mode {
+pub enum TableMode {
     /// Strict serialisability.
     Strong,
     /// Eventual consistency: every replica accepts writes and propagates them asynchronously. Each
@@ -86,13 +86,13 @@ pub enum Durability {
     Sync,
 }
 
-impl Mode {
+impl TableMode {
     /// Returns the mode's name in `cluster.yaml`.
     pub fn name(self) -> &'static str {
         match self {
-            Mode::Strong => "strong",
-            Mode::Eventual { .. } => "eventual",
-            Mode::LeaderOnly => "failover",
+            TableMode::Strong => "strong",
+            TableMode::Eventual { .. } => "eventual",
+            TableMode::LeaderOnly => "failover",
         }
     }
 }
@@ -119,18 +119,18 @@ impl Durability {
 impl Class {
     /// The class of a table with one replica and no durability.
     pub const IN_MEMORY: Class =
-        Class { mode: Mode::Strong, replicas: 1, durability: Durability::None };
+        Class { mode: TableMode::Strong, replicas: 1, durability: Durability::None };
 
     /// The class of such a table with `failover`. Its log is synced although its keys are
     /// disposable: a group that loses acknowledged entries may need an operator to recover.
     pub const LEADER_ONLY: Class =
-        Class { mode: Mode::LeaderOnly, replicas: 3, durability: Durability::Sync };
+        Class { mode: TableMode::LeaderOnly, replicas: 3, durability: Durability::Sync };
 
     /// Returns the default class for a cluster of `nodes` nodes: strong and synced, with three
     /// replicas if there are enough nodes and one otherwise.
     pub fn default_for(nodes: usize) -> Class {
         let replicas = if nodes < 3 { 1 } else { 3 };
-        Class { mode: Mode::Strong, replicas, durability: Durability::Sync }
+        Class { mode: TableMode::Strong, replicas, durability: Durability::Sync }
     }
 
     /// Validates the replica count of a strong table in a cluster of `nodes` nodes.
@@ -156,7 +156,10 @@ impl Class {
     pub fn check(self) -> Result<Class, String> {
         // Without a log, a follower that loses acknowledged entries could elect a leader that never
         // had them.
-        if self.mode == Mode::Strong && self.replicas > 1 && self.durability == Durability::None {
+        if self.mode == TableMode::Strong
+            && self.replicas > 1
+            && self.durability == Durability::None
+        {
             return Err(
                 "replicated strong tables need a log, which durability none disables; use \
                      sync or interval, or 1 replica"
@@ -168,7 +171,7 @@ impl Class {
 
     /// Returns whether the class is eventually consistent.
     pub fn is_eventual(self) -> bool {
-        matches!(self.mode, Mode::Eventual { .. })
+        matches!(self.mode, TableMode::Eventual { .. })
     }
 
     /// Returns whether the class's partitions have a log even while they do not move.
@@ -190,15 +193,15 @@ impl Class {
 
     /// Returns the class that describes the keys themselves, which clients and operators see.
     pub fn of_keys(self) -> Class {
-        if self.mode == Mode::LeaderOnly { Class::IN_MEMORY } else { self }
+        if self.mode == TableMode::LeaderOnly { Class::IN_MEMORY } else { self }
     }
 
     /// Returns one class per replica for an eventual class, or only the class itself for a strong
     /// one.
     pub fn replica_classes(self) -> impl Iterator<Item = Class> {
         (0..if self.is_eventual() { self.replicas } else { 1 }).map(move |copy| match self.mode {
-            Mode::Strong | Mode::LeaderOnly => self,
-            Mode::Eventual { .. } => Class { mode: Mode::Eventual { copy }, ..self },
+            TableMode::Strong | TableMode::LeaderOnly => self,
+            TableMode::Eventual { .. } => Class { mode: TableMode::Eventual { copy }, ..self },
         })
     }
 }

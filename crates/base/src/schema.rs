@@ -17,7 +17,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::class::{Class, Conflict, EVENTUAL_REPLICAS_MAX, Mode, REPLICAS};
+use crate::class::{Class, Conflict, EVENTUAL_REPLICAS_MAX, REPLICAS, TableMode};
 use crate::ids::{PartitionId, TABLES, TableIndex, TableSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -153,7 +153,7 @@ impl Schema {
 
     fn append_virtual_ranges(&mut self) {
         let lacks_range = |(index, class): &(usize, Class)| {
-            class.mode == Mode::Eventual { copy: 0 } && self.virtual_range(*index).is_none()
+            class.mode == TableMode::Eventual { copy: 0 } && self.virtual_range(*index).is_none()
         };
         for (class, _) in self.classes().filter(lacks_range).collect::<Vec<_>>() {
             let tables = self.tables_of(class).iter();
@@ -174,10 +174,10 @@ impl Schema {
     pub fn is_valid(&self) -> bool {
         let is_valid_range = |(index, range): (usize, &IdRange)| match range {
             IdRange::Virtual { class, .. } => {
-                self.class(*class).is_some_and(|one| one.mode == Mode::Eventual { copy: 0 })
+                self.class(*class).is_some_and(|one| one.mode == TableMode::Eventual { copy: 0 })
                     && self.virtual_range(*class).is_some_and(|(first, _)| first == index)
             }
-            IdRange::Stored(class @ Class { mode: Mode::Eventual { copy }, .. }) => {
+            IdRange::Stored(class @ Class { mode: TableMode::Eventual { copy }, .. }) => {
                 let is_complete = |first: usize| {
                     let mut replicas = (first..).zip(class.replica_classes());
                     replicas.all(|(at, one)| self.class(at) == Some(one))
@@ -300,7 +300,7 @@ impl Schema {
     /// Returns the tables that a range stores.
     pub fn tables_of(&self, range: usize) -> TableSet {
         let first = match self.class(range).map(|class| class.mode) {
-            Some(Mode::Eventual { copy }) => range - usize::from(copy),
+            Some(TableMode::Eventual { copy }) => range - usize::from(copy),
             _ => range,
         };
         let tables = TableIndex::all().zip(&self.tables);
@@ -321,7 +321,7 @@ impl Schema {
     /// Returns all partitions that store the same keys as this one, including itself, in order.
     pub fn copies_of(&self, partition: PartitionId) -> impl Iterator<Item = PartitionId> + use<> {
         let (before, count) = match self.class_of(partition) {
-            Some(Class { mode: Mode::Eventual { copy }, replicas, .. }) => (copy, replicas),
+            Some(Class { mode: TableMode::Eventual { copy }, replicas, .. }) => (copy, replicas),
             _ => (0, 1),
         };
         let (step, first) = (self.partitions, partition.0 - u16::from(before) * self.partitions);

@@ -59,7 +59,7 @@ mod yaml;
 
 pub use environment::Environment;
 pub use limits::Limits;
-pub use quorate_base::class::{Class, Conflict, Durability, Mode};
+pub use quorate_base::class::{Class, Conflict, Durability, TableMode};
 pub(crate) use quorate_base::class::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 pub use quorate_base::node::{Advertise, NODES_MAX, Node, Service, host_and_port};
 pub use quorate_base::size::Size;
@@ -269,8 +269,11 @@ impl Config {
     /// the HTTP endpoints `/get` and `/put`. Existing data directories depend on this layout.
     pub fn with_carts(mut self) -> Config {
         let replicas = self.nodes.len().min(3) as u8;
-        let class =
-            Class { mode: Mode::Eventual { copy: 0 }, replicas, durability: Durability::Interval };
+        let class = Class {
+            mode: TableMode::Eventual { copy: 0 },
+            replicas,
+            durability: Durability::Interval,
+        };
         if let Some(table) = self.tables.get_mut(2) {
             (table.name, table.class) = (Some("carts".to_owned()), class);
             self.http_table = table.index;

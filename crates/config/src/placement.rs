@@ -8,7 +8,7 @@
 //! evenly spaced over the slots could then all land on one node. The followers are the next nodes
 //! in ID order, wrapping around.
 
-use super::{Class, Config, Durability, Mode, Table};
+use super::{Class, Config, Durability, Table, TableMode};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use quorate_base::schema::Schema;
 
@@ -69,7 +69,7 @@ impl Config {
     pub fn replicas_of(&self, partition: PartitionId) -> Vec<NodeId> {
         let (nodes, partitions) = (self.nodes.len(), usize::from(self.partitions));
         let (class, place) = (partition.index() / partitions, partition.index() % partitions);
-        if let Mode::Eventual { copy } = self.class_of(partition).mode {
+        if let TableMode::Eventual { copy } = self.class_of(partition).mode {
             // Each range of partitions starts at a different node, so all nodes hold data even if
             // there are fewer replicas than nodes.
             return vec![self.nodes[(place * nodes / partitions + usize::from(copy)) % nodes].id];
@@ -101,7 +101,7 @@ impl Config {
                 !class.is_eventual(),
                 class.durability != Durability::None,
                 class.replicas,
-                class.mode == Mode::Strong,
+                class.mode == TableMode::Strong,
             )
         };
         (0..self.groups())

@@ -4,8 +4,8 @@ use super::placement::schema_of;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
-    HEARTBEATS_PER_ELECTION, Limits, Mode, Moves, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
-    Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
+    HEARTBEATS_PER_ELECTION, Limits, Moves, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
+    Replication, SENTINEL_MASTER, Service, Table, TableMode, WORKER_THREADS_MAX, tables_of,
 };
 use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;
@@ -492,8 +492,9 @@ fn table_reference(field: &Field<'_>, tables: &[Table]) -> Result<TableIndex, Ya
 fn class(section: &Section<'_>, defaults: Class, nodes: usize) -> Result<Class, YamlError> {
     let mut class = defaults;
     if let Some(field) = section.get("mode") {
-        class.mode = field
-            .word(&[Mode::Strong, Mode::Eventual { copy: 0 }].map(|mode| (mode.name(), mode)))?;
+        class.mode = field.word(
+            &[TableMode::Strong, TableMode::Eventual { copy: 0 }].map(|mode| (mode.name(), mode)),
+        )?;
     }
     let (replicas, durability) = (section.get("replicas"), section.get("durability"));
     if let Some(field) = &replicas {

@@ -105,7 +105,7 @@ fn a_local_cluster_has_the_class_it_is_given() {
 #[test]
 fn classes_are_ordered_by_durability() {
     assert!(Durability::None < Durability::Interval && Durability::Interval < Durability::Sync);
-    let class = |replicas, durability| Class { mode: Mode::Strong, replicas, durability };
+    let class = |replicas, durability| Class { mode: TableMode::Strong, replicas, durability };
     assert!(class(1, Durability::None) < class(1, Durability::Sync));
     assert!(class(1, Durability::Sync) < class(3, Durability::Interval));
     assert!(class(3, Durability::Interval) < class(3, Durability::Sync));

@@ -14,7 +14,7 @@ use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::controller::{PollReport, ReportDetails};
 use quorate_cluster::map::tables::TablePhase;
 use quorate_commands::Redis;
-use quorate_config::{Config, Mode, Table};
+use quorate_config::{Config, Table, TableMode};
 use quorate_partition::Partition;
 use quorate_partition::bucket as core;
 use quorate_partition::replica::Replica;
@@ -26,7 +26,7 @@ pub fn configure_core(
     map: &ClusterMap,
     config: &Config,
 ) {
-    let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == Mode::LeaderOnly;
+    let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
     core.set_leader_only(map.placement.partitions().filter(is_leader_only));
     core.set_eventual(map.schema.virtual_partitions(), map.has_flexible_tables());
     let quorum = |table: &Table| Quorum { read: table.read, write: table.write };

@@ -7,7 +7,7 @@ use crate::client::{Checked, Client, Request, ensure, status, tick};
 use crate::faults::FaultKind;
 use crate::run::Context;
 use futures::future::{try_join, try_join_all};
-use quorate_base::class::{Class, Durability, Mode};
+use quorate_base::class::{Class, Durability, TableMode};
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
@@ -57,7 +57,7 @@ async fn change_classes(context: &Context, is_durable: bool) -> Checked {
             TableIndex::all().map(|table| map.schema.definition(table)).collect();
         let (shared, replicas) = (tables[0].0, context.scenario.shape.nodes.min(2) as u8);
         let eventual =
-            |durability| Class { mode: Mode::Eventual { copy: 0 }, replicas, durability };
+            |durability| Class { mode: TableMode::Eventual { copy: 0 }, replicas, durability };
         let class = client.rng.pick(&match is_durable {
             true => {
                 [shared, shared, Class { replicas: 1, ..shared }, Class { replicas: 1, ..shared }]

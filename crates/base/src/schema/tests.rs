@@ -1,8 +1,8 @@
 use super::*;
 use crate::class::Durability;
 
-const DEFAULT: Class = Class { mode: Mode::Strong, replicas: 3, durability: Durability::Sync };
-const EVENTUAL: Class = Class { mode: Mode::Eventual { copy: 0 }, replicas: 2, ..DEFAULT };
+const DEFAULT: Class = Class { mode: TableMode::Strong, replicas: 3, durability: Durability::Sync };
+const EVENTUAL: Class = Class { mode: TableMode::Eventual { copy: 0 }, replicas: 2, ..DEFAULT };
 const FIVE: Class = Class { replicas: 5, ..DEFAULT };
 
 fn table(index: u8) -> TableIndex {

@@ -73,7 +73,7 @@ pub struct ReportDetails {
 
 /// A leader's count of operations at one time, and their rate since the previous count.
 #[derive(Clone, Copy, Debug)]
-struct LoadSample {
+struct OperationSample {
     leader: NodeId,
     operations: u64,
     at_ms: u64,
@@ -121,7 +121,7 @@ pub struct Controller {
     recheck_at_ms: u64,
     /// The newest version of each node, from its latest handshake.
     versions: BTreeMap<NodeId, u32>,
-    loads: BTreeMap<PartitionId, LoadSample>,
+    loads: BTreeMap<PartitionId, OperationSample>,
     /// The revision that began the current phase of a table change, and the time of its first step.
     table_phase: (u64, u64),
 }
@@ -233,7 +233,7 @@ impl Controller {
     fn sample_loads(&mut self, now_ms: u64) {
         for (&leader, report) in &self.reports {
             for &(id, operations) in report.details.iter().flat_map(|one| &one.operations) {
-                let first = LoadSample { leader, operations, at_ms: now_ms, per_second: None };
+                let first = OperationSample { leader, operations, at_ms: now_ms, per_second: None };
                 let sample = self.loads.entry(id).or_insert(first);
                 let elapsed_ms = now_ms.saturating_sub(sample.at_ms);
                 match operations.checked_sub(sample.operations).filter(|_| sample.leader == leader)
@@ -241,7 +241,7 @@ impl Controller {
                     None => *sample = first,
                     Some(count) if elapsed_ms >= RECHECK_MS => {
                         let per_second = Some(count.saturating_mul(1_000) / elapsed_ms);
-                        *sample = LoadSample { per_second, ..first };
+                        *sample = OperationSample { per_second, ..first };
                     }
                     Some(_) => {}
                 }

@@ -22,7 +22,7 @@ pub use self::leaders::choose_leaders;
 
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
-use quorate_base::class::Mode;
+use quorate_base::class::TableMode;
 use quorate_base::ids::{NodeId, PartitionId};
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -154,8 +154,8 @@ impl PlanDraft<'_> {
         let holders = draft.nodes.iter().filter(|node| node.may_hold).count();
         for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.is_movable) {
             let replicas = match map.schema.class(index).map(|class| class.mode) {
-                Some(Mode::Eventual { copy: 1.. }) => continue,
-                Some(Mode::Eventual { .. }) => None,
+                Some(TableMode::Eventual { copy: 1.. }) => continue,
+                Some(TableMode::Eventual { .. }) => None,
                 _ if map.is_used(PartitionId((index * count) as u16)) => {
                     Some(class.replicas.into())
                 }

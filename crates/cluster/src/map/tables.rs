@@ -16,7 +16,7 @@
 use super::controller::PollReport;
 use super::{ClusterMap, policies};
 use crate::placement::Assignment;
-use quorate_base::class::Mode;
+use quorate_base::class::TableMode;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use quorate_base::schema::Schema;
 use serde::{Deserialize, Serialize};
@@ -168,8 +168,8 @@ fn switch(map: &mut ClusterMap, next: &Schema) -> Result<(), String> {
     let nodes = holders(map);
     for range in map.classes.len()..next.stored_ranges() {
         let copy = next.class(range).map(|class| match class.mode {
-            Mode::Eventual { copy } => usize::from(copy),
-            Mode::Strong | Mode::LeaderOnly => 0,
+            TableMode::Eventual { copy } => usize::from(copy),
+            TableMode::Strong | TableMode::LeaderOnly => 0,
         });
         for index in 0..usize::from(next.partitions()) {
             let node = copy.map(|copy| nodes[(index + copy) % nodes.len()]);

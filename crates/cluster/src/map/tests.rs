@@ -2,7 +2,7 @@ use super::controller::{Controller, ControllerAction, LeaderReport, ReportDetail
 use super::edit::{self, MapEdit};
 use super::*;
 use crate::placement::{MovePhase, MoveResult};
-use quorate_base::class::{Conflict, Mode};
+use quorate_base::class::{Conflict, TableMode};
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_base::node::Advertise;
 use quorate_base::schema::TableOptions;
@@ -507,7 +507,7 @@ impl Model {
 }
 
 const EVENTUAL: Class = Class {
-    mode: Mode::Eventual { copy: 0 },
+    mode: TableMode::Eventual { copy: 0 },
     replicas: 3,
     durability: quorate_base::class::Durability::Sync,
 };

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Durability, Mode};
+use crate::{Durability, TableMode};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn cluster(nodes: u16, partitions: u16, more: &str) -> Config {
@@ -10,7 +10,7 @@ fn cluster(nodes: u16, partitions: u16, more: &str) -> Config {
 }
 
 fn class(replicas: u8, durability: Durability) -> Class {
-    Class { mode: Mode::Strong, replicas, durability }
+    Class { mode: TableMode::Strong, replicas, durability }
 }
 
 fn ids(nodes: &[NodeId]) -> Vec<u16> {

@@ -221,7 +221,7 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
             ("write quorum", eventual(options.write.to_string())),
         ]
     };
-    let mut changes: Vec<((&str, String, String), Vec<u16>)> = Vec::new();
+    let mut changes: Vec<(_, Vec<u16>)> = Vec::new();
     for table in TableIndex::all() {
         let pairs = fields(old.definition(table)).into_iter().zip(fields(new.definition(table)));
         for ((field, was), (_, now)) in pairs.filter(|(was, now)| was != now) {

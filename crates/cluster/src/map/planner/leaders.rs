@@ -3,7 +3,7 @@
 use super::narrows;
 use crate::map::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
-use quorate_base::class::Mode;
+use quorate_base::class::TableMode;
 use quorate_base::ids::NodeId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,7 +27,8 @@ pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
         leaders.replace_ineligible();
         while is_balancing && leaders.shift() {}
         // A cache with failover would lose the keys of its busiest partitions.
-        let keeps_keys = map.schema.class(range).is_some_and(|class| class.mode == Mode::Strong);
+        let keeps_keys =
+            map.schema.class(range).is_some_and(|class| class.mode == TableMode::Strong);
         while is_balancing && keeps_keys && leaders.swap().is_some() {}
     }
 }
