@@ -79,6 +79,9 @@ upgrade() {
     if [[ -z ${QUORATE_PREVIOUS:-} ]]; then
         require git
         local file=crates/cluster/src/version.rs raised dir
+        if [[ -n ${CI:-} && $(git rev-parse --is-shallow-repository) == true ]]; then
+            git fetch --quiet --unshallow
+        fi
         raised=$(git log --max-count=1 --format=%H -S"$(grep 'const NEWEST:' $file)" -- $file)
         if ! git rev-parse --quiet --verify "$raised^" >/dev/null; then
             echo "test.sh: the previous version is not in this clone: run git fetch --unshallow" >&2
