@@ -243,7 +243,7 @@ fn a_damaged_identity_is_refused() {
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     let expected = format!("{DIR}/identity has unknown format 12; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 11", "format: 3");
+    let fields = fields.replace("format: 12", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(refusal(open(&disk)).contains("has unsupported format 3"));
