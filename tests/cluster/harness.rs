@@ -259,13 +259,19 @@ impl Drop for Process {
 /// it does not exit in time, it is killed and the test fails.
 #[track_caller]
 pub fn run(args: &[&str]) -> (Option<i32>, String, String) {
+    run_within(TIMEOUT, args)
+}
+
+/// Like [`run`], with another time limit.
+#[track_caller]
+pub fn run_within(limit: Duration, args: &[&str]) -> (Option<i32>, String, String) {
     let dir = TempDir::new().expect("a temporary directory");
     let paths = ["out", "err"].map(|name| dir.path().join(name));
     let [out, err] = [0, 1].map(|n| File::create(&paths[n]).expect("a file for the output"));
     let mut command = Command::new(binary());
     command.args(args).stdin(Stdio::null()).stdout(out).stderr(err);
     let mut process = Process { child: command.spawn().expect("the binary starts") };
-    let status = process.wait();
+    let status = eventually("the process exits", limit, || process.exit_status());
     let [out, err] = paths.map(|path| {
         let bytes = fs::read(path).expect("the output");
         String::from_utf8_lossy(&bytes).into_owned()

@@ -1,6 +1,9 @@
 //! Tests of the operator interfaces: `--role admin`, `/status`, `INFO` and `CLUSTER`.
 
-use crate::harness::{Client, Cluster, Process, StopOnDrop, TIMEOUT, eventually, http, run};
+use crate::harness::{
+    Client, Cluster, Process, StopOnDrop, TIMEOUT, eventually, http, run, run_within,
+};
+use crate::membership::SETTLE_TIMEOUT;
 use redis::Value;
 use serde_json::Value as Json;
 use std::fs::{self, File};
@@ -13,7 +16,8 @@ use std::thread;
 pub fn admin(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
     let file = file.to_str().expect("a UTF-8 path").to_owned();
-    run(&[&["--role", "admin", "--config", &file], words].concat())
+    // Some commands wait for dozens of moves.
+    run_within(SETTLE_TIMEOUT, &[&["--role", "admin", "--config", &file], words].concat())
 }
 
 #[track_caller]
