@@ -92,7 +92,7 @@ class Cluster:
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         self.sentinel_ports = free_ports(NODES * sentinel)
         self.cluster_ports = free_ports(NODES * cluster_mode)
-        lines = ["cluster: clients", "partitions: 12", "nodes:"]
+        lines = ["cluster: clients", "nodes:"]
         for n in range(NODES):
             more = f", sentinel: {self.sentinel_ports[n]}" if sentinel else ""
             more += f", cluster_client: {self.cluster_ports[n]}" if cluster_mode else ""
