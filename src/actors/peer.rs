@@ -46,6 +46,10 @@ use tokio::sync::watch;
 /// The position in [`Peer::connections`] of the connection on which this worker sends.
 const OWN: usize = 0;
 
+/// The bytes that a worker may queue within one turn before the other workers learn of them. Without
+/// this bound, each worker could fill the whole queue by itself.
+const UNPUBLISHED_BYTES_MAX: usize = 256 << 10;
+
 /// The settings of a node's Peers.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerSetup {
@@ -215,12 +219,23 @@ impl Peer {
             self.close(Closed::Failed(format!(
                 "send queue is full: {waiting} bytes are queued, and limits.peer_queue is {max}"
             )));
+        } else if self.queued_bytes() > self.own_backlog + UNPUBLISHED_BYTES_MAX {
+            self.publish_backlog();
         }
         true
     }
 
     fn queued_bytes(&self) -> usize {
         self.connections.iter().map(|connection| connection.io.queued_bytes()).sum()
+    }
+
+    /// Updates this worker's share of the sum that all workers compare with the limit.
+    fn publish_backlog(&mut self) {
+        let queued = self.queued_bytes();
+        if queued != self.own_backlog {
+            let before = std::mem::replace(&mut self.own_backlog, queued);
+            self.backlog.fetch_add(queued.wrapping_sub(before), Ordering::Relaxed);
+        }
     }
 
     /// Sends a packet for the unreachable or suspected node through all other nodes, if it is of a
@@ -248,11 +263,7 @@ impl Peer {
         self.connections.iter_mut().try_for_each(|connection| connection.io.write(task))?;
         self.setup.failpoint.strike();
         // The shared sum is written only while the sockets do not keep up.
-        let queued = self.queued_bytes();
-        if queued != self.own_backlog {
-            let before = std::mem::replace(&mut self.own_backlog, queued);
-            self.backlog.fetch_add(queued.wrapping_sub(before), Ordering::Relaxed);
-        }
+        self.publish_backlog();
         Ok(())
     }
 }

@@ -298,7 +298,8 @@ fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
         .nth(1)
         .and_then(|rest| rest.split(' ').next()?.parse().ok())
         .unwrap_or_else(|| panic!("no number in {line:?}"));
-    assert!((16 << 20..(16 << 20) + 2 * VALUE).contains(&waited), "{line}");
+    // Each of the two workers can add a request to a queue that is just below the limit.
+    assert!((16 << 20..(16 << 20) + 3 * VALUE).contains(&waited), "{line}");
     // From now on, requests fail immediately instead of being queued.
     let mut client = Client::connect(port, Protocol::Resp2).expect("a connection to the node");
     for _ in 0..200 {
