@@ -95,10 +95,15 @@ impl Leader {
         let mut leader = Leader::new(cx.local.id);
         let intents = cx.local.replica.intents().iter();
         let locked: Vec<_> =
-            intents.map(|(txn, intent)| (*txn, intent.age, intent.lock_requests())).collect();
-        for (txn, age, lock_requests) in locked {
+            intents.map(|(txn, one)| (*txn, one.age, one.primary, one.lock_requests())).collect();
+        for (txn, age, primary, lock_requests) in locked {
             cx.local.lamport = cx.local.lamport.max(age.time);
             match cx.local.replica.txn_status(txn) {
+                // The log of a move was closed before the intent's marker was written.
+                Some(TxnStatus::Committed) if cx.local.pipeline.is_none() => {
+                    let decision = Decision::Commit;
+                    leader.on_decide(Decide { txn, decision, primary, deciding: false }, cx);
+                }
                 // This replica applied the intent as leader of an earlier term, or was restored
                 // from a snapshot of a replica that did.
                 Some(TxnStatus::Committed) => cx.queue_marker(txn, Decision::Commit),

@@ -59,10 +59,6 @@ use voting::{PollReason, VoteState};
 /// The number of failed attempts after which a transaction is rejected. Wounds do not count.
 const FAILURES_MAX: u32 = 16;
 
-/// The number of failed attempts that are retried at once. Later retries wait increasingly long, so
-/// that a brief condition, such as the handover of a partition, cannot use up all attempts.
-const IMMEDIATE_RETRIES: u32 = 8;
-
 /// The delay before retrying an attempt that found a partition without a reachable, responsive
 /// leader, in ms.
 const PAUSE_MS: u64 = 20;
@@ -1024,13 +1020,7 @@ impl<M: StateMachine> Transactions<M> {
             self.refuse(id.sequence, refusal, effects);
             return;
         }
-        match self.active.get_mut(&id.sequence).filter(|txn| txn.failures > IMMEDIATE_RETRIES) {
-            Some(txn) => {
-                let until = now.mono + PAUSE_MS * u64::from(txn.failures - IMMEDIATE_RETRIES);
-                txn.phase = Phase::Pausing { until, leaderless: txn.primary };
-            }
-            None => self.attempt(id.sequence, now, effects),
-        }
+        self.attempt(id.sequence, now, effects);
     }
 
     fn refuse(&mut self, sequence: u64, refusal: Refusal, effects: &mut Vec<TxnEffect>) {

@@ -454,6 +454,16 @@ impl goldenscript::Runner for Script {
             "memory" => self.start(1, args.key("partitions", 1)?, false)?,
             "log" => self.start(1, args.key("partitions", 1)?, true)?,
             "replicated" => self.start(3, args.key("partitions", 1)?, true)?,
+            // `close_log`: the partition continues in memory, as it does after a move.
+            "close_log" => loop {
+                let mut out = Outbox::default();
+                let is_closed = self.node(on)?.bucket.close_logs(&[to], now, &mut out);
+                self.process_outbox(on, out)?;
+                self.run_until_idle()?;
+                if is_closed {
+                    break;
+                }
+            },
             operation if is_operation(operation) => {
                 let mut arguments = vec![operation];
                 arguments.extend(args.positional());
