@@ -127,6 +127,24 @@ impl Group {
         true
     }
 
+    /// Campaigns at the leader's request, once all committed entries are applied.
+    ///
+    /// The raft crate ignores the request while a membership change is unapplied. The leader does not
+    /// repeat it, and would block its writes for an election timeout. Waiting is safe, because the
+    /// network could have delayed the request just as well.
+    pub(super) fn accept_transfer(&mut self) {
+        let log = &self.raw.raft.raft_log;
+        if let Some(request) = self.deferred_transfer.take_if(|_| log.applied >= log.committed)
+            && self.log_allows_campaign()
+            && !self.is_disk_stalled()
+        {
+            if let Err(e) = self.raw.step(request) {
+                ::log::debug!(target: "raft", "replica {} cannot campaign: {e}", self.id);
+            }
+            self.after_raft_call();
+        }
+    }
+
     /// Steps down because a quorum is not responding. Returns whether this replica was the leader.
     ///
     /// Such a leader can neither confirm reads nor commit writes, yet its heartbeats would keep

@@ -230,6 +230,8 @@ pub struct Group {
     /// Whether a leadership transfer was already attempted for the current disk stall. If that
     /// transfer fails, the leader steps down instead of retrying.
     stall_transfer_attempted: bool,
+    /// A leader's `MsgTimeoutNow` that waits for committed entries to be applied.
+    deferred_transfer: Option<Message>,
     /// The commit index that a leader is waiting to advance, and the ticks that it has waited.
     commit_wait: (u64, u64),
     /// The latest time passed in by the caller.

@@ -267,6 +267,7 @@ impl Group {
         self.raw.advance_apply_to(index);
         self.evict_applied();
         self.after_raft_call();
+        self.accept_transfer();
         self.finish_member_change();
     }
 

@@ -77,6 +77,7 @@ impl Group {
             raft_emitted_index: applied,
             applied,
             stall_transfer_attempted: false,
+            deferred_transfer: None,
             commit_wait: (0, 0),
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),

@@ -65,7 +65,9 @@ impl Group {
             {
                 self.follower_lease.renew(self.now.mono);
             }
-            MessageType::MsgTimeoutNow if !self.log_allows_campaign() || self.is_disk_stalled() => {
+            MessageType::MsgTimeoutNow => {
+                self.deferred_transfer = Some(message);
+                self.accept_transfer();
                 return Ok(());
             }
             _ => {}

@@ -121,3 +121,20 @@ fn leadership_is_not_transferred_to_a_replica_that_needs_a_snapshot() {
     write(&mut cluster, 1, b"c");
     assert!(cluster[1].transfer(replica_id(2)));
 }
+
+#[test]
+fn transfer_during_a_membership_change_needs_no_timeout() {
+    let mut cluster = Cluster::with_leader(3);
+    cluster.run(300);
+    let learner = ReplicaId::new(NodeId(4), 5);
+    assert!(cluster[1].change(MemberChange::AddLearner(learner)).is_some());
+    let index = cluster[1].last_index();
+    cluster.deliver_until(|cluster| cluster[1].commit_index() >= index);
+    assert!(cluster[1].transfer(replica_id(2)));
+    cluster.drive_all(1);
+    // Node 2 receives the commit index and the request to campaign together.
+    while let Some((from, envelope)) = cluster.sent.pop_front() {
+        cluster.deliver(from, &envelope);
+    }
+    assert!(cluster.run_until(50, |cluster| cluster[2].is_serving()));
+}
