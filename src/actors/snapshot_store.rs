@@ -7,6 +7,8 @@
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
 //! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
 //! slows down on a busy disk or machine. It does not pause while the log is too long.
+//!
+//! A snapshot that a follower is waiting for goes first, and is limited by the rate of moves instead.
 
 mod transfer;
 
@@ -28,7 +30,7 @@ use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
 use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,6 +44,8 @@ pub struct SnapshotStore {
     router: Option<Arc<Router>>,
     /// The partitions waiting for a snapshot, in request order.
     due: VecDeque<PartitionId>,
+    /// The partitions whose due or active snapshot a follower is waiting for.
+    awaited: BTreeSet<PartitionId>,
     /// The snapshot being written.
     active: Option<ActiveSnapshot>,
     throttle: SnapshotThrottle,
@@ -109,6 +113,7 @@ impl SnapshotStore {
             stop,
             router: None,
             due: VecDeque::new(),
+            awaited: BTreeSet::new(),
             active: None,
             throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
             transfers: Transfers::default(),
@@ -129,8 +134,12 @@ impl SnapshotStore {
         }
         // Skip replicas that an incoming snapshot is about to replace.
         let ready = |partition: &PartitionId| !self.transfers.receives(*partition);
-        let Some(place) = self.due.iter().position(ready) else { return };
-        let Some(partition) = self.due.remove(place) else { return };
+        // A long series of moves must not keep the log from shrinking.
+        let goes_first =
+            |id: &_| ready(id) && self.awaited.contains(id) && !self.throttle.is_urgent;
+        let place =
+            self.due.iter().position(goes_first).or_else(|| self.due.iter().position(ready));
+        let Some(partition) = place.and_then(|place| self.due.remove(place)) else { return };
         self.active =
             Some(ActiveSnapshot { partition, begun: Instant::now(), writer: None, index: 0 });
         self.notify(partition, FromSnapshotStore::Begin);
@@ -158,7 +167,10 @@ impl SnapshotStore {
         let written = piece.chunks(CHUNK_BYTES_MAX).try_for_each(|chunk| writer.append(chunk));
         match written {
             Ok(()) => {
-                let rest = self.throttle.pause(begun);
+                let rest = match self.awaited.contains(&partition) && !self.throttle.is_urgent {
+                    true => self.pace_write(piece.len()),
+                    false => self.throttle.pause(begun),
+                };
                 ctx.run_later(rest, move |snapshot_store, _| {
                     // If the snapshot was abandoned during the pause, this only lets the partition
                     // send one extra piece ahead.
@@ -174,6 +186,7 @@ impl SnapshotStore {
         if self.active.as_ref().is_none_or(|turn| turn.partition != partition) {
             return;
         }
+        self.awaited.remove(&partition);
         let Some(ActiveSnapshot { writer: Some(writer), begun, index, .. }) = self.active.take()
         else {
             return self.start_next();
@@ -224,6 +237,7 @@ impl SnapshotStore {
 
     fn abandon(&mut self, partition: PartitionId) {
         self.due.retain(|due| *due != partition);
+        self.awaited.remove(&partition);
         if let Some(turn) = self.active.take_if(|turn| turn.partition == partition)
             && let Some(Err(error)) = turn.writer.map(SnapshotWriter::abandon)
         {
@@ -303,6 +317,11 @@ impl Handler<SnapshotRequest> for SnapshotStore {
                     self.due.push_back(partition);
                 }
                 self.start_next();
+            }
+            ToSnapshotStore::Awaited => {
+                let is_active = self.active.as_ref().is_some_and(|one| one.partition == partition);
+                self.awaited
+                    .extend((is_active || self.due.contains(&partition)).then_some(partition));
             }
             ToSnapshotStore::Begin { index, meta } => self.begin(partition, index, &meta),
             ToSnapshotStore::Piece(piece) => self.write(partition, &piece, ctx),

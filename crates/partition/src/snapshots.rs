@@ -47,6 +47,8 @@ pub enum ToSnapshotStore {
     /// A snapshot is due. The store replies with [`FromSnapshotStore::Begin`] when the partition
     /// may start.
     Due,
+    /// A follower is waiting for the snapshot that is due or in progress.
+    Awaited,
     /// The start of a snapshot.
     Begin {
         /// The index of the last entry that the snapshot covers.
@@ -221,6 +223,19 @@ impl<M: StateMachine> Snapshots<M> {
         if local.pipeline.is_some() && !self.requested && self.in_progress.is_none() {
             self.requested = true;
             requests.push(ToSnapshotStore::Due);
+        }
+    }
+
+    /// Requests a snapshot that a follower needs, unless the last one has failed recently.
+    pub(crate) fn request_for_follower(
+        &mut self,
+        local: &LocalReplica<M>,
+        mono: u64,
+        requests: &mut Vec<ToSnapshotStore>,
+    ) {
+        if self.not_before <= mono {
+            self.request(local, requests);
+            requests.push(ToSnapshotStore::Awaited);
         }
     }
 

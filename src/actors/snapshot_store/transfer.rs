@@ -57,6 +57,8 @@ pub(super) struct Transfers {
     /// The queue for each receiving node. Only the first transfer of a queue is in progress.
     sending: BTreeMap<NodeId, VecDeque<Sending>>,
     receiving: BTreeMap<PartitionId, Receiving>,
+    /// The limits on writing the snapshots that followers wait for, on sending and on receiving.
+    written: Pacer,
     sent: Pacer,
     received: Pacer,
 }
@@ -155,6 +157,11 @@ impl SnapshotStore {
     /// Returns the limit on transfers in each direction, in bytes per second.
     fn rate(&self) -> u64 {
         self.router.as_ref().map_or(u64::MAX, |router| router.map().moves.rate)
+    }
+
+    /// Returns the pause after writing `bytes` of a snapshot that a follower is waiting for.
+    pub(super) fn pace_write(&mut self, bytes: usize) -> Duration {
+        self.transfers.written.reserve(bytes as u64, self.rate())
     }
 
     fn send_transfer(&self, to: NodeId, transfer: Transfer) {

@@ -123,7 +123,7 @@ impl<M: StateMachine> Partition<M> {
         }
         turn.snapshot_requests.extend(output.snapshots.drain(..).map(ToSnapshotStore::Send));
         if !output.wants_snapshot.is_empty() {
-            self.snapshots.request(&self.local, &mut turn.snapshot_requests);
+            self.snapshots.request_for_follower(&self.local, now.mono, &mut turn.snapshot_requests);
         }
         for incoming in output.persist.iter().filter_map(|persist| persist.snapshot.as_ref()) {
             self.snapshots.install(&mut self.local, incoming, &mut turn.snapshot_requests)?;
