@@ -119,7 +119,8 @@ pub struct ReplicaObservation {
     /// The leader's node, as known to the replica.
     pub leader: Option<u16>,
     /// Whether the replica is not a voter in its own configuration, because it replaces a replica
-    /// that has lost data. `voters` cannot show this, because it lists nodes.
+    /// that has lost data. `voters` cannot show this, because it lists nodes. A replica of an
+    /// eventual table is rebuilding until it has been refilled.
     pub rebuilding: bool,
     /// The Raft term.
     pub term: u64,
@@ -371,8 +372,10 @@ impl<'a> Observations<'a> {
         let nodes = || range.iter().filter(|at| !self.is_between_nodes(at)).map(|place| place.node);
         let reports = range.iter().filter_map(|place| self.replicas.get(place));
         let peers = reports.flat_map(|replica| &replica.peer_replicas);
+        let is_empty = |at: &&ReplicaPlace| self.replicas.get(at).is_some_and(|one| one.rebuilding);
+        let behind = peers.filter(|peer| peer.lag_ms > LAG_MS_MAX).filter_map(|peer| peer.node);
         let lagging: BTreeSet<u16> =
-            peers.filter(|peer| peer.lag_ms > LAG_MS_MAX).filter_map(|peer| peer.node).collect();
+            behind.chain(range.iter().filter(is_empty).map(|at| at.node)).collect();
         let sound = || nodes().filter(|node| self.is_sound(*node));
         let current: BTreeSet<u16> = sound().filter(|node| !lagging.contains(node)).collect();
         let running: BTreeSet<u16> = nodes().filter(|node| self.is_running(*node)).collect();

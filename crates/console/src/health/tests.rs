@@ -230,6 +230,9 @@ fn eventual_table_depends_on_its_quorums() {
     };
     lagging(&[2]).says("Degraded: node 2 is catching up; no data is at risk; 2 nodes may fail.");
     assert!(lagging(&[2, 3]).health().data_at_risk);
+    let mut emptied = any.clone();
+    emptied.node(2).replicas[0].rebuilding = true;
+    emptied.says("Degraded: node 2 is catching up; no data is at risk; 2 nodes may fail.");
 }
 
 #[test]

@@ -90,6 +90,16 @@ pub enum RepairRequest {
 }
 
 impl<M: StateMachine> Bucket<M> {
+    /// Records that a restart has emptied an in-memory partition. If it is a replica of an eventual
+    /// table, it counts as incomplete until another replica has finished a round with it.
+    pub fn mark_emptied(&mut self, id: PartitionId) {
+        let has_others = self.replicas.others.get(&id).is_some_and(|others| !others.is_empty());
+        let tables = self.partition_mut(id).map(|one| one.local.replica.tables_mut());
+        if let Some(copy) = tables.and_then(|tables| tables.eventual.as_mut()) {
+            copy.awaits_refill = has_others;
+        }
+    }
+
     /// Starts the rounds that are due, and returns the next requests of all rounds.
     pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
         let is_short = self.is_short_of_memory();

@@ -27,6 +27,8 @@ pub struct EventualReplica {
     pub own: ReplicaId,
     /// Whether a power failure may have removed entries from the log, and no later term has begun.
     pub may_have_lost_writes: bool,
+    /// Whether a restart has discarded the keys, and no other replica has finished a repair since.
+    pub awaits_refill: bool,
     /// The lowest partition id among the replicas of the same keys.
     pub group: PartitionId,
     /// The watermark and other durable replication state.
@@ -112,6 +114,7 @@ impl EventualReplica {
             rules,
             scratch_tables,
             conflicts: 0,
+            awaits_refill: false,
             changes: 0,
             delta,
             leaves,
