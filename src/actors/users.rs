@@ -22,6 +22,7 @@ use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use futures::future::join_all;
+use quorate_acl::edit::Declarations;
 use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
 use quorate_acl::user::DEFAULT;
 use quorate_acl::users::{UserMap, Users};
@@ -51,7 +52,7 @@ pub struct UserStore {
     known: Arc<Users>,
     /// The users declared in this node's configuration. `None` once a revision in the catalog
     /// includes them.
-    declared: Option<Arc<UserMap>>,
+    declared: Option<Arc<Declarations>>,
     /// The users in force: `known` with `declared` applied.
     effective: Arc<Users>,
     /// The settings in force: the node's configuration with the overrides in `known` applied.
@@ -88,6 +89,10 @@ impl UserStore {
         let mut store = UserStore {
             lease: UsersLease::new(others, known.revision()),
             is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
+            declared: Some(Arc::new(Declarations {
+                users: declared,
+                is_joining: config.join.is_some(),
+            })),
             node,
             config,
             clock: env.clock,
@@ -95,7 +100,6 @@ impl UserStore {
             router: None,
             disk,
             known: Arc::default(),
-            declared: Some(Arc::new(declared)),
             effective: Arc::default(),
             settings: Settings::default(),
             changes: Changes::default(),
@@ -145,7 +149,7 @@ impl UserStore {
         if earlier.overrides() != users.overrides() {
             self.update_settings();
         }
-        self.declared.iter().for_each(|declared| users.declare(self.node, declared));
+        self.declared.iter().for_each(|declared| declared.apply(self.node, &mut users));
         self.declared.take_if(|_| users == *self.known);
         self.effective = Arc::new(users);
     }

@@ -25,6 +25,24 @@ pub enum UsersEdit {
     RecordBackup(u64),
 }
 
+/// The users that a node's configuration declares.
+pub struct Declarations {
+    /// The declared users.
+    pub users: UserMap,
+    /// Whether the node was started with `--join`.
+    pub is_joining: bool,
+}
+
+impl Declarations {
+    /// Applies the declarations of `node` to `users`.
+    pub fn apply(&self, node: NodeId, users: &mut Users) {
+        if self.is_joining {
+            users.admit(node, &self.users);
+        }
+        users.declare(node, &self.users);
+    }
+}
+
 impl UsersEdit {
     /// Applies the edit for `node`, after first applying `declared`, the users from the node's
     /// configuration that are still pending. Returns the new users and the number that
@@ -36,10 +54,10 @@ impl UsersEdit {
         &self,
         before: &Users,
         node: NodeId,
-        declared: Option<&UserMap>,
+        declared: Option<&Declarations>,
     ) -> Result<(Users, usize), String> {
         let (mut users, mut deleted) = (before.clone(), 0);
-        declared.into_iter().for_each(|declared| users.declare(node, declared));
+        declared.into_iter().for_each(|declared| declared.apply(node, &mut users));
         match self {
             UsersEdit::Set(words) => {
                 set_user(&mut users, words.argv().name(), words.argv().from(1))?

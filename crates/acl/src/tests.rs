@@ -1,7 +1,7 @@
 //! Tests of rules against crafted arguments, of declarations combined with ACL commands, and of
 //! leases in a seeded simulation.
 
-use super::edit::UsersEdit;
+use super::edit::{Declarations, UsersEdit};
 use super::lease::{Freshness, Rollout, UsersGossip, UsersLease};
 use super::pattern::{AclPattern, Candidate};
 use super::user::{User, UserError};
@@ -165,6 +165,7 @@ fn only_an_edited_declaration_changes_a_user() {
         } else {
             UsersEdit::Set(ArgvBuf::from_iter(["ann", command]))
         };
+        let declared = Declarations { users: declared, is_joining: node > 2 };
         users = edit.apply(&users, NodeId(node), Some(&declared)).unwrap().0;
         assert_eq!(Users::parse(&users.text().0).as_ref(), Some(&users));
         users.get(b"ann").cloned()
@@ -175,6 +176,9 @@ fn only_an_edited_declaration_changes_a_user() {
     assert_eq!(step(2, "~a", ""), Some(ann("~b +set")), "the node still has the old file");
     assert_eq!(step(2, "~b", ""), Some(ann("~b +set")), "the node receives the new file");
     assert_eq!(step(2, "~a", ""), Some(ann("~a")), "the edit is reverted");
+    assert_eq!(step(3, "~old", ""), Some(ann("~a")), "a node joins with an old file");
+    assert_eq!(step(3, "~old", ""), Some(ann("~a")), "that node restarts");
+    assert_eq!(step(3, "~c", ""), Some(ann("~c")), "its file is edited");
     assert_eq!(step(1, "", ""), None);
 }
 
@@ -185,8 +189,10 @@ fn file_already_loaded_elsewhere_is_not_reapplied() {
     };
     let (old, new) = (file(&[b"bob"]), file(&[b"bob", b"ann"]));
     let mut users = Users::default();
-    let mut has_ann = |node, declared, edit: UsersEdit| {
-        users = edit.apply(&users, NodeId(node), declared).unwrap().0;
+    let mut has_ann = |node, declared: Option<&UserMap>, edit: UsersEdit| {
+        let declared =
+            declared.map(|users| Declarations { users: users.clone(), is_joining: false });
+        users = edit.apply(&users, NodeId(node), declared.as_ref()).unwrap().0;
         assert_eq!(Users::parse(&users.text().0).as_ref(), Some(&users));
         users.get(b"ann").is_some()
     };

@@ -274,6 +274,15 @@ impl Users {
         self.ensure_default();
     }
 
+    /// Records the first declarations of a node that has joined, without changing any user. Its file
+    /// may be an old copy, which must not restore revoked passwords. Does nothing if the cluster has no
+    /// declarations, or has some of this node.
+    pub(super) fn admit(&mut self, node: NodeId, declared: &UserMap) {
+        if self.declared.contains_key(&LATEST) && !declared.is_empty() {
+            self.declared.entry(node).or_insert_with(|| fingerprints(declared));
+        }
+    }
+
     /// Records a node's new declarations without changing any user.
     pub(super) fn record_declared(&mut self, node: NodeId, declared: &UserMap) {
         let now = fingerprints(declared);

@@ -8,9 +8,9 @@ use crate::actors::messages::users::{Change, Outcome, Reload, Save};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
-use quorate_acl::edit::UsersEdit;
+use quorate_acl::edit::{Declarations, UsersEdit};
 use quorate_acl::lease::Rollout;
-use quorate_acl::users::{UserMap, Users};
+use quorate_acl::users::Users;
 use quorate_base::error::Error;
 use quorate_commands::catalog::CatalogQuery;
 use quorate_config::Config;
@@ -69,7 +69,7 @@ impl Attempt {
         mut self,
         edit: UsersEdit,
         known: Arc<Users>,
-        declared: Option<Arc<UserMap>>,
+        declared: Option<Arc<Declarations>>,
     ) -> Result<(Users, usize), String> {
         let later = self.query(CatalogQuery::Users(known.revision().number)).await?;
         let mut before = later.unwrap_or_else(|| Users::clone(&known));
