@@ -141,6 +141,11 @@ impl<M: StateMachine> Partition<M> {
         self.local.pipeline.as_deref_mut()
     }
 
+    /// Returns whether a client is downloading a backup of the partition.
+    pub(crate) fn is_backing_up(&self) -> bool {
+        self.replica().tables().backups.is_running()
+    }
+
     /// Returns whether this node is the leader and is ready to serve requests.
     #[inline]
     pub fn is_led_here(&self) -> bool {

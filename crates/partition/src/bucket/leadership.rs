@@ -179,6 +179,7 @@ impl<M: StateMachine> Bucket<M> {
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
         let preferred = self.balancer.preferred(id).filter(|node| *node != partition.node())?;
         let incarnation = *self.liveness.incarnations.get(&preferred)?;
+        let is_backing_up = partition.is_backing_up();
         let pipeline = partition.pipeline_mut()?;
         let (leads, group) = (pipeline.leads(), pipeline.group_mut());
 
@@ -204,7 +205,9 @@ impl<M: StateMachine> Bucket<M> {
             return None;
         }
         let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index();
-        (target.is_active && caught_up && failback.is_due(mono)).then_some(target.id)
+        // A transfer would restart the backup.
+        (target.is_active && caught_up && failback.is_due(mono) && !is_backing_up)
+            .then_some(target.id)
     }
 
     /// Records since when each node has been connected, at the resolution of a tick.

@@ -9,6 +9,8 @@
 //!
 //! A leader's placement may be out of date. It therefore adds a replica only if the node announced it
 //! for the same assignment, and promotes only the generation that the move names.
+//!
+//! A change of leader would restart a backup, so the leader's own replica does not leave during one.
 
 use super::Bucket;
 use super::leadership::transferee;
@@ -152,6 +154,7 @@ impl<M: StateMachine> Bucket<M> {
             // The snapshot for a new replica of an eventual table must name its writer.
             let copy = partition.replica().tables().eventual();
             let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
+            let may_hand_over = !partition.is_backing_up();
             let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads() && is_ready);
             let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
                 continue;
@@ -170,7 +173,7 @@ impl<M: StateMachine> Bucket<M> {
                     && group.knows_members(one.id)
             };
             if let Some(successor) =
-                transferee(group, is_ready).filter(|_| !group.is_transferring())
+                transferee(group, is_ready).filter(|_| may_hand_over && !group.is_transferring())
             {
                 pipeline.transfer(successor.id);
             }
@@ -201,10 +204,10 @@ impl<M: StateMachine> Bucket<M> {
             let result = || {
                 let assignment = self.balancer.placement().assignment(id)?;
                 let (moving, group) = (assignment.moving?, partition.pipeline()?.group());
-                Some((
-                    moving.id,
-                    Reconciler { id, group, assignment, announcements }.result(moving)?,
-                ))
+                let is_leaving =
+                    moving.phase == MovePhase::Copy && moving.from == Some(partition.node());
+                let result = Reconciler { id, group, assignment, announcements }.result(moving)?;
+                (!is_leaving || !partition.is_backing_up()).then_some((moving.id, result))
             };
             LeaderReport {
                 partition: id,
@@ -212,7 +215,9 @@ impl<M: StateMachine> Bucket<M> {
                 result: result(),
             }
         };
-        self.partitions().filter(|partition| partition.is_led_here()).map(report).collect()
+        // A move starts only after a report, and gives an in-memory partition a new term.
+        let is_pinned = |one: &Partition<M>| one.pipeline().is_none() && one.is_backing_up();
+        self.partitions().filter(|one| one.is_led_here() && !is_pinned(one)).map(report).collect()
     }
 
     /// Adds the load of the partitions that this node leads to a report, and whether they have keys of

@@ -30,6 +30,10 @@ use std::time::Duration;
 /// The maximum number of attempts. A new attempt starts whenever a snapshot is lost.
 const ATTEMPTS_MAX: u32 = 5;
 
+/// The delay before the second attempt, which grows with each further one. The remaining snapshots
+/// keep their leaders in place meanwhile, so that the handovers in progress can finish.
+const RESTART_DELAY: Duration = Duration::from_millis(250);
+
 /// The number of chunks requested per pipeline. The replies total less than a megabyte, which is
 /// below any reasonable `limits.output_buffer`.
 const PIPELINE_DEPTH: usize = 3;
@@ -162,6 +166,7 @@ pub(super) fn read_moment<T>(
         match fix_moment(client, &job).and_then(|moment| read(client, moment)) {
             Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
                 output::eprint_line(&format!("{reason}; restarting the backup"));
+                std::thread::sleep(RESTART_DELAY * attempts);
                 attempts += 1;
             }
             Err(Failure::SnapshotLost(reason)) => {
