@@ -309,6 +309,16 @@ impl ClusterMap {
         self.classes[partition.index() / self.partitions_per_class()]
     }
 
+    /// Returns the number of replicas that the catalog should have: as many as the most replicated
+    /// class. Returns `None` for any other partition, and if the catalog cannot change.
+    pub fn catalog_replicas(&self, partition: PartitionId) -> Option<u8> {
+        let class = self.schema.class_of(partition).filter(|_| partition == self.catalog)?;
+        let is_used = |range| !self.schema.tables_of(range).is_empty();
+        let others = self.schema.classes().filter(|(at, one)| one.uses_raft() && is_used(*at));
+        let most = others.map(|(_, one)| one.replicas).fold(class.replicas, u8::max);
+        (class.uses_raft() && self.has_flexible_tables()).then_some(most)
+    }
+
     /// Returns the number of voters that every partition of a storage class currently has.
     pub fn current_replicas(&self, class: usize) -> u8 {
         let assignments = self.placement.assignments.chunks(self.partitions_per_class()).nth(class);

@@ -363,7 +363,7 @@ impl Controller {
         // A plan without a node that is about to be activated would move some replicas twice.
         let is_joining =
             |node| map.members.get(node).is_some_and(|one| one.state == MemberState::Joining);
-        if map.moves.is_paused || self.reachable.iter().any(is_joining) {
+        if self.reachable.iter().any(is_joining) {
             return false;
         }
         let leaders: BTreeMap<PartitionId, NodeId> =
@@ -376,6 +376,13 @@ impl Controller {
             }
         }
         let mut first_steps = plan.to_vec();
+        // A closed table opens only once its partitions have all replicas, so a pause exempts those.
+        let closed = map.closed_tables();
+        first_steps.retain(|step| {
+            let tables = map.schema.tables_of(map.schema.range_of(step.partition));
+            !map.moves.is_paused
+                || step.from.is_none() && tables.iter().any(|table| closed.contains(table))
+        });
         first_steps.dedup_by_key(|step| map.schema.copies_of(step.partition).next());
         first_steps.sort_by_key(|step| !step.from.is_some_and(|from| map.members[&from].is_dead));
         let mut is_waiting = false;

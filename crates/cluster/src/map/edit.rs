@@ -257,10 +257,8 @@ fn drain(
             && map.members.get(other).is_some_and(|one| one.state != MemberState::Drained)
     };
     let remaining: BTreeSet<NodeId> = reachable.iter().copied().filter(stays).collect();
-    // An eventual or in-memory table has no quorum to lose.
-    let has_votes = |id| map.schema.class_of(id).is_some_and(Class::uses_raft) && map.is_used(id);
-    let mut held = map.placement.held_by(node).filter(|id| has_votes(*id) && !force);
-    let endangered = held.find(|id| !has_quorum(map.placement.replicas(*id), &remaining));
+    let mut held = map.placement.held_by(node).filter(|id| map.is_used(*id) && !force);
+    let endangered = held.find(|id| !is_served(map, *id, &remaining));
     drop(held);
     if let Some(partition) = endangered {
         return Err(format!(
@@ -270,6 +268,23 @@ fn drain(
     }
     member(map, node)?.state = MemberState::Drained;
     Ok(())
+}
+
+/// Returns the nodes of a partition's replicas. For an eventual table, these include the nodes of the
+/// other partitions with the same keys.
+fn holders_of_keys(map: &ClusterMap, partition: PartitionId) -> Vec<NodeId> {
+    map.schema.copies_of(partition).flat_map(|id| map.placement.replicas(id)).copied().collect()
+}
+
+/// Returns whether `nodes` suffice to read and write the keys of a partition.
+fn is_served(map: &ClusterMap, partition: PartitionId, nodes: &BTreeSet<NodeId>) -> bool {
+    let holders = holders_of_keys(map, partition);
+    if !map.schema.class_of(partition).is_some_and(Class::is_eventual) {
+        return has_quorum(&holders, nodes);
+    }
+    let left = holders.iter().filter(|node| nodes.contains(node)).count();
+    let tables = map.schema.tables_of(map.schema.range_of(partition)).iter();
+    tables.map(|table| map.schema.options(table)).all(|one| left >= one.read.max(one.write).into())
 }
 
 /// Gives each selected partition whose only replica is on `node` an empty one on another node. So it
@@ -371,7 +386,7 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
                  cannot move yet: {FINALIZE}"
             ));
         }
-        let replicas = usize::from(class.replicas);
+        let replicas = usize::from(map.catalog_replicas(partition).unwrap_or(class.replicas));
         // A class without tables can keep fewer replicas than it had.
         let is_incomplete = assignment.replicas.len() != replicas && map.is_used(partition);
         if class.is_movable && (stuck.is_some() || is_incomplete) {
@@ -409,7 +424,7 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
 }
 
 fn without_quorum(map: &ClusterMap, partition: PartitionId, nodes: &BTreeSet<NodeId>) -> String {
-    let replicas = map.placement.replicas(partition);
+    let replicas = holders_of_keys(map, partition);
     let left = replicas.iter().filter(|node| nodes.contains(node)).count();
     format!("{left} of the {} replicas of partition {partition}", replicas.len())
 }

@@ -35,6 +35,10 @@ const FILL_PERCENT_MAX: u64 = 90;
 /// The amount by which a node may exceed the mean size: a tenth of it, and this many bytes.
 const EXCESS_BYTES_MAX: u64 = 64 << 20;
 
+/// The time in ms that each move adds for its destination apart from the copy, with several moves
+/// running at once.
+const MOVE_OVERHEAD_MS: u64 = 150;
+
 /// The maximum number of swaps that one plan makes per class. Later plans continue with the rest.
 const SWAPS_MAX: usize = 32;
 
@@ -63,7 +67,7 @@ pub struct RemainingMoves {
     pub count: usize,
     /// The size of the replicas that they copy, in bytes.
     pub bytes: u64,
-    /// The time that the copies take at the rate limit, in seconds.
+    /// The estimated time that the moves take at the rate limit, in seconds.
     pub seconds: u64,
     /// Whether no further move may start.
     pub is_paused: bool,
@@ -73,19 +77,21 @@ pub struct RemainingMoves {
 pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
     let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
     let planned = plan(map).into_iter().map(|step| (step.partition, step.to));
-    let (mut count, mut incoming) = (0, BTreeMap::<NodeId, u64>::new());
+    let (mut count, mut bytes, mut busy_ms) = (0, 0_u64, BTreeMap::<NodeId, u64>::new());
     for (partition, to) in moving.chain(planned) {
         count += 1;
         if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
-            let bytes = incoming.entry(to).or_default();
-            *bytes = bytes.saturating_add(assignment.bytes);
+            let copy_ms = assignment.bytes.saturating_mul(1_000) / map.moves.rate;
+            let busy_ms = busy_ms.entry(to).or_default();
+            *busy_ms = busy_ms.saturating_add(copy_ms).saturating_add(MOVE_OVERHEAD_MS);
+            bytes = bytes.saturating_add(assignment.bytes);
         }
     }
     (count > 0).then(|| RemainingMoves {
         count,
-        bytes: incoming.values().copied().fold(0, u64::saturating_add),
-        // The nodes receive in parallel, so the one with the most data determines the time.
-        seconds: incoming.values().max().map_or(0, |bytes| bytes.div_ceil(map.moves.rate)).max(1),
+        bytes,
+        // The nodes receive in parallel, so the busiest one determines the time.
+        seconds: busy_ms.values().max().map_or(1, |ms| ms.div_ceil(1_000)),
         is_paused: map.moves.is_paused,
     })
 }
@@ -214,7 +220,8 @@ impl PlanDraft<'_> {
             }
         }
         for partition in partitions {
-            replicas.into_iter().for_each(|replicas| self.resize(partition, replicas));
+            let own = self.map.catalog_replicas(PartitionId(partition as u16)).map(usize::from);
+            own.or(replicas).into_iter().for_each(|replicas| self.resize(partition, replicas));
             self.repair(partition);
         }
         while self.balance() {}

@@ -91,9 +91,6 @@ pub(super) fn begin(
     if let Some(node) = map.members.keys().find(|node| !reachable.contains(node)) {
         return Err(format!("node {node} is unreachable: start or decommission it first"));
     }
-    if map.moves.is_paused && !closed.is_empty() {
-        return Err("new partitions need moves: run `admin moves resume` first".into());
-    }
     check_holders(map, next)?;
     let (phase, revision) = (TablePhase::Closing, map.revision + 1);
     map.table_change = Some(TableChange { next: next.clone(), closed, phase, revision });

@@ -516,11 +516,38 @@ const EVENTUAL: Class = Class {
 fn new_table_opens_only_with_all_its_replicas() {
     let mut model = Model::of(5, 12, 1);
     model.change_table(Class::default_for(3)).unwrap();
+    // A pause must not keep the table closed.
+    model.edit(&[MapEdit::Cancel]).unwrap();
     model.settle_with(|map| {
         let is_complete = map.schema.ids_of(1).all(|id| map.placement.replicas(id).len() == 3);
         assert!(is_complete || map.closed_tables().contains(TableIndex::new(1).unwrap()));
     });
     assert!(model.map.closed_tables().is_empty() && model.map.table_failure.is_none());
+}
+
+#[test]
+fn catalog_gains_the_replicas_of_a_new_table() {
+    let mut model = Model::of(3, 12, 1);
+    model.change_table(Class::default_for(3)).unwrap();
+    model.settle();
+    let replicas = |id| model.map.placement.replicas(PartitionId(id)).len();
+    assert_eq!((model.map.catalog, replicas(0), replicas(1)), (PartitionId(0), 3, 1));
+    assert_eq!(planner::plan(&model.map), []);
+}
+
+#[test]
+fn drain_protects_tables_without_a_raft_group() {
+    let drain = [MapEdit::Drain { node: NodeId(1), force: false }];
+    let in_memory =
+        Class { durability: quorate_base::class::Durability::None, ..Class::default_for(1) };
+    for (class, is_refused) in
+        [(in_memory, true), (Class { replicas: 1, ..EVENTUAL }, true), (EVENTUAL, false)]
+    {
+        let mut model = Model::of(3, 12, 3);
+        model.change_table(class).unwrap();
+        model.settle();
+        assert_eq!(model.edit(&drain).is_err(), is_refused, "{class:?}");
+    }
 }
 
 #[test]
