@@ -373,15 +373,19 @@ fn held_replicas<D: Disk>(
     };
     let logged = map.placement.held_by(node).filter(|id| config.class_of(*id).is_logged());
     let is_founder = directory.is_ready() || directory.is_formed();
+    let damaged = |problem: &str| {
+        let problem = format!("{problem}; copy this file from another node of the cluster");
+        Error::Corrupt(Corrupt { file: config.data_dir(node).join(MAP), offset: 0, problem })
+    };
+    // An earlier map would make the node delete the replicas that it has received since.
     match directory.held().filter(|_| is_founder) {
+        Some(held) if is_map_stored && held.values().any(|one| one.since > map.revision) => {
+            Err(damaged("the map is older than the replicas"))
+        }
         Some(held) if is_map_stored || *held == logged.clone().map(founding).collect() => {
             Ok(held.clone())
         }
-        // The first map would make the node delete the replicas that it has received since.
-        Some(_) => {
-            let file = config.data_dir(node).join(MAP);
-            Err(Error::Corrupt(Corrupt { file, offset: 0, problem: "the file is missing".into() }))
-        }
+        Some(_) => Err(damaged("the file is missing")),
         None => Ok(logged.filter(|_| is_founder || !is_map_stored).map(founding).collect()),
     }
 }
