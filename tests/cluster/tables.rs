@@ -70,6 +70,21 @@ fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
 }
 
 #[test]
+fn apply_sets_the_default_eviction_policy_and_drops_a_table_that_has_only_a_budget() {
+    let cluster = Cluster::start_with("tables: [{ index: 1, memory: 10% }]\n");
+    fill(&mut on_table(&cluster, 1, 1));
+    let yaml = yaml_of(&cluster, &[1, 2, 3], "");
+    cluster.write(
+        "cluster.yaml",
+        &yaml.replace("mode: strong", "eviction: allkeys-lru, mode: strong"),
+    );
+    admin_ok(&cluster, &["apply", "--drop", "1"]);
+    assert!(cluster.connect(2).call("CONFIG GET maxmemory-policy").contains("allkeys-lru"));
+    assert_eq!(on_table(&cluster, 2, 1).call("DBSIZE"), "0");
+    assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
+}
+
+#[test]
 fn changed_tables_outlive_restarts_lost_disks_and_old_files() {
     let mut cluster = Cluster::start();
     write_tables(&cluster, MIXED_TABLES);

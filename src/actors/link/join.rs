@@ -22,6 +22,10 @@ use tokio::time::timeout;
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The time for which a member waits for the map to change. It must answer before the timeout of the
+/// handshake closes the connection.
+const EDIT_WAIT: Duration = Duration::from_millis(1_500);
+
 /// The maximum size of a response, which contains the cluster map.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
@@ -88,7 +92,12 @@ pub(super) async fn answer_join(
                 .send(JoinRequested(request, sender))
                 .await
                 .map_err(io::Error::other)?;
-            response.await.map_err(io::Error::other)?
+            match timeout(EDIT_WAIT, response).await {
+                Ok(response) => response.map_err(io::Error::other)?,
+                Err(_) => JoinResponse::Postponed(
+                    "the cluster map cannot change at the moment: check `admin status`".into(),
+                ),
+            }
         }
     };
     write_packet(&mut stream, &Packet::Joined(response.clone())).await?;

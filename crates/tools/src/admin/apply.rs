@@ -58,13 +58,15 @@ pub(super) fn run(
     };
     let mut link = cluster.any_link()?;
     let next = plan_tables(&mut link, &map.schema, config, options)?;
-    let (mut edits, mut lines) = differences(&map, config);
+    let (mut edits, mut lines) = differences(&cluster, &map, config);
     let settings = eviction_differences(&mut link, &map.schema, config)?;
     let dropped = &options.drop;
     // Repeating a command must not delete the keys that were written since its first run.
-    if let Some(table) =
-        dropped.iter().find(|at| next.definition(**at) == map.schema.definition(**at))
-    {
+    let is_unchanged = |table: &&TableIndex| {
+        next.definition(**table) == map.schema.definition(**table)
+            && !settings.iter().any(|(name, _)| name.ends_with(&format!(".{table}")))
+    };
+    if let Some(table) = dropped.iter().find(is_unchanged) {
         return Err(format!("the file does not change table {table}: remove `--drop {table}`"));
     }
     lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
@@ -253,6 +255,9 @@ fn eviction_differences(
         other => Err(unexpected_reply(&other)),
     };
     let (total, mut differences) = (get("maxmemory")?.parse().unwrap_or(0), Vec::new());
+    if get("maxmemory-policy")? != config.eviction.name() {
+        differences.push(("maxmemory-policy".to_owned(), config.eviction.name().to_owned()));
+    }
     for table in config.tables() {
         let [budget, eviction] =
             ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
@@ -304,8 +309,13 @@ fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, String> {
     }
 }
 
-/// Returns the edits that make the nodes and the move settings of a map match a configuration, and a description of each difference.
-fn differences(map: &ClusterMap, config: &Config) -> (Vec<MapEdit>, Vec<String>) {
+/// Returns the edits that make the nodes and the move settings of a map match a configuration, and a
+/// description of each difference.
+fn differences(
+    cluster: &Cluster,
+    map: &ClusterMap,
+    config: &Config,
+) -> (Vec<MapEdit>, Vec<String>) {
     let (mut edits, mut lines) = (Vec::new(), Vec::new());
     let mut add = |edit: Option<MapEdit>, line: String| {
         edits.extend(edit);
@@ -333,11 +343,17 @@ fn differences(map: &ClusterMap, config: &Config) -> (Vec<MapEdit>, Vec<String>)
                 format!("set the zone of node {id} to {zone}"),
             );
         }
-        if !member.node.has_addresses_of(node) {
+        if member.node.has_addresses_of(node) {
+            continue;
+        }
+        if cluster.nodes.iter().any(|one| one.id == id.0 && one.status.is_some()) {
             add(
                 None,
-                format!("node {id} has other addresses: restart it with this file to change them"),
+                format!("node {id} has other addresses: stop it, apply again, and restart it"),
             );
+        } else {
+            let address = node.address(Service::Peer);
+            add(Some(MapEdit::Join(node.clone())), format!("expect node {id} at {address}"));
         }
     }
     for (id, member) in map.members.iter().filter(|(id, _)| config.node(**id).is_none()) {
