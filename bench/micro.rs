@@ -1,5 +1,5 @@
-//! Micro-benchmarks of the store and of the codecs for requests, log entries and pages. Run them
-//! with `cargo bench --bench micro`.
+//! Micro-benchmarks of the store, the planner, and the codecs for requests, log entries and pages.
+//! Run them with `cargo bench --bench micro`.
 //!
 //! Compare two runs on the same machine to see how a change affects one function. The scripts in
 //! this directory measure end-to-end performance.
@@ -8,9 +8,15 @@
 
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
-use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TableIndex};
+use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex};
+use quorate_base::schema::Schema;
 use quorate_batch::{Batch, Layout, OpHead};
+use quorate_cluster::map::controller::Controller;
+use quorate_cluster::map::{ClusterMap, Member, MemberState, MovePolicy, planner};
+use quorate_cluster::placement::Placement;
+use quorate_cluster::version;
 use quorate_commands::spec;
+use quorate_config::{Config, Node};
 use quorate_partition::record::{Entry, EntryWriter, Section};
 use quorate_resp::{Limits, RequestParser, encode_request};
 use quorate_store::eventual::crdt::{MergeIntent, MergedValue};
@@ -267,4 +273,33 @@ fn sets_merge(bencher: Bencher<'_, '_>) {
         record.write_to(&mut out);
         black_box(out.len())
     });
+}
+
+/// Measures one step of the controller, which includes the whole plan. The cluster has 4,096
+/// partitions and three zones, and has just grown from `founders` to 200 nodes.
+#[divan::bench(args = [99, 199, 200], sample_count = 10)]
+fn planner_step(bencher: Bencher<'_, '_>, founders: u16) {
+    let yaml = "cluster: c\nnodes: [{ id: 1, host: a, client: 1, peer: 2, http: 3 }]";
+    let config = Config::parse("cluster.yaml", yaml).unwrap();
+    let node = |id: u16| {
+        let zone = Some(format!("zone-{}", id % 3));
+        Node { id: NodeId(id), zone, ..config.nodes()[0].clone() }
+    };
+    let (mut class, options) = config.schema().definition(TABLE());
+    class.replicas = 3;
+    let schema = Schema::new(4_096, &vec![(class, options); TABLES]);
+    let ring = |first: u16| (first..first + 3).map(|at| NodeId(1 + at % founders)).collect();
+    let placement = Placement::new((0..4_096).map(ring).collect());
+    let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
+    let nodes: Vec<Node> = (1..=founders).map(node).collect();
+    let map = ClusterMap::new(&nodes, schema, PartitionId(0), placement, moves, version::NEWEST);
+    let mut map = planner::complete(&map);
+    let member = |id| (NodeId(id), Member::new(node(id), MemberState::Active));
+    map.members.extend((founders + 1..=200).map(member));
+    let controller = || {
+        let mut controller = Controller::default();
+        map.members.keys().for_each(|id| controller.set_reachable(*id, true));
+        controller
+    };
+    bencher.with_inputs(controller).bench_local_refs(|controller| controller.step(&map, 0));
 }

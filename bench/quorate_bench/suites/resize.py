@@ -19,6 +19,7 @@ from ..system import REPOSITORY, Failure, output_of, wait_until
 MIB = 1 << 20
 MOVE_TIMEOUT = 1800  # seconds
 KEY_SIZE = 16
+SMALL_MIB = 16  # the data of the sections that do not depend on its size
 _NODE_IDS = itertools.count(4)  # a cluster never reuses an id
 
 suite = Suite(rounds=3, seconds=5.0)
@@ -109,11 +110,11 @@ def rate(bench):
         bench.report.add(f"{value_size:,} B values", "rate", "MiB/s", *zip(*rounds), at_least(1))
 
 
-def _filled_cluster(bench):
-    """Returns three synced nodes with their data, and a load of GET and SET for them."""
+def _filled_cluster(bench, mib):
+    """Returns three synced nodes with `mib` of data, and a load of GET and SET for them."""
     value_size = 1024
     server = bench.fleet.start(bench.ours, replace(SYNCED, partitions=bench.options.partitions))
-    keys = bench.options.mib * MIB // (KEY_SIZE + value_size)
+    keys = mib * MIB // (KEY_SIZE + value_size)
     bench.fill([server], keys, value_size)
     return server, Load("get:50,set:50", keys=keys, value_size=value_size, all_nodes=True)
 
@@ -155,7 +156,7 @@ def _failures(rows):
 @suite.section(Versus.FIXED)
 def clients(bench):
     """GET and SET at half of the peak rate, while three nodes grow to six and shrink again."""
-    options, (server, load) = bench.options, _filled_cluster(bench)
+    options, (server, load) = bench.options, _filled_cluster(bench, bench.options.mib)
     founders = replace(server, nodes=list(server.nodes))
     # Six nodes that share one machine are slower than three, so the lower peak counts.
     peak = bench.generate(founders, load)["ops_per_second"]
@@ -194,9 +195,35 @@ def clients(bench):
 
 
 @suite.section(Versus.FIXED)
+def handover(bench):
+    """Three nodes grow to six and shrink again with little data, so only the handovers delay clients."""
+    server, load = _filled_cluster(bench, SMALL_MIB)
+    stop = _start_load(bench, replace(server, nodes=list(server.nodes)), load, 1000)
+    _grow(bench, server)
+    _shrink(server)
+    rows, add = stop(), bench.report.add
+    add("1,000 op/s", "longest wait", "ms", [max(row["max_us"] for row in rows) / 1000],
+        goal=Goal("<=", 50))
+    add("1,000 op/s", "errors", "requests", [_failures(rows)], goal=Goal("<=", 0))
+
+
+@suite.section(Versus.FIXED)
+def balance(bench):
+    """Three nodes grow to fifteen, one at a time. Compares each node's keys with the mean."""
+    server, _ = _filled_cluster(bench, SMALL_MIB)
+    while len(server.nodes) < 15:
+        _join(bench.fleet, server)
+        _wait_for_moves(server)
+        keys = [sum(one["items"] for one in node.status()["replicas"]) for node in server.nodes]
+        deviation = max(abs(count / statistics.mean(keys) - 1) for count in keys)
+        bench.report.add(f"{len(keys)} nodes", "largest deviation", "%", [100 * deviation],
+                         goal=Goal("<=", 10))
+
+
+@suite.section(Versus.FIXED)
 def restart(bench):
     """Each of three nodes restarts in turn, while the next node's clients run at half of its peak."""
-    (server, load), rows, seconds = _filled_cluster(bench), [], 0
+    (server, load), rows, seconds = _filled_cluster(bench, bench.options.mib), [], 0
     rate = round(bench.generate(server, replace(load, all_nodes=False))["ops_per_second"] / 2)
     for index, node in enumerate(server.nodes):
         stop = _start_load(bench, replace(server, nodes=[server.nodes[index - 1]]), load, rate)
