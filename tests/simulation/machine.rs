@@ -5,6 +5,7 @@ use crate::scenario::{PEER_PORT, Timing, host};
 use crate::threads::Threads;
 use crate::{heap, trace};
 use fastrand::Rng;
+use quorate::actors::maps;
 use quorate::actors::node::{self, NodeEnv, NodeSecurity, ThreadLayout};
 use quorate_base::ids::{Millis, NodeId, Now};
 use quorate_config::Config;
@@ -414,7 +415,7 @@ impl Machine {
             self.disk.borrow().kill();
         } else {
             self.disk.borrow().cut_power();
-            if exit == Exit::LostDisk {
+            if exit == Exit::LostDisk && !self.receives_sole_replica() {
                 self.disk.replace(FaultyDisk::new(self.rng.borrow_mut().u64(..)));
             }
             network::with(|network| network.cut_power(self.address));
@@ -423,6 +424,16 @@ impl Machine {
         }
         self.disk.borrow().fail_after(0);
         usize::from(exit != Exit::Crash)
+    }
+
+    /// Returns whether a partition's only replica is moving to this stopped machine. The quorum of a
+    /// handover includes both nodes, so losing this disk would need `admin recover`.
+    fn receives_sole_replica(&self) -> bool {
+        self.disk.borrow().clear_failures();
+        MountedDisk::mount(self.disk.borrow().clone());
+        let (node, map) = (NodeId(self.id), maps::read(&self.config, NodeId(self.id)));
+        let mut assignments = map.iter().flatten().flat_map(|map| map.placement.iter());
+        assignments.any(|(_, one)| one.replicas.len() == 1 && one.incoming() == Some(node))
     }
 
     /// Starts a process, as `--role node` does.

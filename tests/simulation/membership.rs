@@ -217,8 +217,12 @@ fn remaining_edits(map: &Json, shape: &Shape, machines: u16) -> Vec<MapEdit> {
             false => edits.push(MapEdit::Decommission(NodeId(id))),
         }
     }
-    if map["classes"][0]["replicas"] != shape.replicas {
-        edits.push(MapEdit::SetReplicas(0, shape.replicas as u8));
+    // A table that has left the first class may have kept more replicas than nodes will remain.
+    for (index, class) in map["classes"].as_array().into_iter().flatten().enumerate() {
+        let is_excessive = class["replicas"].as_u64() > Some(shape.nodes.into());
+        if is_excessive || index == 0 && class["replicas"] != shape.replicas {
+            edits.push(MapEdit::SetReplicas(index, shape.replicas as u8));
+        }
     }
     edits
 }
