@@ -18,7 +18,7 @@ const BUILT_IN: &str =
 /// Each option's name, the name of its value, the setting that it overrides, and its help text.
 /// `--dir` has no setting, because the path also depends on the port.
 #[rustfmt::skip]
-const OPTIONS: [(&str, &str, &str, &str); 11] = [
+const OPTIONS: [(&str, &str, &str, &str); 12] = [
     ("port", "PORT", "NODES_0_CLIENT", "Port for Redis clients, or 0 for none [default: 6379]"),
     ("bind", "ADDRESS", "BIND", "Address to listen on; beyond loopback, a password is required [default: 127.0.0.1]"),
     ("dir", "DIR", "", "Store data in DIR/quorate-PORT [default: .]"),
@@ -29,6 +29,7 @@ const OPTIONS: [(&str, &str, &str, &str); 11] = [
     ("unixsocketperm", "MODE", "UNIXSOCKETPERM", "Permissions of the Unix socket, in octal [default: 700]"),
     ("durability", "LEVEL", "DEFAULTS_DURABILITY", "Failures that an acknowledged write survives: power loss (sync), process crashes (interval), or none [default: sync]"),
     ("http-port", "PORT", "NODES_0_HTTP", "Port for the console, health checks, metrics and the HTTP API [default: none]"),
+    ("peer-port", "PORT", "NODES_0_PEER", "Port for other nodes, so that the server can later grow into a cluster without a restart [default: none]"),
     ("log-level", "LEVEL", "LOG_LEVEL", "Log level: off, error, warn, info, debug, trace [default: info]"),
 ];
 

@@ -1,15 +1,17 @@
 //! The `server` role, settings from the environment, the Unix socket, and the memory limits.
 
 use crate::harness::{
-    Client, Cluster, PARTITIONS, Process, Protocol, TIMEOUT, dial, eventually, free_port, http,
-    partition_of, run, show,
+    Client, Cluster, PARTITIONS, Process, Protocol, StopOnDrop, TIMEOUT, dial, eventually,
+    free_port, http, partition_of, run, show,
 };
+use crate::membership;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use tempfile::TempDir;
 
 const ALARM: &str = "-OOM command not allowed during a memory alarm";
@@ -56,6 +58,46 @@ fn fill(client: &mut Client, mut keys: impl Iterator<Item = String>) {
 fn assert_metric(port: u16, sample: &str) {
     let (_, metrics) = http(port, "/metrics").unwrap();
     assert!(metrics.lines().any(|line| line == sample), "{metrics}");
+}
+
+#[test]
+fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
+    let temporary = TempDir::new().unwrap();
+    let (dir, ports) = (temporary.path(), [(); 3].map(|()| [(); 3].map(|()| free_port())));
+    let [client, peer, web] = ports[0];
+    let options = format!("--port {client} --peer-port {peer} --http-port {web}");
+    let server = serve(dir, "1.log", &options, &[]);
+    membership::fill(&mut connect(client));
+    let mut yaml = format!("cluster: standalone\ndata: {}\nthreads: 1\nnodes:\n", dir.display());
+    for (id, [client, peer, web]) in (1..).zip(ports) {
+        let ports = format!("client: {client}, peer: {peer}, http: {web}");
+        yaml += &format!("  - {{ id: {id}, host: 127.0.0.1, {ports} }}\n");
+    }
+    let file = dir.join("cluster.yaml").to_string_lossy().into_owned();
+    fs::write(&file, yaml + "partitions: 12\n").unwrap();
+    let admin = |words: &[&str]| run(&[&["admin", "--config", &file], words].concat());
+    let join = |id: &str| {
+        let address = format!("127.0.0.1:{peer}");
+        let arguments = ["node", "--id", id, "--config", &file, "--join", &address];
+        Process::start_customised(&arguments, &dir.join(format!("{id}.log")), |_| ())
+    };
+    let stop = AtomicBool::new(false);
+    let _nodes = std::thread::scope(|scope| {
+        let (_stop, stop) = (StopOnDrop(&stop), &stop);
+        scope.spawn(move || membership::work_without_errors(connect(client), "work", stop));
+        let (code, _, error) = admin(&["apply"]);
+        assert_eq!(code, Some(0), "{error}");
+        let nodes = ["2", "3"].map(join);
+        eventually("all nodes have a replica", membership::SETTLE_TIMEOUT, || {
+            admin(&["status"]).1.contains("1 node may fail").then_some(())
+        });
+        nodes
+    });
+    // The cluster survives the server, which then rejoins with its original command line.
+    drop(server);
+    membership::assert_filled(&mut connect(ports[1][0]));
+    let _server = serve(dir, "again.log", &options, &[]);
+    membership::assert_filled(&mut connect(client));
 }
 
 #[test]
