@@ -109,7 +109,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 
 # Moves of replicas between nodes. To change these in a running cluster, run `admin apply`.
 # moves:
-#   rate: 64MiB             # bytes per second that each node sends, and that it receives
+#   rate: 16MiB             # bytes per second that each node sends, and that it receives
 #   rebuild_after: 300s     # time after which the replicas of a dead node are rebuilt elsewhere
 
 # Worker threads per node. The default is the number of cores minus one, and at least one.

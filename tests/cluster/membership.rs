@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time within which all moves must finish.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -444,6 +444,57 @@ fn restarted_node_commits_in_partitions_that_moved_in_memory() {
 }
 
 #[test]
+fn rolling_restart_that_follows_the_status_keeps_an_eventual_table_in_memory() {
+    let tables = "tables: [{ index: 1, mode: eventual, write: 3, durability: none }]\n";
+    let mut cluster = Cluster::start_with(tables);
+    fill(&mut on_table(&cluster, 1, 1));
+    for id in 1..=3 {
+        cluster.kill(id);
+        cluster.spawn(id);
+        eventually("the cluster is healthy", SETTLE_TIMEOUT, || {
+            (admin(&cluster, &["status"]).0 == Some(0)).then_some(())
+        });
+        let status = cluster.status(id).unwrap();
+        let items = status["replicas"].as_array().unwrap().iter().map(|one| one["items"].as_u64());
+        assert!(items.sum::<Option<u64>>() >= Some(KEYS as u64), "node {id} is not refilled");
+    }
+    assert_filled(&mut on_table(&cluster, 1, 1));
+}
+
+#[test]
+fn apply_announces_the_new_address_of_a_stopped_node() {
+    let mut cluster = Cluster::start();
+    cluster.kill(3);
+    cluster.change_ports(3);
+    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    eventually("the map has the address", TIMEOUT, || {
+        admin(&cluster, &["apply"]);
+        (map(&cluster, 1)["members"]["3"]["node"]["peer"] == cluster.ports(3).peer).then_some(())
+    });
+}
+
+#[test]
+fn leaders_stay_in_place_until_a_backup_ends() {
+    let tables =
+        "tables: [{ index: 1, replicas: 1 }, { index: 2, replicas: 1, durability: none }]\n";
+    let mut cluster = Cluster::start_with(tables);
+    (0..=2).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
+    let mut client = cluster.connect(1);
+    assert!(!client.call("CLUSTER BACKUP 0123456789abcdef").starts_with('-'));
+    join(&mut cluster, 1, tables);
+    // A handover would follow the first copies at once, and a transfer five seconds after the join.
+    cluster.wait_log(4, &["installed snapshot"]);
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(7) {
+        let status = cluster.status(4).unwrap();
+        assert!(status["replicas"].as_array().unwrap().iter().all(|one| one["serving"] == false));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert!(!client.call("CLUSTER RELEASE 0123456789abcdef").starts_with('-'));
+    wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 24);
+}
+
+#[test]
 fn dead_node_with_sole_replicas_is_decommissioned_only_with_force() {
     let mut cluster = Cluster::start_with(MIXED_TABLES);
     (0..=4).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
@@ -475,11 +526,21 @@ fn node_refuses_to_start_without_the_map_that_its_replicas_follow() {
     let mut cluster = Cluster::start();
     join(&mut cluster, 1, "");
     wait_balanced(&cluster, &[1, 2, 3, 4], 36);
+    let file = cluster.data(1).join("map");
+    let earlier = fs::read(&file).unwrap();
+    admin_ok(&cluster, &["decommission", "2"]);
     cluster.kill(1);
-    fs::remove_file(cluster.data(1).join("map")).unwrap();
+    fs::remove_file(&file).unwrap();
+    for problem in ["the file is missing", "the map is older than the replicas"] {
+        cluster.spawn(1);
+        assert!(!cluster.process(1).wait().success());
+        cluster.wait_log(1, &[problem, "copy this file from another node"]);
+        cluster.kill(1);
+        fs::write(&file, &earlier).unwrap();
+    }
+    fs::copy(cluster.data(3).join("map"), &file).unwrap();
     cluster.spawn(1);
-    assert!(!cluster.process(1).wait().success());
-    cluster.wait_log(1, &["map", "the file is missing"]);
+    wait_balanced(&cluster, &[1, 3, 4], 36);
 }
 
 #[test]

@@ -70,6 +70,6 @@ pub struct Moves {
 
 impl Default for Moves {
     fn default() -> Moves {
-        Moves { rate: 64 << 20, rebuild_after: Duration::from_secs(300) }
+        Moves { rate: 16 << 20, rebuild_after: Duration::from_secs(300) }
     }
 }
