@@ -36,6 +36,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
+/// The time for which a node keeps running after its handover. Other nodes may have forwarded commands
+/// before they learned of the new leaders, and an exit would leave their outcome unknown.
+const HAND_OVER_GRACE: Duration = Duration::from_millis(200);
+
 /// A node's threads, apart from the service thread, on which it starts.
 #[derive(Clone, Debug)]
 pub struct ThreadLayout {
@@ -123,6 +127,7 @@ impl Node {
                 if first > 0 {
                     let (moved, took) = (first - left.min(first), begun.elapsed().as_millis());
                     log::info!(target: "node", "handed over {moved} of {first} partitions in {took} ms");
+                    sleep(HAND_OVER_GRACE).await;
                 }
                 return;
             }
