@@ -91,7 +91,7 @@ impl UserStore {
             is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
             declared: Some(Arc::new(Declarations {
                 users: declared,
-                is_joining: config.join.is_some(),
+                is_joining: config.join.is_some() && known.revision().number == 0,
             })),
             node,
             config,
@@ -167,6 +167,13 @@ impl UserStore {
             && let Err(error) = check_single_node(&self.config, self.node, &self.effective)
         {
             return (self.stop)(&error.to_string());
+        }
+        if self.effective.are_open() && !earlier.are_open() {
+            log::warn!(
+                target: "access",
+                "clients no longer need a password; if that is a mistake, check `users` and \
+                 `requirepass` on the node that started last"
+            );
         }
         self.record_events(&earlier);
         self.install(ctx);

@@ -29,7 +29,7 @@ pub enum UsersEdit {
 pub struct Declarations {
     /// The declared users.
     pub users: UserMap,
-    /// Whether the node was started with `--join`.
+    /// Whether the node was started with `--join`, and has no stored users.
     pub is_joining: bool,
 }
 

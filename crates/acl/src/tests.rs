@@ -160,12 +160,13 @@ fn only_an_edited_declaration_changes_a_user() {
     let mut step = |node, declared: &str, command: &str| {
         let declared =
             UserMap::from_iter((!declared.is_empty()).then(|| (b"ann"[..].into(), ann(declared))));
-        let edit = if command.is_empty() {
+        let is_joining = command == "join";
+        let edit = if command.is_empty() || is_joining {
             UsersEdit::Declare
         } else {
             UsersEdit::Set(ArgvBuf::from_iter(["ann", command]))
         };
-        let declared = Declarations { users: declared, is_joining: node > 2 };
+        let declared = Declarations { users: declared, is_joining };
         users = edit.apply(&users, NodeId(node), Some(&declared)).unwrap().0;
         assert_eq!(Users::parse(&users.text().0).as_ref(), Some(&users));
         users.get(b"ann").cloned()
@@ -176,9 +177,11 @@ fn only_an_edited_declaration_changes_a_user() {
     assert_eq!(step(2, "~a", ""), Some(ann("~b +set")), "the node still has the old file");
     assert_eq!(step(2, "~b", ""), Some(ann("~b +set")), "the node receives the new file");
     assert_eq!(step(2, "~a", ""), Some(ann("~a")), "the edit is reverted");
-    assert_eq!(step(3, "~old", ""), Some(ann("~a")), "a node joins with an old file");
+    assert_eq!(step(3, "~old", "join"), Some(ann("~a")), "a node joins with an old file");
     assert_eq!(step(3, "~old", ""), Some(ann("~a")), "that node restarts");
     assert_eq!(step(3, "~c", ""), Some(ann("~c")), "its file is edited");
+    assert_eq!(step(3, "~old", "join"), Some(ann("~c")), "the node is replaced");
+    assert_eq!(step(3, "", "join"), Some(ann("~c")), "the replacement declares nothing");
     assert_eq!(step(1, "", ""), None);
 }
 

@@ -274,12 +274,13 @@ impl Users {
         self.ensure_default();
     }
 
-    /// Records the first declarations of a node that has joined, without changing any user. Its file
-    /// may be an old copy, which must not restore revoked passwords. Does nothing if the cluster has no
-    /// declarations, or has some of this node.
+    /// Records the declarations of a node that joins with an empty disk, without changing any user. Its
+    /// file may be an old copy, which must not restore revoked passwords. Does nothing if the cluster has
+    /// no declarations.
     pub(super) fn admit(&mut self, node: NodeId, declared: &UserMap) {
-        if self.declared.contains_key(&LATEST) && !declared.is_empty() {
-            self.declared.entry(node).or_insert_with(|| fingerprints(declared));
+        if let Some(latest) = self.declared.get(&LATEST).cloned() {
+            self.already_applied.remove(&node);
+            self.remember(node, fingerprints(declared), latest);
         }
     }
 
