@@ -3,7 +3,8 @@
 use super::Bucket;
 use super::replication;
 use crate::actors::messages::bucket::{
-    DisconnectClients, DropReplicas, PlaceReplica, ReplicasAnnounced, ReportLeaders, SetMap,
+    DisconnectClients, DropReplicas, PlaceReplica, PlacedReplica, ReplicasAnnounced, ReportLeaders,
+    SetMap,
 };
 use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
@@ -73,16 +74,23 @@ impl Handler<ReplicasAnnounced> for Bucket {
 impl Handler<PlaceReplica> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, PlaceReplica(id, group): PlaceReplica, ctx: &mut Context<Self>) {
+    fn handle(&mut self, PlaceReplica(id, replica): PlaceReplica, ctx: &mut Context<Self>) {
         let Some(node) = self.worker.as_ref().map(|worker| worker.router.node) else { return };
         let (incarnation, hasher) = (self.core.incarnation(), self.setup.hasher);
-        match group {
-            Some(group) if self.core.partition(id).is_some() => self.core.open_log(id, *group),
-            Some(group) => {
+        match replica {
+            PlacedReplica::Logged(group) if self.core.partition(id).is_some() => {
+                self.core.open_log(id, *group)
+            }
+            PlacedReplica::Logged(group) => {
                 let replica = Replica::new(id, hasher);
                 self.core.place(Partition::replicated(id, node, incarnation, replica, *group));
             }
-            None => self.core.place(Partition::new(id, node, incarnation, hasher)),
+            PlacedReplica::InMemory { is_successor } => {
+                self.core.place(Partition::new(id, node, incarnation, hasher));
+                if is_successor {
+                    self.core.mark_emptied(id);
+                }
+            }
         }
         self.core.campaign_if_alone(id);
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);
@@ -121,7 +129,8 @@ impl Handler<ReportLeaders> for Bucket {
         let limit =
             self.worker.as_ref().map_or(0, |one| one.node.stats().settings.size("maxmemory"));
         let mut report = PollReport { capacity: limit as u64, ..PollReport::default() };
-        self.core.report(own, &mut report);
+        let map = self.worker.as_ref().map(|worker| worker.router.map());
+        self.core.report(own, map.is_some_and(|map| map.table_change.is_some()), &mut report);
         if let Some(worker) = &self.worker {
             let (map, mut details) = (worker.router.map(), ReportDetails::default());
             let is_verifying =

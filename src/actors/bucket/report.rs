@@ -72,7 +72,7 @@ impl PartitionReport {
             role: "leader",
             serving: partition.is_led_here(),
             leader: Some(partition.node().0),
-            rebuilding: tables.eventual().is_some_and(|copy| copy.awaits_refill),
+            rebuilding: tables.eventual().is_some_and(|copy| copy.awaits_refill()),
             preferred,
             term: partition.term().0,
             voters: vec![partition.node().0],

@@ -91,12 +91,12 @@ pub enum RepairRequest {
 
 impl<M: StateMachine> Bucket<M> {
     /// Records that a restart has emptied an in-memory partition. If it is a replica of an eventual
-    /// table, it counts as incomplete until another replica has finished a round with it.
+    /// table, it counts as incomplete until every other replica has finished a round with it.
     pub fn mark_emptied(&mut self, id: PartitionId) {
-        let has_others = self.replicas.others.get(&id).is_some_and(|others| !others.is_empty());
+        let others = self.replicas.others.get(&id).map_or(0, |others| others.len());
         let tables = self.partition_mut(id).map(|one| one.local.replica.tables_mut());
         if let Some(copy) = tables.and_then(|tables| tables.eventual.as_mut()) {
-            copy.awaits_refill = has_others;
+            copy.refills_needed = others;
         }
     }
 

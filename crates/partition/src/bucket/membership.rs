@@ -154,7 +154,7 @@ impl<M: StateMachine> Bucket<M> {
             // The snapshot for a new replica of an eventual table must name its writer.
             let copy = partition.replica().tables().eventual();
             let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
-            let may_hand_over = !partition.is_backing_up();
+            let is_backing_up = partition.is_backing_up();
             let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads() && is_ready);
             let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
                 continue;
@@ -162,6 +162,13 @@ impl<M: StateMachine> Bucket<M> {
             let group = pipeline.group();
             let change = Reconciler { id, group, assignment, announcements }.next_change();
             let own = group.id();
+            // A handover that has begun must finish, because a sole replica then needs both nodes.
+            if let Some(MemberChange::Replace { old, .. } | MemberChange::Remove(old)) = change
+                && old == own
+                && is_backing_up
+            {
+                continue;
+            }
             if change != Some(MemberChange::Remove(own)) && group.members().voters.contains(&own) {
                 change.into_iter().for_each(|change| propose(id, pipeline, change));
                 continue;
@@ -173,15 +180,16 @@ impl<M: StateMachine> Bucket<M> {
                     && group.knows_members(one.id)
             };
             if let Some(successor) =
-                transferee(group, is_ready).filter(|_| may_hand_over && !group.is_transferring())
+                transferee(group, is_ready).filter(|_| !group.is_transferring())
             {
                 pipeline.transfer(successor.id);
             }
         }
     }
 
-    /// Adds this Bucket's partitions to the report of node `own`.
-    pub fn report(&self, own: NodeId, report: &mut PollReport) {
+    /// Adds this Bucket's partitions to the report of node `own`. A change of the tables needs to know
+    /// of all leaders.
+    pub fn report(&self, own: NodeId, are_tables_changing: bool, report: &mut PollReport) {
         let is_viable = |partition: &&Partition<M>| {
             let assignment = self.balancer.placement().assignment(partition.id());
             let moving = assignment.filter(|assignment| assignment.moving.is_some());
@@ -194,11 +202,11 @@ impl<M: StateMachine> Bucket<M> {
             source == own || !members.voters.is_empty() && members.of_node(source).is_empty()
         };
         report.viable.extend(self.partitions().filter(is_viable).map(Partition::id));
-        report.led.extend(self.leader_reports());
+        report.led.extend(self.leader_reports(are_tables_changing));
     }
 
     /// Returns the size of each partition that this node leads, and the result of its move.
-    fn leader_reports(&self) -> Vec<LeaderReport> {
+    fn leader_reports(&self, are_tables_changing: bool) -> Vec<LeaderReport> {
         let report = |partition: &Partition<M>| {
             let (id, announcements) = (partition.id(), &self.announcements);
             let result = || {
@@ -216,7 +224,9 @@ impl<M: StateMachine> Bucket<M> {
             }
         };
         // A move starts only after a report, and gives an in-memory partition a new term.
-        let is_pinned = |one: &Partition<M>| one.pipeline().is_none() && one.is_backing_up();
+        let is_pinned = |one: &Partition<M>| {
+            one.pipeline().is_none() && one.is_backing_up() && !are_tables_changing
+        };
         self.partitions().filter(|one| one.is_led_here() && !is_pinned(one)).map(report).collect()
     }
 
