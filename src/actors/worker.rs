@@ -225,9 +225,10 @@ impl WorkerState {
 
     /// Returns whether a table is strong and replicated.
     pub fn needs_quorum(&self, table: TableIndex) -> bool {
+        // The first partition may be the catalog, which can have more replicas than its class.
         let slot_map = &self.setup.slot_map;
         !slot_map.is_eventual(table)
-            && self.router.is_replicated(slot_map.partition_of_key(table, b""))
+            && self.router.is_replicated(slot_map.partitions_of(table).last())
     }
 
     /// Runs periodic maintenance: refreshes the cached time, ends expired pauses, wakes blocked

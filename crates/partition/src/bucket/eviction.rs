@@ -332,11 +332,12 @@ impl<M: StateMachine> Bucket<M> {
     pub fn cache_rooms(&self) -> Vec<CacheRoom> {
         let Evictor { caches, limits, slot_map, .. } = &self.evictor;
         let is_replicated = |cache: &&Cache| {
-            let first = slot_map
+            // The first partition may be the catalog, which can have more replicas than its class.
+            let last = slot_map
                 .as_ref()
-                .map_or(PartitionId(0), |map| map.partitions_of(cache.table).first());
-            self.liveness.topology.placement().is_replicated(first)
-                && !self.leader_only.contains(&first)
+                .map_or(PartitionId(0), |map| map.partitions_of(cache.table).last());
+            self.liveness.topology.placement().is_replicated(last)
+                && !self.leader_only.contains(&last)
         };
         let node = self.evictor.node_usage();
         let caches = caches.iter().filter(|cache| node.tables[cache.table.index()].bytes > 0);
