@@ -285,7 +285,7 @@ fn drain_moves_leaders_and_clients_but_protects_the_quorum() {
     eventually("the client is disconnected", TIMEOUT, || client.query(&["PING"]).err());
     for (args, reason) in [
         (["drain", "2"], "stopping node 2 would leave 1 of the 3 replicas of partition 0"),
-        (["decommission", "2"], "needs 3 nodes, but only 2 would be available: add a node first"),
+        (["decommission", "2"], "needs 3 nodes, but only 2 would be available: add or replace"),
     ] {
         let (code, _, error) = admin(&cluster, &args);
         assert!(code == Some(1) && error.contains(reason), "{error}");
@@ -448,25 +448,39 @@ fn rolling_restart_that_follows_the_status_keeps_an_eventual_table_in_memory() {
     let tables = "tables: [{ index: 1, mode: eventual, write: 3, durability: none }]\n";
     let mut cluster = Cluster::start_with(tables);
     fill(&mut on_table(&cluster, 1, 1));
-    for id in 1..=3 {
-        cluster.kill(id);
-        cluster.spawn(id);
+    for (nodes, loses_disk) in [(&[1][..], false), (&[2, 3], false), (&[1], true)] {
+        nodes.iter().for_each(|id| cluster.kill(*id));
+        for &id in nodes {
+            if loses_disk {
+                fs::remove_dir_all(cluster.data(id)).unwrap();
+            }
+            cluster.spawn(id);
+        }
         eventually("the cluster is healthy", SETTLE_TIMEOUT, || {
             (admin(&cluster, &["status"]).0 == Some(0)).then_some(())
         });
-        let status = cluster.status(id).unwrap();
-        let items = status["replicas"].as_array().unwrap().iter().map(|one| one["items"].as_u64());
-        assert!(items.sum::<Option<u64>>() >= Some(KEYS as u64), "node {id} is not refilled");
+        for &id in nodes {
+            let status = cluster.status(id).unwrap();
+            let items =
+                status["replicas"].as_array().unwrap().iter().map(|one| one["items"].as_u64());
+            assert!(items.sum::<Option<u64>>() >= Some(KEYS as u64), "node {id} is not refilled");
+        }
     }
     assert_filled(&mut on_table(&cluster, 1, 1));
 }
 
 #[test]
-fn apply_announces_the_new_address_of_a_stopped_node() {
+fn apply_keeps_an_unlisted_node_and_announces_the_address_of_a_stopped_one() {
     let mut cluster = Cluster::start();
+    join(&mut cluster, 1, "");
+    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    eventually("the file of before the join is refused", TIMEOUT, || {
+        admin(&cluster, &["apply"]).2.contains("add node 4 to the file").then_some(())
+    });
+    wait_balanced(&cluster, &[1, 2, 3, 4], 36);
     cluster.kill(3);
     cluster.change_ports(3);
-    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3, 4], ""));
     eventually("the map has the address", TIMEOUT, || {
         admin(&cluster, &["apply"]);
         (map(&cluster, 1)["members"]["3"]["node"]["peer"] == cluster.ports(3).peer).then_some(())
@@ -703,7 +717,7 @@ fn one_node_grows_to_seven_and_shrinks_to_three_others_while_nodes_are_killed() 
         restart_during_a_move(&mut cluster, 1, 2);
         wait_balanced(&cluster, &[1, 2, 3, 4, 5, 6, 7], 36);
 
-        apply(&write_file(&cluster, "cluster.yaml", &[5, 6, 7]), &[]);
+        apply(&write_file(&cluster, "cluster.yaml", &[5, 6, 7]), &["--force"]);
         restart_during_a_move(&mut cluster, 5, 6);
         cluster.kill(3);
         wait_balanced(&cluster, &[5, 6, 7], 36);

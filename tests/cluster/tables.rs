@@ -70,17 +70,15 @@ fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
 }
 
 #[test]
-fn apply_sets_the_default_eviction_policy_and_drops_a_table_that_has_only_a_budget() {
-    let cluster = Cluster::start_with("tables: [{ index: 1, memory: 10% }]\n");
-    fill(&mut on_table(&cluster, 1, 1));
+fn apply_sets_the_default_eviction_policy() {
+    let cluster = Cluster::start();
     let yaml = yaml_of(&cluster, &[1, 2, 3], "");
     cluster.write(
         "cluster.yaml",
         &yaml.replace("mode: strong", "eviction: allkeys-lru, mode: strong"),
     );
-    admin_ok(&cluster, &["apply", "--drop", "1"]);
+    admin_ok(&cluster, &["apply"]);
     assert!(cluster.connect(2).call("CONFIG GET maxmemory-policy").contains("allkeys-lru"));
-    assert_eq!(on_table(&cluster, 2, 1).call("DBSIZE"), "0");
     assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
 }
 
@@ -127,7 +125,7 @@ fn table_with_keys_changes_its_settings_but_not_its_partitions() {
     );
     assert_refused(&cluster, "table 2 has keys in the partitions of table 0");
     write_tables(&cluster, "tables: [{ index: 1, replicas: 1, durability: none }]\n");
-    assert_refused(&cluster, "table 1 has keys, so its partitions cannot take these settings");
+    assert_refused(&cluster, "table 1 has keys, and the file needs it in another storage class");
 
     let text = yaml_of(&cluster, &[1, 2, 3], "tables: [{ index: 1, durability: sync }]\n");
     cluster.write("cluster.yaml", &text.replacen("durability: sync", "durability: interval", 1));

@@ -111,7 +111,7 @@ enum AdminCommand {
         /// ID of the new leader, which must have a replica of the partition
         node: u16,
     },
-    /// Make the cluster's nodes, zones and replica counts match a configuration file
+    /// Make the cluster's nodes, zones and tables match a configuration file
     Apply(apply::ApplyOptions),
     /// Move everything off nodes, and remove them from the cluster
     Decommission {

@@ -376,7 +376,7 @@ impl Controller {
             }
         }
         let mut first_steps = plan.to_vec();
-        // A closed table opens only once its partitions have all replicas, so a pause exempts those.
+        // A closed table opens only once its partitions have all replicas, so they are added despite a pause.
         let closed = map.closed_tables();
         first_steps.retain(|step| {
             let tables = map.schema.tables_of(map.schema.range_of(step.partition));

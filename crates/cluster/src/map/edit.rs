@@ -261,8 +261,15 @@ fn drain(
     let endangered = held.find(|id| !is_served(map, *id, &remaining));
     drop(held);
     if let Some(partition) = endangered {
+        let tables = map.schema.tables_of(map.schema.range_of(partition));
+        let remedy = match tables.iter().next() {
+            Some(table) if holders_of_keys(map, partition).len() == 1 => {
+                format!("table {table} is not replicated; pass --force to accept its outage")
+            }
+            _ => "restart or undrain the other nodes, or pass --force".to_owned(),
+        };
         return Err(format!(
-            "stopping node {node} would leave {}: restart or undrain the other nodes, or pass --force",
+            "stopping node {node} would leave {}: {remedy}",
             without_quorum(map, partition, &remaining)
         ));
     }
@@ -395,7 +402,7 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
             return Err(match holders < replicas {
                 true => format!(
                     "partition {partition} needs {replicas} {nodes}, but only {holders} would be \
-                     available: add a node first, or lower `replicas`"
+                     available: add or replace a node, or lower `replicas`"
                 ),
                 false => format!(
                     "no node can take a replica of partition {partition} within its memory, its \

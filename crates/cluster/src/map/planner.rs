@@ -78,6 +78,8 @@ pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
     let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
     let planned = plan(map).into_iter().map(|step| (step.partition, step.to));
     let (mut count, mut bytes, mut busy_ms) = (0, 0_u64, BTreeMap::<NodeId, u64>::new());
+    // A snapshot is written at the same rate before it is sent. Only the first write overlaps no transfer.
+    let mut longest_ms = 0;
     for (partition, to) in moving.chain(planned) {
         count += 1;
         if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
@@ -85,13 +87,17 @@ pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
             let busy_ms = busy_ms.entry(to).or_default();
             *busy_ms = busy_ms.saturating_add(copy_ms).saturating_add(MOVE_OVERHEAD_MS);
             bytes = bytes.saturating_add(assignment.bytes);
+            longest_ms = longest_ms.max(copy_ms);
         }
     }
     (count > 0).then(|| RemainingMoves {
         count,
         bytes,
         // The nodes receive in parallel, so the busiest one determines the time.
-        seconds: busy_ms.values().max().map_or(1, |ms| ms.div_ceil(1_000)),
+        seconds: busy_ms
+            .values()
+            .max()
+            .map_or(1, |ms| ms.saturating_add(longest_ms).div_ceil(1_000)),
         is_paused: map.moves.is_paused,
     })
 }

@@ -29,7 +29,7 @@ pub(super) struct ApplyOptions {
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
-    /// Apply the file even if it lowers the number of replicas
+    /// Apply the file even if it removes nodes or lowers the number of replicas
     #[arg(long)]
     force: bool,
     /// Delete all keys of this table, so that it can change its storage class
@@ -49,7 +49,8 @@ pub(super) fn run(
     options: &ApplyOptions,
 ) -> Result<(), String> {
     let map = cluster.required_map()?;
-    let config = &config.clone().with_default_partitions(map.partitions_per_class() as u16);
+    let (partitions, own_count) = (map.partitions_per_class() as u16, config.partitions());
+    let config = &config.clone().with_default_partitions(partitions);
     check_fixed_settings(&cluster, config, &map)?;
     // A node of version 25 reports no schema.
     let map = match map.schema == Schema::default() {
@@ -59,15 +60,23 @@ pub(super) fn run(
     let mut link = cluster.any_link()?;
     let next = plan_tables(&mut link, &map.schema, config, options)?;
     let (mut edits, mut lines) = differences(&cluster, &map, config);
+    if own_count != partitions
+        && config.nodes().iter().any(|one| !map.members.contains_key(&one.id))
+    {
+        return Err(format!(
+            "new nodes would default to {own_count} partitions: add `partitions: {partitions}` to the file"
+        ));
+    }
     let settings = eviction_differences(&mut link, &map.schema, config)?;
     let dropped = &options.drop;
     // Repeating a command must not delete the keys that were written since its first run.
-    let is_unchanged = |table: &&TableIndex| {
-        next.definition(**table) == map.schema.definition(**table)
-            && !settings.iter().any(|(name, _)| name.ends_with(&format!(".{table}")))
-    };
-    if let Some(table) = dropped.iter().find(is_unchanged) {
-        return Err(format!("the file does not change table {table}: remove `--drop {table}`"));
+    if let Some(table) =
+        dropped.iter().find(|at| next.definition(**at) == map.schema.definition(**at))
+    {
+        return Err(format!(
+            "the file does not change table {table}, except perhaps its memory or eviction: remove \
+             `--drop {table}`, and use FLUSHDB to delete its keys"
+        ));
     }
     lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
     lines.extend(describe_tables(&map.schema, &next));
@@ -86,6 +95,18 @@ pub(super) fn run(
     };
     if !options.dry_run && !options.force && ranges.any(is_lowered) {
         return Err("nothing was changed: pass --force to lower the number of replicas".into());
+    }
+    // The file may simply predate a join, and a removal cannot be undone.
+    let missing = edits.iter().filter_map(|edit| match edit {
+        MapEdit::Decommission(node) => Some(node.0),
+        _ => None,
+    });
+    let missing: Vec<u16> = missing.collect();
+    if !options.dry_run && !options.force && !missing.is_empty() {
+        return Err(format!(
+            "nothing was changed: add {} to the file, or pass --force to decommission",
+            numbered("node", missing)
+        ));
     }
     let mut resized = map.schema.clone();
     resized.set_replicas(|range| replicas(&next, range));
@@ -198,7 +219,7 @@ fn plan_tables(
              table, or {RESTORE}"
         ),
         SchemaConflict::NeedsOtherClass(table) => format!(
-            "table {table} has keys, so its partitions cannot take these settings: copy the keys to a \
+            "table {table} has keys, and the file needs it in another storage class: copy the keys to a \
              new table, pass `--drop {table}` to delete them, or {RESTORE}"
         ),
         SchemaConflict::SharesClass(one, other) => format!(
@@ -347,10 +368,9 @@ fn differences(
             continue;
         }
         if cluster.nodes.iter().any(|one| one.id == id.0 && one.status.is_some()) {
-            add(
-                None,
-                format!("node {id} has other addresses: stop it, apply again, and restart it"),
-            );
+            let running = member.node.address(Service::Peer);
+            let remedy = "correct the file, or stop the node and apply again";
+            add(None, format!("node {id} runs at {running}, with other addresses: {remedy}"));
         } else {
             let address = node.address(Service::Peer);
             add(Some(MapEdit::Join(node.clone())), format!("expect node {id} at {address}"));
