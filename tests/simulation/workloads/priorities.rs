@@ -31,7 +31,11 @@ pub async fn run(context: &Context) -> Checked {
                 1 => format!("BLMPOP 0.001 3 empty {high} low LEFT"),
                 _ => format!("BLPOP {high} low 0"),
             };
-            let call = client.call(Request::new(&line).blocking(Duration::from_secs(3))).await?;
+            // Without a timeout, a pop may wait for a leader until all faults have ended.
+            let may_outlast = line.ends_with(" 0") && !context.scenario.faults.is_empty();
+            let outage = if may_outlast { context.scenario.duration } else { Duration::ZERO };
+            let request = Request::new(&line).blocking(Duration::from_secs(3) + outage);
+            let call = client.call(request).await?;
             if let Some(reply) = call.reply() {
                 let is_high = elements(reply).first().is_some_and(|key| text(key) == high);
                 ensure!(is_high, "pop from the first non-empty key", "{line}: {}", show(reply));
