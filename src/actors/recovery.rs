@@ -346,6 +346,13 @@ fn load_map(
             false,
         ));
     };
+    if map.members.len() > 1 && config.node(node).is_some_and(|own| own.peer == 0) {
+        return Err(Error::Config(format!(
+            "node {node} belongs to a cluster of {} nodes, but has no peer port: pass --peer-port, \
+             or start it with `quorate node` and the cluster's file",
+            map.members.len()
+        )));
+    }
     if let Some(map) =
         map.with_configured(config.schema()).filter(|map| map.members.contains_key(&node))
     {

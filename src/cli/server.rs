@@ -7,7 +7,7 @@
 use super::run::{init_logging, run as run_nodes};
 use clap::{Arg, ArgMatches, Command};
 use quorate_base::error::{Error, Result};
-use quorate_config::{Config, Environment};
+use quorate_config::{Config, Environment, Node};
 use quorate_tools::output::report;
 use std::path::Path;
 use std::process::ExitCode;
@@ -83,13 +83,18 @@ fn serve(config: Config, matches: ArgMatches) -> Result<()> {
     let [node] = config.nodes() else {
         return Err(Error::Config("QUORATE_NODES lists several nodes; use --role node".into()));
     };
-    config.check_protection(node, &config.security.users()?).map_err(|_| {
-        Error::Config(format!(
-            "the server would listen on {} without a password; set QUORATE_REQUIREPASS or \
-             --requirepass, or QUORATE_INSECURE=true on a trusted network",
-            config.bind.as_ref().unwrap_or(&node.host)
-        ))
-    })?;
+    let users = config.security.users()?;
+    let check = |node: &Node, problem: &str| {
+        config.check_protection(node, &users).map_err(|_| {
+            Error::Config(format!(
+                "the server would listen on {} {problem}, or QUORATE_INSECURE=true on a trusted network",
+                config.bind.as_ref().unwrap_or(&node.host)
+            ))
+        })
+    };
+    let without_peers = Node { peer: 0, ..node.clone() };
+    check(&without_peers, "without a password; set QUORATE_REQUIREPASS or --requirepass")?;
+    check(node, "with a peer port that any host could join through; set QUORATE_SECRET")?;
     mention_rdb_file(&config.data, node.client);
     let id = node.id;
     let reread = Box::new(move || configure(&matches, Environment::current()));

@@ -98,6 +98,9 @@ fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
     // The cluster survives the server, which then rejoins with its original command line.
     drop(server);
     membership::assert_filled(&mut connect(ports[1][0]));
+    let (port, data) = (client.to_string(), dir.to_string_lossy());
+    let (_, _, error) = run(&["server", "--port", &port, "--dir", &data]);
+    assert!(error.contains("has no peer port: pass --peer-port"), "{error}");
     let _server = serve(dir, "again.log", &options, &[]);
     membership::assert_filled(&mut connect(client));
 }
@@ -152,6 +155,9 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
 
     let (code, _, error) = run(&["server", "--bind", "0.0.0.0"]);
     assert!(code == Some(2) && error.contains("set QUORATE_REQUIREPASS"), "{error}");
+    let line = "server --bind 0.0.0.0 --requirepass a --peer-port 7101";
+    let (code, _, error) = run(&line.split(' ').collect::<Vec<_>>());
+    assert!(code == Some(2) && error.contains("set QUORATE_SECRET"), "{error}");
 }
 
 #[test]

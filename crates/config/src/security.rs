@@ -238,7 +238,8 @@ impl Config {
             let name = user.name().escape_ascii();
             missing += &format!("\n  a password, or the rule -@admin, for the user {name}");
         }
-        if self.nodes.len() > 1 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
+        // A single node admits other nodes through its peer port too.
+        if node.peer != 0 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
             missing += "\n  secret: { file: secret.txt }          authenticates peers (or `tls`)";
         }
         missing
