@@ -633,8 +633,6 @@ fn v_summary(call: &mut Call<'_>) -> CommandResult {
         // Advancing on every summary would make idle replicas exchange summaries for ever.
         if envelope.from == copy.replica {
             copy.progress.advance(copy.replica, call.now);
-        } else if copy.awaits_refill() {
-            copy.refilled_by.insert(envelope.from.node());
         }
         call.reply.int(1);
     }

@@ -373,13 +373,14 @@ impl<'a> Observations<'a> {
         let reports = range.iter().filter_map(|place| self.replicas.get(place));
         let peers = reports.flat_map(|replica| &replica.peer_replicas);
         let is_empty = |at: &&ReplicaPlace| self.replicas.get(at).is_some_and(|one| one.rebuilding);
+        let empty: BTreeSet<u16> = range.iter().filter(is_empty).map(|at| at.node).collect();
         let behind = peers.filter(|peer| peer.lag_ms > LAG_MS_MAX).filter_map(|peer| peer.node);
-        let lagging: BTreeSet<u16> =
-            behind.chain(range.iter().filter(is_empty).map(|at| at.node)).collect();
-        let sound = || nodes().filter(|node| self.is_sound(*node));
+        let lagging: BTreeSet<u16> = behind.chain(empty.iter().copied()).collect();
+        let sound = || nodes().filter(|node| self.is_sound(*node) && !empty.contains(node));
         let current: BTreeSet<u16> = sound().filter(|node| !lagging.contains(node)).collect();
         let running: BTreeSet<u16> = nodes().filter(|node| self.is_running(*node)).collect();
-        let risk = if range.len() - running.len() >= write {
+        let lacking = range.len() - running.difference(&empty).count();
+        let risk = if running.len() < range.len() && lacking >= write {
             Some(DataRisk::RecentWrites)
         } else {
             (write == 1 && !lagging.is_empty() && current.len() < 2).then_some(DataRisk::FewCopies)

@@ -3,8 +3,7 @@
 use super::Bucket;
 use super::replication;
 use crate::actors::messages::bucket::{
-    DisconnectClients, DropReplicas, PlaceReplica, PlacedReplica, ReplicasAnnounced, ReportLeaders,
-    SetMap,
+    DisconnectClients, DropReplicas, PlaceReplica, ReplicasAnnounced, ReportLeaders, SetMap,
 };
 use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
@@ -74,23 +73,16 @@ impl Handler<ReplicasAnnounced> for Bucket {
 impl Handler<PlaceReplica> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, PlaceReplica(id, replica): PlaceReplica, ctx: &mut Context<Self>) {
+    fn handle(&mut self, PlaceReplica(id, group): PlaceReplica, ctx: &mut Context<Self>) {
         let Some(node) = self.worker.as_ref().map(|worker| worker.router.node) else { return };
         let (incarnation, hasher) = (self.core.incarnation(), self.setup.hasher);
-        match replica {
-            PlacedReplica::Logged(group) if self.core.partition(id).is_some() => {
-                self.core.open_log(id, *group)
-            }
-            PlacedReplica::Logged(group) => {
+        match group {
+            Some(group) if self.core.partition(id).is_some() => self.core.open_log(id, *group),
+            Some(group) => {
                 let replica = Replica::new(id, hasher);
                 self.core.place(Partition::replicated(id, node, incarnation, replica, *group));
             }
-            PlacedReplica::InMemory { is_successor } => {
-                self.core.place(Partition::new(id, node, incarnation, hasher));
-                if is_successor {
-                    self.core.mark_emptied(id);
-                }
-            }
+            None => self.core.place(Partition::new(id, node, incarnation, hasher)),
         }
         self.core.campaign_if_alone(id);
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);

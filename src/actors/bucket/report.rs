@@ -72,7 +72,7 @@ impl PartitionReport {
             role: "leader",
             serving: partition.is_led_here(),
             leader: Some(partition.node().0),
-            rebuilding: tables.eventual().is_some_and(|copy| copy.awaits_refill()),
+            rebuilding: false,
             preferred,
             term: partition.term().0,
             voters: vec![partition.node().0],
@@ -165,6 +165,7 @@ impl Handler<Observe> for Bucket {
             report.unresolved += replica.intents().len() + replica.outcomes().len();
             let preferred = self.core.preferred(partition.id()).map(|node| node.0);
             let mut own = PartitionReport::of(partition, preferred);
+            own.rebuilding |= self.core.awaits_refill(partition.id());
             own.peer_replicas = self.peer_replicas_of(partition.id());
             report.partitions.push(own);
             for table in TableIndex::all() {

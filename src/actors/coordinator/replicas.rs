@@ -74,8 +74,6 @@ pub struct Replicas {
     in_memory: BTreeMap<PartitionId, u64>,
     /// The replicas that must be deleted even if the placement assigns their partitions to this node.
     obsolete: BTreeSet<PartitionId>,
-    /// Whether the next in-memory replicas succeed those of a lost data directory.
-    has_lost_replicas: bool,
     /// The highest generation that the data directory has used, or `None` if the node has no log.
     latest: Option<u32>,
     /// The partitions whose replica may lack acknowledged writes.
@@ -105,8 +103,6 @@ pub struct ReplicaChanges {
     created: Vec<disk::NewReplica>,
     /// The new replicas without a log.
     in_memory: Vec<PartitionId>,
-    /// Whether the replicas in `in_memory` succeed lost ones.
-    are_successors: bool,
 }
 
 /// Returns the nodes of a partition's other voters.
@@ -133,7 +129,6 @@ impl Replicas {
             logged,
             in_memory,
             obsolete: BTreeSet::new(),
-            has_lost_replicas: false,
             latest,
             unverified,
             suspects,
@@ -145,7 +140,7 @@ impl Replicas {
     /// Their successors have the given generation.
     pub fn reset(&mut self, generation: u32) {
         self.obsolete = std::mem::take(&mut self.logged).into_keys().collect();
-        (self.latest, self.has_lost_replicas) = (Some(generation), true);
+        self.latest = Some(generation);
     }
 
     /// Returns the replicas to delete and to create, or `None` if the node matches the placement.
@@ -153,8 +148,6 @@ impl Replicas {
     /// from before this process.
     pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
         let (node, mut changes, mut has_changes) = (self.node, ReplicaChanges::default(), false);
-        changes.are_successors = self.has_lost_replicas;
-        self.has_lost_replicas &= !is_current;
         for id in map.placement.partitions() {
             let log = self.logged.get(&id).map(|one| Holding::Logged(one.held.since));
             let holding = log.or(self.in_memory.get(&id).map(|since| Holding::InMemory(*since)));
@@ -207,10 +200,8 @@ impl Replicas {
             let replica =
                 LoggedReplica { id, held, generation, writer: 0, may_have_lost_writes: false };
             if let Some(group) = self.factory.group(&replica, map) {
-                router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica(
-                    id,
-                    bucket::PlacedReplica::Logged(Box::new(group)),
-                ));
+                router.buckets[router.bucket_of(id)]
+                    .do_send(bucket::PlaceReplica(id, Some(Box::new(group))));
             }
             announced.extend(replica.announcements());
             self.logged.insert(id, replica);
@@ -317,11 +308,9 @@ impl ReplicaChanges {
         router: Arc<Router>,
         second: u64,
     ) -> Option<Vec<(PartitionId, HeldReplica, u32)>> {
-        let ReplicaChanges { mut deleted, closed, opened, created, in_memory, are_successors } =
-            self;
+        let ReplicaChanges { mut deleted, closed, opened, created, in_memory } = self;
         for id in in_memory {
-            let replica = bucket::PlacedReplica::InMemory { is_successor: are_successors };
-            router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica(id, replica));
+            router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica(id, None));
         }
         if deleted.is_empty() && closed.is_empty() && opened.is_empty() {
             return Some(Vec::new());

@@ -101,18 +101,7 @@ pub struct BumpIncarnation(pub Incarnation);
 /// in-memory replica of the partition, that one receives the group instead.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct PlaceReplica(pub PartitionId, pub PlacedReplica);
-
-/// The kind of a new replica.
-pub enum PlacedReplica {
-    /// A member of this group. An existing in-memory replica keeps its keys.
-    Logged(Box<Group>),
-    /// An empty replica without a log.
-    InMemory {
-        /// Whether it succeeds a replica that was lost with the data directory.
-        is_successor: bool,
-    },
-}
+pub struct PlaceReplica(pub PartitionId, pub Option<Box<Group>>);
 
 /// Deletes replicas or their logs. Returns false if one must still answer requests, so that the sender
 /// must try again.

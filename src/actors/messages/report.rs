@@ -65,7 +65,7 @@ pub struct PartitionReport {
     /// The leader's node, as known to this replica.
     pub leader: Option<u16>,
     /// Whether this replica replaces one that has lost data, and does not vote yet. For an eventual
-    /// table in memory: whether the other replicas have yet to refill it after a restart.
+    /// table: whether it began empty, and the other replicas have yet to refill it.
     pub rebuilding: bool,
     /// The preferred leader's node.
     pub preferred: Option<u16>,

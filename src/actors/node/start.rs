@@ -443,9 +443,6 @@ impl StartupContext {
         core.set_writers(persisted.directory().map(Directory::writers).unwrap_or_default());
         for partition in in_memory.keys().copied().filter(is_here) {
             core.place(Partition::new(partition, id, incarnation, hasher));
-            if persisted.is_formed() {
-                core.mark_emptied(partition);
-            }
         }
         core.set_thresholds(self.setup.settings.collections());
         for replica in logged.iter().filter(|replica| is_here(&replica.id)) {

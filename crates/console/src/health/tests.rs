@@ -232,7 +232,11 @@ fn eventual_table_depends_on_its_quorums() {
     assert!(lagging(&[2, 3]).health().data_at_risk);
     let mut emptied = any.clone();
     emptied.node(2).replicas[0].rebuilding = true;
-    emptied.says("Degraded: node 2 is catching up; no data is at risk; 2 nodes may fail.");
+    emptied.says("Degraded: node 2 is catching up; no data is at risk; 1 node may fail.");
+    // A write may have reached only the missing node and the lost disk.
+    let mut emptied = Fixture::new(3, &[(Eventual { read: 1, write: 2 }, 3, true)]);
+    emptied.node(2).replicas[0].rebuilding = true;
+    assert!(emptied.kill(3).health().data_at_risk);
 }
 
 #[test]

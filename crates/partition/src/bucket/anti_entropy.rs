@@ -90,14 +90,12 @@ pub enum RepairRequest {
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Records that a restart has emptied an in-memory partition. If it is a replica of an eventual
-    /// table, it counts as incomplete until every other replica has finished a round with it.
-    pub fn mark_emptied(&mut self, id: PartitionId) {
-        let others = self.replicas.others.get(&id).map_or(0, |others| others.len());
-        let tables = self.partition_mut(id).map(|one| one.local.replica.tables_mut());
-        if let Some(copy) = tables.and_then(|tables| tables.eventual.as_mut()) {
-            copy.refills_needed = others;
-        }
+    /// Returns whether a partition is a replica of an eventual table that the other replicas have not
+    /// all repaired since it was empty. One repair is not enough, because its sender may be empty too.
+    pub fn awaits_refill(&self, id: PartitionId) -> bool {
+        let peers = self.replicas.others.get(&id).map_or(0, |others| others.len());
+        let copy = self.partition(id).and_then(|one| one.replica().tables().eventual());
+        copy.is_some_and(|copy| !copy.progress.has_round_of_each(copy.replica.node(), peers))
     }
 
     /// Starts the rounds that are due, and returns the next requests of all rounds.

@@ -233,11 +233,17 @@ impl ReplicationProgress {
         }
     }
 
+    /// Returns whether each of the `peers` other replicas has completed a round to the replica on node
+    /// `own`. Until then, a replica that began empty may lack old writes.
+    pub fn has_round_of_each(&self, own: NodeId, peers: usize) -> bool {
+        self.rounds_of_peers(own).count() >= peers
+    }
+
     /// Returns the earliest start time among the last rounds of the `peers` other replicas, or 0 if
     /// one of them has not completed a round. All of their writes before that timestamp have
     /// arrived at node `own`.
     pub fn synced_until(&self, own: NodeId, peers: usize) -> Millis {
-        if self.rounds_of_peers(own).count() < peers {
+        if !self.has_round_of_each(own, peers) {
             return Millis(0);
         }
         self.rounds_of_peers(own).map(|round| round.timestamp).min().unwrap_or(Millis::LATEST)

@@ -9,10 +9,9 @@ use crate::eventual::context::{Context, Dot};
 use crate::eventual::delta::ReplicationDelta;
 use crate::eventual::progress::{ReplicaAddress, ReplicationProgress};
 use crate::eventual::record::{Record, RecordDigest, SiblingRule};
-use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, WriterName};
+use quorate_base::ids::{Millis, PartitionId, ReplicaId, TABLES, TableIndex, WriterName};
 use quorate_base::rules::{Rule, enabled};
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 /// The number of leading bits of a key's hash that select its leaf.
 pub const LEAF_BITS: u32 = 10;
@@ -28,11 +27,6 @@ pub struct EventualReplica {
     pub own: ReplicaId,
     /// Whether a power failure may have removed entries from the log, and no later term has begun.
     pub may_have_lost_writes: bool,
-    /// The number of other replicas that must finish a repair because a restart has discarded the keys.
-    /// One is not enough, because it may be empty too.
-    pub refills_needed: usize,
-    /// The nodes that have finished such a repair.
-    pub refilled_by: BTreeSet<NodeId>,
     /// The lowest partition id among the replicas of the same keys.
     pub group: PartitionId,
     /// The watermark and other durable replication state.
@@ -94,11 +88,6 @@ impl TreeNode {
 }
 
 impl EventualReplica {
-    /// Returns whether the other replicas have yet to restore the keys that a restart has discarded.
-    pub fn awaits_refill(&self) -> bool {
-        self.refilled_by.len() < self.refills_needed
-    }
-
     /// Creates the replica state and computes the Merkle leaves from the records in `tables`.
     pub fn new(
         (own, group): (ReplicaId, PartitionId),
@@ -123,8 +112,6 @@ impl EventualReplica {
             rules,
             scratch_tables,
             conflicts: 0,
-            refills_needed: 0,
-            refilled_by: BTreeSet::new(),
             changes: 0,
             delta,
             leaves,
