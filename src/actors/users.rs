@@ -33,9 +33,10 @@ use quorate_commands::catalog::CatalogQuery;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
 use quorate_console::events::NodeEvent;
-use quorate_wal::directory::USERS;
-use quorate_wal::{NodeDisk, private};
+use quorate_wal::directory::{JOINING, USERS};
+use quorate_wal::{Disk, NodeDisk, private};
 use quorate_wire::Packet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,9 @@ pub struct UserStore {
     changes: Changes,
     /// Whether the node listens beyond loopback without `insecure: true`.
     is_exposed: bool,
+    /// Whether the node began without stored users, and the catalog has yet to record its declarations.
+    /// The file [`JOINING`] keeps this state across a restart.
+    is_joining: bool,
     is_formed: bool,
     is_installing: bool,
     is_querying_catalog: bool,
@@ -86,13 +90,13 @@ impl UserStore {
         let known = UserStore::read(&config, node, &declared)?;
         let others = config.nodes().iter().map(|other| other.id).filter(|other| *other != node);
         let configured = declared.get(DEFAULT).cloned();
+        let is_joining = known.revision().number == 0 && config.nodes().len() > 1
+            || NodeDisk.open(&config.data_dir(node).join(JOINING)).is_ok();
         let mut store = UserStore {
             lease: UsersLease::new(others, known.revision()),
             is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
-            declared: Some(Arc::new(Declarations {
-                users: declared,
-                is_joining: config.join.is_some() && known.revision().number == 0,
-            })),
+            declared: Some(Arc::new(Declarations { users: declared, is_joining })),
+            is_joining,
             node,
             config,
             clock: env.clock,
@@ -150,7 +154,8 @@ impl UserStore {
             self.update_settings();
         }
         self.declared.iter().for_each(|declared| declared.apply(self.node, &mut users));
-        self.declared.take_if(|_| users == *self.known);
+        // A joining node must replace the declarations of its predecessor, which it may not know yet.
+        self.declared.take_if(|declared| !declared.is_joining && users == *self.known);
         self.effective = Arc::new(users);
     }
 
@@ -215,9 +220,14 @@ impl UserStore {
         // This is only a barrier. It carries no lease, because it may be overtaken while it waits
         // for mailbox space.
         let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
-        let (file, users) = (self.config.data_dir(self.node).join(USERS), self.known.clone());
-        let written =
-            self.disk.run(move || private::write_checksummed(&NodeDisk, &file, &users.text().0));
+        let (dir, users) = (self.config.data_dir(self.node), self.known.clone());
+        let is_joining = self.is_joining;
+        let written = self.disk.run(move || {
+            if is_joining {
+                private::replace(&NodeDisk, &dir.join(JOINING), b"")?;
+            }
+            private::write_checksummed(&NodeDisk, &dir.join(USERS), &users.text().0)
+        });
         ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
             move |(_, written), store, ctx| {
                 store.is_installing = false;
@@ -241,6 +251,29 @@ impl UserStore {
         self.install(ctx);
         self.acknowledge();
         self.declare(ctx);
+        self.finish_joining(ctx);
+    }
+
+    /// Deletes the file [`JOINING`] once the catalog has recorded this node's declarations. Later edits
+    /// of the configuration then take effect at a restart.
+    fn finish_joining(&mut self, ctx: &mut Context<Self>) {
+        if self.declared.is_some() || !std::mem::take(&mut self.is_joining) {
+            return;
+        }
+        let dir = self.config.data_dir(self.node);
+        let removed = self.disk.run(move || {
+            let file = dir.join(JOINING);
+            let removed = match NodeDisk.remove(&file) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| NodeDisk.sync_dir(&dir)),
+            };
+            removed.map_err(|cause| Error::Io(format!("cannot delete {}", file.display()), cause))
+        });
+        ctx.spawn(removed.into_actor(self).map(|removed, _, _| {
+            if let Err(error) = removed {
+                log::warn!(target: "access", "{error}");
+            }
+        }));
     }
 
     fn refresh_from_catalog(&mut self, ctx: &mut Context<Self>) {

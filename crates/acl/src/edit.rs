@@ -29,7 +29,7 @@ pub enum UsersEdit {
 pub struct Declarations {
     /// The declared users.
     pub users: UserMap,
-    /// Whether the node was started with `--join`, and has no stored users.
+    /// Whether these are the first declarations since the node started with an empty disk.
     pub is_joining: bool,
 }
 
