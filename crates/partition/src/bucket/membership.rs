@@ -15,7 +15,8 @@
 use super::Bucket;
 use super::leadership::transferee;
 use crate::Partition;
-use crate::proposals::ProposalPipeline;
+use crate::proposals::{Completion, ProposalPipeline};
+use crate::replica::Mutation;
 use quorate_base::ids::{
     AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet,
 };
@@ -170,7 +171,9 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             }
             if change != Some(MemberChange::Remove(own)) && group.members().voters.contains(&own) {
-                change.into_iter().for_each(|change| propose(id, pipeline, change));
+                change
+                    .into_iter()
+                    .for_each(|change| propose(id, pipeline, change, self.incarnation));
                 continue;
             }
             let is_ready = |one: &Progress| {
@@ -335,9 +338,21 @@ impl<M: StateMachine> Bucket<M> {
 }
 
 /// Proposes a change. Raft allows one at a time, so a rejected change is retried on a later tick.
-fn propose(id: PartitionId, pipeline: &mut ProposalPipeline, change: MemberChange) {
+/// `own` is the leader's incarnation.
+fn propose(
+    id: PartitionId,
+    pipeline: &mut ProposalPipeline,
+    change: MemberChange,
+    own: Incarnation,
+) {
     if pipeline.group_mut().change(change).is_none() {
         return;
+    }
+    if matches!(change, MemberChange::Replace { .. } | MemberChange::Promote(_)) {
+        // A follower sets its clock from the latest timestamp, which is old in an idle partition.
+        // This entry changes nothing, but gives the new voter the current time before it can lead.
+        let node = pipeline.group().id().node();
+        pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
     }
     match change {
         MemberChange::AddLearner(new) => {
