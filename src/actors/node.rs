@@ -16,7 +16,8 @@ use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use quorate_acl::users::UserMap;
-use quorate_cluster::availability::AvailabilityEvent;
+use quorate_cluster::availability::{AvailabilityEvent, AvailabilityReport};
+use quorate_wire::Packet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -100,7 +101,10 @@ impl Node {
         }
         self.clients.abort();
         if cluster_stays_up {
+            // The peers then choose other replicas of the eventual tables, which are not handed over.
+            self.router.broadcast(&Packet::Available(AvailabilityReport::default()));
             self.hand_over().await;
+            sleep(HAND_OVER_GRACE).await;
         }
         self.router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::Drain));
         let begun = Instant::now();
@@ -127,7 +131,6 @@ impl Node {
                 if first > 0 {
                     let (moved, took) = (first - left.min(first), begun.elapsed().as_millis());
                     log::info!(target: "node", "handed over {moved} of {first} partitions in {took} ms");
-                    sleep(HAND_OVER_GRACE).await;
                 }
                 return;
             }

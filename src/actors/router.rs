@@ -313,6 +313,11 @@ impl Router {
         }
     }
 
+    /// Switches all virtual partitions away from `node`, as [`Router::avoid`] does for one.
+    pub fn avoid_everywhere(&self, node: NodeId) {
+        self.shared.load().keys().for_each(|partition| self.avoid(node, *partition));
+    }
+
     /// Returns the number of destinations: local Buckets plus Peers. It never decreases.
     pub fn destinations(&self) -> usize {
         self.local.len() + self.remotes.load().slots.len()

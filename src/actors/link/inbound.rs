@@ -99,6 +99,9 @@ impl PeerLink {
                 router.console.do_send(ConsoleReceived(self.other, message))
             }
             Packet::Available(report) => {
+                if !report.serves {
+                    router.avoid_everywhere(self.other);
+                }
                 router.notify_sentinel(AvailabilityEvent::Reported(self.other, report));
             }
             Packet::CacheRooms(rooms) => {
