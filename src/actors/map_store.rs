@@ -20,6 +20,7 @@ use crate::net::credentials::LatestCredentials;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use futures::future::join_all;
+use quorate_base::error::Error;
 use quorate_base::ids::{ClusterId, NodeId};
 use quorate_cluster::map::controller::{Controller, PollReport, ReportDetails};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
@@ -191,8 +192,13 @@ impl MapStore {
         let written = self.setup.disk.run(move || maps::write(&dir, &copy));
         ctx.spawn(written.into_actor(self).map(move |written, store, ctx| {
             store.is_storing = false;
-            if let Err(error) = written {
-                return log::warn!(target: "map", "{error}; trying again");
+            match written {
+                // A node that kept its old map would block all further changes of the cluster.
+                Err(error @ Error::DiskFull(_)) => {
+                    return (store.setup.env.stop)(&error.to_string());
+                }
+                Err(error) => return log::warn!(target: "map", "{error}; trying again"),
+                Ok(()) => {}
             }
             store.stored = map.revision;
             store.publish(&map, ctx);

@@ -9,7 +9,7 @@ use quorate_cluster::placement::Placement;
 use quorate_cluster::version::{NEWEST_FIELD, OLDEST};
 use quorate_config::{Config, digest};
 use quorate_wal::directory::MAP;
-use quorate_wal::{Disk, NodeDisk, private};
+use quorate_wal::{Disk, NodeDisk, private, reserve};
 use std::path::Path;
 
 /// An empty file that marks the data directory of a removed node. The node does not start while the
@@ -80,12 +80,20 @@ pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
     private::read_checksummed(&NodeDisk, &dir.join(MAP), ClusterMap::parse)
 }
 
-/// Replaces the map in the data directory `dir`, atomically and durably.
+/// Replaces the map in the data directory `dir`, atomically and durably. On a full disk, gives up the
+/// reserved space: the map changes when a node fails, which must not stop a second node.
 ///
 /// # Errors
 /// Any I/O error.
 pub fn write(dir: &Path, map: &ClusterMap) -> Result<()> {
-    private::write_checksummed(&NodeDisk, &dir.join(MAP), map.text().as_bytes())
+    let write = || private::write_checksummed(&NodeDisk, &dir.join(MAP), map.text().as_bytes());
+    match write() {
+        Err(error @ Error::DiskFull(_)) if reserve::release(&NodeDisk, dir) => {
+            log::warn!(target: "map", "{error}; using the reserved disk space");
+            write()
+        }
+        written => written,
+    }
 }
 
 /// Records in the data directory `dir` that its node has been removed.

@@ -3,6 +3,7 @@
 
 use crate::audit::{audit, run_audited};
 use crate::harness::{Cluster, TIMEOUT, eventually};
+use crate::operations::admin;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -235,6 +236,27 @@ impl Drop for SmallTmpfs {
         // Unmount lazily, because the nodes may still be exiting.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
+}
+
+/// The log has preallocated space, so only the write of the map notices the full disk.
+#[test]
+fn node_stores_the_map_in_the_reserved_space_or_exits() {
+    let mut cluster = Cluster::new(3);
+    let Some(_small) = SmallTmpfs::mount(&cluster.data(3), "20m") else {
+        return eprintln!("SKIPPED: this user may not mount a small file system");
+    };
+    cluster.start_all();
+    eventually("the map is stored", TIMEOUT, || cluster.data(3).join("map").exists().then_some(()));
+    let fill_disk_and_change_map = |cluster: &Cluster, change: &str| {
+        assert!(fs::write(cluster.data(3).join(change), vec![1; 20 << 20]).is_err());
+        admin(cluster, &["moves", change]);
+    };
+    fill_disk_and_change_map(&cluster, "pause");
+    eventually("node 3 has the new map", TIMEOUT, || {
+        (cluster.status(3)?["map"]["moves"]["is_paused"] == true).then_some(())
+    });
+    fill_disk_and_change_map(&cluster, "resume");
+    assert!(!cluster.process(3).wait().success());
 }
 
 /// The nodes' disks fill up one after another. Each full node exits and logs the reason, no

@@ -1,6 +1,6 @@
 //! Small files that only their owner can read, and that are replaced atomically.
 
-use super::disk::{Disk, File, failed};
+use super::disk::{Disk, File, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ pub fn replace(disk: &impl Disk, file: &Path, bytes: &[u8]) -> Result<()> {
         disk.rename(&temp_path, file)?;
         disk.sync_dir(&file.with_file_name("."))
     };
-    write().map_err(failed("write", file))
+    write().map_err(write_failed(file, bytes.len() as u64))
 }
 
 fn checksum_line(bytes: &[u8]) -> String {

@@ -1,5 +1,5 @@
-//! A ballast file that reserves disk space. A node that finds its disk full at startup deletes the
-//! file, which frees enough space to start.
+//! A ballast file that reserves disk space. A node deletes the file if it finds its disk full at
+//! startup, or while it stores the cluster map.
 
 use super::disk::{Disk, File, failed, write_failed};
 use quorate_base::error::Result;
