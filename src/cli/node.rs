@@ -23,10 +23,11 @@ struct NodeOptions {
     /// Cluster configuration file, identical on all nodes
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
-    /// Join a running cluster through the peer port of one of its nodes; ignored once this node is
+    /// Join a running cluster through the peer port of any of these nodes; ignored once this node is
     /// a member
-    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port, requires = "id")]
-    join: Option<(String, u16)>,
+    #[arg(long, value_name = "HOST:PORT,..", value_parser = host_and_port, value_delimiter = ',')]
+    #[arg(requires = "id")]
+    join: Vec<(String, u16)>,
     /// Host of a node that the configuration file does not list; by default the host of its nodes,
     /// if they share one
     #[arg(long, requires = "id")]
@@ -106,7 +107,7 @@ fn own_entry(options: &NodeOptions, config: &Config, id: NodeId) -> Result<Node>
         (Some(listed), None) => Ok(listed.clone()),
         (None, host) => match member()? {
             Some(member) => Ok(Node { host: host.unwrap_or(member.host.clone()), ..member }),
-            None if options.join.is_some() => derive_entry(config, id, host).ok_or_else(|| {
+            None if !options.join.is_empty() => derive_entry(config, id, host).ok_or_else(|| {
                 Error::Arguments(format!(
                     "the address of node {id} is unknown: pass --host, or add it to {file}"
                 ))

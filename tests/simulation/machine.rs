@@ -455,7 +455,7 @@ impl Machine {
             control: threads.spawn(false),
         };
         let mut config = Config::clone(&self.config);
-        config.join = self.join.get().map(|node| (host(node), PEER_PORT));
+        config.join = self.join.get().map(|node| (host(node), PEER_PORT)).into_iter().collect();
         self.is_joining.set(true);
         let (config, id, stopping) = (Arc::new(config), self.id, self.is_stopping.subscribe());
         threads.spawn(false).spawn(move || serve(config, NodeId(id), layout, stopping));

@@ -116,9 +116,9 @@ pub struct Config {
     catalog: Option<PartitionId>,
     /// The policy for moving replicas, which a new cluster and `admin apply` copy into the map.
     pub moves: Moves,
-    /// The host and peer port of a node that an empty node contacts to join the cluster. Only the
+    /// The hosts and peer ports of the nodes that an empty node contacts to join the cluster. Only the
     /// command line sets this.
-    pub join: Option<(String, u16)>,
+    pub join: Vec<(String, u16)>,
     /// Whether the process runs all nodes of the cluster.
     pub is_local: bool,
     /// The table used by the HTTP endpoints `/get` and `/put`.

@@ -154,7 +154,7 @@ pub(super) fn config(
         schema,
         catalog: None,
         moves: root.get("moves").map_or(Ok(Moves::default()), moves)?,
-        join: None,
+        join: Vec::new(),
         is_local: sharing > 1,
         tables,
         http_table,

@@ -42,7 +42,7 @@ impl MapStore {
         let credentials = &self.setup.credentials;
         let unknown =
             self.setup.listed.iter().filter(|one| !self.known.members.contains_key(&one.id));
-        let named = self.setup.config.join.clone();
+        let named = self.setup.config.join.iter().cloned();
         let named =
             named.map(|(host, port)| Address { host, port, credentials: credentials.clone() });
         let addresses = unknown.map(|node| Address::of(node, credentials.clone())).chain(named);

@@ -12,37 +12,46 @@ use quorate_wire::JoinResponse;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The delay between two requests. The next constant is the number of requests between warnings.
+/// The delay between two requests. The next constant is the number of requests to each member
+/// between warnings.
 const RETRY: Duration = Duration::from_millis(250);
-const RETRIES_PER_WARNING: u32 = 20;
+const RETRIES_PER_WARNING: usize = 20;
 
-/// Asks the member that `--join` names to list this node, and stores the resulting map. Retries until
-/// that member answers. Does nothing without the option, or if the node already belongs to a cluster.
+/// Asks the members that `--join` names to list this node, and stores the resulting map. Tries them in
+/// turn until one answers. Does nothing without the option, or if the node already belongs to a cluster.
 ///
 /// # Errors
-/// When the member refuses the node, or the data directory is unusable.
+/// When a member refuses the node, or the data directory is unusable.
 pub(super) async fn join_cluster(
     config: &Config,
     own: &Node,
     credentials: &LatestCredentials,
     newest: u32,
 ) -> Result<()> {
-    let Some((host, port)) = &config.join else { return Ok(()) };
+    if config.join.is_empty() {
+        return Ok(());
+    }
     let (directory, _) = recovery::check(config, own.id)?;
     // Opening a directory that is in use fails with the right error.
     if directory.is_formed || directory.is_in_use {
         return Ok(());
     }
-    let address = Address { host: host.clone(), port: *port, credentials: credentials.clone() };
-    let problem = format!("cannot join through {}", host_and_port(host, *port));
-    let (versions, mut tries) = (VersionRange { active: OLDEST, newest }, 0_u32);
-    let text = loop {
-        match request_join(address.clone(), config, own.clone(), None, versions).await {
-            JoinResponse::Accepted(text) => break text,
+    let (versions, mut tries) = (VersionRange { active: OLDEST, newest }, 0_usize);
+    let map = loop {
+        let (round, (host, port)) =
+            (tries / config.join.len(), &config.join[tries % config.join.len()]);
+        let address = Address { host: host.clone(), port: *port, credentials: credentials.clone() };
+        let problem = format!("cannot join through {}", host_and_port(host, *port));
+        match request_join(address, config, own.clone(), None, versions).await {
+            JoinResponse::Accepted(text) => {
+                let invalid =
+                    || Error::Config(format!("{problem}: it sent an invalid cluster map"));
+                break ClusterMap::parse(text.as_bytes()).ok_or_else(invalid)?;
+            }
             JoinResponse::Refused(reason) => {
                 return Err(Error::Config(format!("{problem}: {reason}")));
             }
-            JoinResponse::Postponed(reason) if tries.is_multiple_of(RETRIES_PER_WARNING) => {
+            JoinResponse::Postponed(reason) if round.is_multiple_of(RETRIES_PER_WARNING) => {
                 log::warn!(target: "node", "{problem} yet: {reason}");
             }
             JoinResponse::Postponed(_) => {}
@@ -50,8 +59,6 @@ pub(super) async fn join_cluster(
         tries = tries.wrapping_add(1);
         sleep(RETRY).await;
     };
-    let map = ClusterMap::parse(text.as_bytes())
-        .ok_or_else(|| Error::Config(format!("{problem}: it sent an invalid cluster map")))?;
     let dir = config.data_dir(own.id);
     NodeDisk
         .make_dir(&dir)
