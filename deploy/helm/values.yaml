@@ -7,6 +7,9 @@ image: ""
 nodes: 3
 # The number of pods that form the cluster. Never change it after the first start.
 founders: 3
+# Set this to true once the cluster is healthy. Founders that have all lost their volumes then wait,
+# instead of forming a new, empty cluster.
+formed: false
 # A node's id is its pod's ordinal plus one. Ids are never reused, so a pod that returns after a
 # scale-down needs a new one here, by ordinal: { "3": 14 }.
 nodeIds: {}

@@ -189,6 +189,16 @@ def test_pods_form_a_cluster_that_scales_and_is_backed_up(cluster, scheme):
     assert members() == {"1", "2", "3", "14"}
     assert cluster.get(3, scheme, "/tables/0/keys/a", *admin) == "1"
 
+    # A founder of a formed cluster joins again after it has lost its volume.
+    founder = cluster.pods.pop(0)
+    founder.terminate()
+    assert founder.wait(30) == 0
+    run("rm", "-r", cluster.directory / "data-shop-0")
+    cluster.install(render(**values, nodes=4, nodeIds={"3": 14}, formed=True))
+    assert b"--join" in Path(f"/proc/{cluster.pods[0].pid}/cmdline").read_bytes()
+    assert members() == {"1", "2", "3", "14"}
+    assert cluster.get(0, scheme, "/tables/0/keys/a", *admin) == "1"
+
     job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     for address in (100, 101):
         assert cluster.start(job, "backup", address).wait(60) == 0

@@ -4,13 +4,20 @@ set -eu
 
 ordinal=${POD_NAME##*-}
 id=$((ordinal + 1))
+
+# A node with an empty volume joins through any other founder. A member ignores --join.
+founders=
+for other in $(seq 0 $((FOUNDERS - 1))); do
+    [ "$other" -eq "$ordinal" ] || founders=${founders:+$founders,}${POD_NAME%-*}-$other.$PEER_DOMAIN:7101
+done
+
 if [ "$ordinal" -lt "$FOUNDERS" ]; then
-    exec quorate --role node --id "$id"
+    # Without --join, founders with empty volumes form a new cluster.
+    [ -f formed ] || founders=
+    exec quorate --role node --id "$id" ${founders:+--join "$founders"}
 fi
 
 if [ -f "id-$ordinal" ]; then
     id=$(cat "id-$ordinal")
 fi
-# A member ignores --join. The founders share the work of admitting new nodes.
-exec quorate --role node --id "$id" --host "$POD_NAME.$PEER_DOMAIN" \
-    --join "${POD_NAME%-*}-$((ordinal % FOUNDERS)).$PEER_DOMAIN:7101"
+exec quorate --role node --id "$id" --host "$POD_NAME.$PEER_DOMAIN" --join "$founders"

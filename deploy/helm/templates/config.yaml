@@ -28,3 +28,6 @@ data:
   {{- range $ordinal, $id := .Values.nodeIds }}
   id-{{ $ordinal }}: {{ int $id | quote }}
   {{- end }}
+  {{- if .Values.formed }}
+  formed: "true"
+  {{- end }}
