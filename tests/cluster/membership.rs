@@ -1,12 +1,14 @@
 //! Nodes that join, leave, change their address or stay dead while the cluster serves.
 
 use crate::harness::{
-    Client, Cluster, PARTITIONS, Protocol, REPLICATED, StopOnDrop, TIMEOUT, eventually, http, run,
+    Client, Cluster, PARTITIONS, Protocol, REPLICATED, StopOnDrop, TIMEOUT, dial, eventually, http,
+    read_some, run,
 };
 use crate::operations::{admin, admin_ok};
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -69,6 +71,13 @@ pub fn wait_balanced(cluster: &Cluster, nodes: &[u16], replicas: usize) {
         let is_complete = map["members"].as_object()?.len() == nodes.len();
         (is_complete && !is_moving && is_even && counts.iter().sum::<usize>() == replicas)
             .then_some(())
+    });
+}
+
+/// Waits until `admin status` exits with 0.
+pub fn wait_healthy(cluster: &Cluster) {
+    eventually("the cluster is healthy", SETTLE_TIMEOUT, || {
+        (admin(cluster, &["status"]).0 == Some(0)).then_some(())
     });
 }
 
@@ -400,6 +409,7 @@ fn eventual_and_in_memory_tables_move_without_errors() {
     });
     (1..=4).for_each(|table| assert_filled(&mut on_table(&cluster, 5, table)));
     wait_for_tombstones(&cluster, &[3, 4, 5], 2 * (KEYS as u64 + 8));
+    wait_healthy(&cluster);
     admin_ok(&cluster, &["status", "--verify"]);
     // The logs of the moves are gone, so a restart loses the node's share of the in-memory table.
     cluster.kill(4);
@@ -412,20 +422,26 @@ fn eventual_and_in_memory_tables_move_without_errors() {
     assert_filled(&mut on_table(&cluster, 3, 2));
 }
 
+/// Returns the number of keys, including tombstones, that the nodes store in the selected partitions.
+fn stored_keys(cluster: &Cluster, nodes: &[u16], is_selected: fn(u64) -> bool) -> Option<u64> {
+    let count = |id: &u16| -> Option<u64> {
+        let status = cluster.status(*id)?;
+        let replicas = status["replicas"].as_array()?.iter();
+        let selected = replicas.filter(|one| one["id"].as_u64().is_some_and(is_selected));
+        selected.map(|one| one["items"].as_u64()).sum()
+    };
+    nodes.iter().map(count).sum()
+}
+
+/// Returns whether a partition holds the eventual tables of `MIXED_TABLES`.
+fn is_eventual(partition: u64) -> bool {
+    matches!(partition, 24..48 | 60..)
+}
+
 /// Waits until the eventual tables of `MIXED_TABLES` store two records per key, and no tombstone.
 fn wait_for_tombstones(cluster: &Cluster, nodes: &[u16], keys: u64) {
-    let is_eventual = |one: &&Json| matches!(one["id"].as_u64(), Some(24..48 | 60..));
-    let records = |id: &u16| -> Option<u64> {
-        let status = cluster.status(*id)?;
-        status["replicas"]
-            .as_array()?
-            .iter()
-            .filter(is_eventual)
-            .map(|one| one["items"].as_u64())
-            .sum()
-    };
     eventually("the tombstones are collected", SETTLE_TIMEOUT, || {
-        (nodes.iter().map(records).sum::<Option<u64>>()? == 2 * keys).then_some(())
+        (stored_keys(cluster, nodes, is_eventual)? == 2 * keys).then_some(())
     });
 }
 
@@ -443,30 +459,139 @@ fn restarted_node_commits_in_partitions_that_moved_in_memory() {
     });
 }
 
-#[test]
-fn rolling_restart_that_follows_the_status_keeps_an_eventual_table_in_memory() {
-    let tables = "tables: [{ index: 1, mode: eventual, write: 3, durability: none }]\n";
-    let mut cluster = Cluster::start_with(tables);
+/// Restarts each group of nodes in turn, with or without their disks, and checks that the cluster is
+/// healthy only once these nodes have all keys of an eventual table again.
+fn check_refills(durability: &str, restarts: &[(&[u16], bool)]) {
+    let tables = format!("tables: [{{ index: 1, mode: eventual, durability: {durability} }}]\n");
+    let mut cluster = Cluster::start_with(&tables);
+    let is_filled =
+        |cluster: &Cluster, id| stored_keys(cluster, &[id], |_| true) >= Some(KEYS as u64);
     fill(&mut on_table(&cluster, 1, 1));
-    for (nodes, loses_disk) in [(&[1][..], false), (&[2, 3], false), (&[1], true)] {
-        nodes.iter().for_each(|id| cluster.kill(*id));
-        for &id in nodes {
-            if loses_disk {
-                fs::remove_dir_all(cluster.data(id)).unwrap();
+    eventually("all nodes have the keys", TIMEOUT, || {
+        cluster.ids().all(|id| is_filled(&cluster, id)).then_some(())
+    });
+    let (stop, mut client) = (AtomicBool::new(false), on_table(&cluster, 1, 1));
+    std::thread::scope(|scope| {
+        let (_stop, stop) = (StopOnDrop(&stop), &stop);
+        // Writes postpone the repairs, which would otherwise finish before the first status.
+        scope.spawn(move || {
+            let writes: Vec<String> = (0..100).map(|key| format!("SET key:{key} {key}")).collect();
+            while !stop.load(Ordering::Relaxed) {
+                client.pipeline(&writes);
+                std::thread::sleep(Duration::from_millis(100));
             }
-            cluster.spawn(id);
-        }
-        eventually("the cluster is healthy", SETTLE_TIMEOUT, || {
-            (admin(&cluster, &["status"]).0 == Some(0)).then_some(())
         });
-        for &id in nodes {
-            let status = cluster.status(id).unwrap();
-            let items =
-                status["replicas"].as_array().unwrap().iter().map(|one| one["items"].as_u64());
-            assert!(items.sum::<Option<u64>>() >= Some(KEYS as u64), "node {id} is not refilled");
+        for &(nodes, loses_disk) in restarts {
+            nodes.iter().for_each(|id| cluster.kill(*id));
+            for &id in nodes {
+                if loses_disk {
+                    fs::remove_dir_all(cluster.data(id)).unwrap();
+                }
+                cluster.spawn(id);
+            }
+            wait_healthy(&cluster);
+            nodes.iter().for_each(|id| assert!(is_filled(&cluster, *id), "node {id} lacks keys"));
+        }
+    });
+}
+
+#[test]
+fn status_waits_for_the_refill_of_an_eventual_table_in_memory() {
+    check_refills("none", &[(&[2, 3], false), (&[2], true)]);
+}
+
+#[test]
+fn status_waits_for_the_refill_of_a_durable_eventual_table() {
+    check_refills("sync", &[(&[2], true), (&[3], true)]);
+}
+
+#[test]
+fn move_of_an_idle_partition_does_not_extend_the_time_to_live() {
+    let tables = "tables: [{ index: 1, replicas: 1, durability: none }]\n";
+    let mut cluster = Cluster::start_with(tables);
+    join(&mut cluster, 1, tables);
+    wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 12);
+    let for_keys = |line: fn(usize) -> String| (0..100).map(line).collect::<Vec<_>>();
+    let mut clients = [0, 1].map(|table| on_table(&cluster, 1, table));
+    for client in &mut clients {
+        client.pipeline(&for_keys(|key| format!("SET key:{key} 1 PX 1000000")));
+    }
+    let written = Instant::now();
+    // The partitions' last timestamps must be old when they move.
+    std::thread::sleep(Duration::from_secs(5));
+    admin_ok(&cluster, &["decommission", "4"]);
+    let longest = 1_000_000 - written.elapsed().as_millis() * 7 / 10;
+    for client in &mut clients {
+        for ttl in client.pipeline(&for_keys(|key| format!("PTTL key:{key}"))) {
+            assert!(ttl.parse::<u128>().unwrap() <= longest, "{ttl} exceeds {longest}");
         }
     }
-    assert_filled(&mut on_table(&cluster, 1, 1));
+}
+
+#[test]
+fn graceful_restarts_cause_no_errors_in_an_eventual_table() {
+    let tables = "tables: [{ index: 1, mode: eventual, replicas: 2 }]\n";
+    let mut cluster = Cluster::start_with(tables);
+    let (stop, mut client) = (AtomicBool::new(false), on_table(&cluster, 1, 1));
+    std::thread::scope(|scope| {
+        let (_stop, stop) = (StopOnDrop(&stop), &stop);
+        scope.spawn(move || {
+            while !stop.load(Ordering::Relaxed) {
+                fill(&mut client);
+            }
+        });
+        for id in [2, 3, 2] {
+            wait_healthy(&cluster);
+            cluster.process(id).signal("TERM");
+            assert!(cluster.process(id).wait().success());
+            cluster.kill(id);
+            cluster.spawn(id);
+        }
+    });
+}
+
+#[test]
+fn replacement_that_restarts_while_it_joins_does_not_change_the_password() {
+    let mut cluster = Cluster::new(3);
+    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], "requirepass: current\n"));
+    (1..=3).for_each(|id| cluster.spawn(id));
+    (1..=3).for_each(|id| cluster.wait_ready(id));
+    let login = |cluster: &Cluster, id, password: &str| {
+        let mut stream = dial(cluster.ports(id).client);
+        stream.write_all(format!("AUTH {password}\r\n").as_bytes()).unwrap();
+        read_some(&mut stream) == "+OK\r\n"
+    };
+    let exists = |cluster: &Cluster, file: &str| cluster.data(2).join(file).exists();
+    eventually("all nodes have stored the users", TIMEOUT, || {
+        cluster.ids().all(|id| cluster.data(id).join("users").exists()).then_some(())
+    });
+    // Without node 3, the catalog cannot record the declarations of the new node 2.
+    (2..=3).for_each(|id| cluster.kill(id));
+    fs::remove_dir_all(cluster.data(2)).unwrap();
+    cluster.write("node-2.yaml", &yaml_of(&cluster, &[1, 2, 3], "requirepass: revoked\n"));
+    cluster.spawn(2);
+    eventually("node 2 has stored the users", TIMEOUT, || exists(&cluster, "users").then_some(()));
+    cluster.kill(2);
+    (2..=3).for_each(|id| cluster.spawn(id));
+    eventually("node 2 has joined", TIMEOUT, || (!exists(&cluster, "joining")).then_some(()));
+    cluster.wait_ready(2);
+    assert!(login(&cluster, 2, "current") && !login(&cluster, 2, "revoked"));
+
+    // From now on, an edit of its file takes effect.
+    cluster.kill(2);
+    spawn_joining(&mut cluster, 2, 1, "requirepass: next\n");
+    eventually("the password changes", TIMEOUT, || login(&cluster, 1, "next").then_some(()));
+}
+
+#[test]
+fn node_joins_through_any_of_several_members() {
+    let mut cluster = Cluster::start();
+    cluster.kill(1);
+    let id = cluster.add_ports();
+    cluster.write("node-4.yaml", &yaml_of(&cluster, &[1, 2, 3, 4], ""));
+    let members = [1, 2].map(|id| format!("127.0.0.1:{}", cluster.ports(id).peer)).join(",");
+    cluster.spawn_customised(id, |command| _ = command.args(["--join", &members]));
+    cluster.wait_log(2, &["node 4 is active"]);
 }
 
 #[test]
@@ -525,11 +650,10 @@ fn dead_node_with_sole_replicas_is_decommissioned_only_with_force() {
         assert!((1..KEYS).contains(&client.call("DBSIZE").parse().unwrap()));
         fill(&mut client);
     }
+    wait_healthy(&cluster);
+    assert_eq!(stored_keys(&cluster, &[2, 3, 4], is_eventual), Some(4 * KEYS as u64));
     for table in [2, 4] {
         let mut client = on_table(&cluster, 2, table);
-        eventually("the eventual table is refilled", TIMEOUT, || {
-            (client.call("DBSIZE") == KEYS.to_string()).then_some(())
-        });
         (0..KEYS).for_each(|key| _ = client.call(&format!("DEL key:{key}")));
     }
     wait_for_tombstones(&cluster, &[2, 3, 4], 0);

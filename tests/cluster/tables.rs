@@ -2,7 +2,8 @@
 
 use crate::harness::{Cluster, StopOnDrop, TIMEOUT, eventually, http};
 use crate::membership::{
-    MIXED_TABLES, assert_filled, fill, join, map, on_table, work_without_errors, yaml_of,
+    MIXED_TABLES, assert_filled, fill, join, map, on_table, wait_healthy, work_without_errors,
+    yaml_of,
 };
 use crate::operations::{admin, admin_ok};
 use quorate_base::class::Class;
@@ -58,6 +59,7 @@ fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
             (200, "7".into())
         );
         assert!(cluster.connect(3).call("CONFIG GET maxmemory-policy.5").contains("allkeys-lru"));
+        wait_healthy(&cluster);
         admin_ok(&cluster, &["status", "--verify"]);
 
         write_tables(&cluster, "tables: [{ index: 3, replicas: 1 }]\n");
@@ -67,6 +69,16 @@ fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
     assert_eq!(on_table(&cluster, 1, 2).call("RPUSH key:1 a"), "1");
     assert_filled(&mut on_table(&cluster, 2, 3));
     admin_ok(&cluster, &["status", "--verify"]);
+}
+
+#[test]
+fn backup_does_not_delay_a_change_of_the_tables() {
+    let tables = "tables:\n  - { index: 1, replicas: 1, durability: none }\n";
+    let cluster = Cluster::start_with(tables);
+    let mut client = cluster.connect(1);
+    assert!(!client.call("CLUSTER BACKUP 0123456789abcdef").starts_with('-'));
+    write_tables(&cluster, &tables.replace("index: 1", "index: 2"));
+    admin_ok(&cluster, &["apply"]);
 }
 
 #[test]
