@@ -80,7 +80,7 @@ fn report(field: &str, effect: &ReloadEffect, settings: &Settings) {
             log::warn!(target: "node", "{field} changed: needs ACL LOAD or a restart");
         }
         ReloadEffect::NeedsApply => {
-            log::warn!(target: "node", "{field} changed: needs `admin apply`");
+            log::warn!(target: "node", "{field} changed: only `admin apply` applies this field");
         }
         ReloadEffect::NeedsRestart => {
             log::warn!(target: "node", "{field} changed: needs a restart")
