@@ -174,14 +174,12 @@ fn removed_node_is_refused_when_it_returns_with_its_data() {
     wait_balanced(&cluster, &[1, 3, 4], 36);
     // The peers refuse the first start. The second one does not need them.
     for _ in 0..2 {
+        let earlier = cluster.log(2).len();
         cluster.spawn(2);
         assert!(!cluster.process(2).wait().success());
-        let log = cluster.log(2);
-        let last = log.lines().last().unwrap();
-        assert!(
-            last.contains("has been removed") && last.contains("a new --id and --join"),
-            "{log}"
-        );
+        // Other threads may still log between the error and the exit.
+        let log = &cluster.log(2)[earlier..];
+        assert!(log.contains("has been removed") && log.contains("a new --id and --join"), "{log}");
         cluster.kill(2);
     }
     fs::remove_dir_all(cluster.data(2)).unwrap();
