@@ -5,7 +5,7 @@
 //! stopped. An acknowledged write must be present, a rejected write must be absent, and a write
 //! with an unknown outcome may be either.
 
-use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, wait_for_progress};
 use redis::{RedisResult, Value};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -72,10 +72,7 @@ impl CountingWriters {
     /// Waits until `writes` more writes have been acknowledged.
     #[track_caller]
     pub fn wait_for_acks(&self, writes: u64) {
-        let before = self.acknowledged.load(Ordering::Relaxed);
-        eventually(&format!("{writes} more writes are acknowledged"), TIMEOUT, || {
-            (self.acknowledged.load(Ordering::Relaxed) >= before + writes).then_some(())
-        });
+        wait_for_progress(&self.acknowledged, writes, "acknowledged writes");
     }
 
     /// Runs one writer against `port` until stopped, and returns its record. The writer alternates

@@ -12,7 +12,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -65,6 +65,24 @@ pub fn eventually<T>(
         }
         assert!(begun.elapsed() < deadline, "not within {deadline:?}: {description}");
         std::thread::sleep(POLL);
+    }
+}
+
+/// Waits until `counter` has grown by `amount`. `unit` names what it counts, in the plural.
+///
+/// There is no deadline for the whole amount, because it would measure the speed of the machine.
+///
+/// # Panics
+///
+/// Panics if the counter does not change for [`TIMEOUT`].
+#[track_caller]
+pub fn wait_for_progress(counter: &AtomicU64, amount: u64, unit: &str) {
+    let before = counter.load(Ordering::Relaxed);
+    let mut done = 0;
+    while done < amount {
+        done = eventually(&format!("progress after {done} of {amount} {unit}"), TIMEOUT, || {
+            Some(counter.load(Ordering::Relaxed) - before).filter(|now| *now > done)
+        });
     }
 }
 

@@ -3,7 +3,9 @@
 //! in transactions and scripts.
 
 use crate::cycles::{List, Step, Txn, check_history};
-use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
+use crate::harness::{
+    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually, wait_for_progress,
+};
 use crate::recorder::{Outcome, outcome};
 use quorate_testkit::rng::SeededRng;
 use redis::Value;
@@ -168,16 +170,10 @@ impl AppendWorkload<'_> {
         txns
     }
 
-    /// Waits until `calls` more transactions have succeeded. The timeout applies to each hundred, so
-    /// that it detects a stall and not a slow machine.
+    /// Waits until `calls` more transactions have succeeded.
     #[track_caller]
     pub fn wait_for_replies(&self, calls: u64) {
-        let before = self.answered.load(Ordering::Relaxed);
-        for done in (100..calls).step_by(100).chain([calls]) {
-            eventually(&format!("{done} of {calls} transactions are answered"), TIMEOUT, || {
-                (self.answered.load(Ordering::Relaxed) >= before + done).then_some(())
-            });
-        }
+        wait_for_progress(&self.answered, calls, "transactions");
     }
 }
 

@@ -3,7 +3,7 @@
 //! which shows that no update was lost.
 
 use crate::contention::assert_quiescent;
-use crate::harness::{Client, Cluster, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, TIMEOUT, eventually, wait_for_progress};
 use crate::recorder::{Outcome, outcome};
 use quorate_testkit::rng::SeededRng;
 use redis::Value;
@@ -182,16 +182,8 @@ fn run_bank(cluster: &mut Cluster, method: TransferMethod) {
                 scope.spawn(move || bank.auditor(client))
             })
             .collect();
-        let more = |transfers: u64| {
-            let before = bank.transfers.load(Ordering::Relaxed);
-            let description = format!("{transfers} more transfers, {method:?}");
-            eventually(&description, TIMEOUT, || {
-                let failed = tellers.iter().any(|teller| teller.is_finished())
-                    || auditors.iter().any(|auditor| auditor.is_finished());
-                let done = bank.transfers.load(Ordering::Relaxed) >= before + transfers;
-                (failed || done).then_some(())
-            });
-        };
+        let unit = format!("transfers with {method:?}");
+        let more = |transfers: u64| wait_for_progress(&bank.transfers, transfers, &unit);
         // Stop the clients even if fault injection panics.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let mut rng = SeededRng::new(99);

@@ -4,7 +4,9 @@
 //! Each kind of collection has its own clients, all on one cluster. The clients record replies and
 //! unknown outcomes, and the final contents must be consistent with these records.
 
-use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
+use crate::harness::{
+    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually, wait_for_progress,
+};
 use crate::nemesis::Nemesis;
 use crate::recorder::{Outcome, outcome};
 use crate::{jobs, members, workers};
@@ -120,12 +122,7 @@ fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn
             let (stream_worker, logs) = (worker("x"), &logs);
             entries.push(scope.spawn(move || workers::work(stream_worker, logs)));
         }
-        let more = |calls: u64| {
-            let before = shared.answered.load(Ordering::Relaxed);
-            eventually(&format!("{calls} more calls are answered"), TIMEOUT, || {
-                (shared.answered.load(Ordering::Relaxed) >= before + calls).then_some(())
-            });
-        };
+        let more = |calls: u64| wait_for_progress(&shared.answered, calls, "replies");
         fault(cluster, &more);
         drop(at_end);
         let jobs = jobs.into_iter();

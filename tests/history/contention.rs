@@ -8,7 +8,7 @@
 //! stalls. The measured latencies are printed. Tables are in memory, so that the tests measure
 //! locks rather than disks.
 
-use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, StopOnDrop, wait_for_progress};
 use quorate_testkit::rng::SeededRng;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -149,14 +149,10 @@ impl Shared {
         }
     }
 
-    /// Waits until `transactions` transactions have completed or a client has failed, then stops
-    /// all clients.
-    fn run(&self, transactions: u64, threads: &[ScopedJoinHandle<'_, Vec<Duration>>]) {
+    /// Waits until `transactions` transactions have completed, then stops all clients.
+    fn run(&self, transactions: u64) {
         let _at_end = StopOnDrop(&self.stop);
-        eventually("transactions commit", 3 * TIMEOUT, || {
-            let failed = threads.iter().any(ScopedJoinHandle::is_finished);
-            (failed || self.done.load(Ordering::Relaxed) >= transactions).then_some(())
-        });
+        wait_for_progress(&self.done, transactions, "transactions");
     }
 }
 
@@ -187,7 +183,7 @@ fn no_client_starves_on_eight_hot_keys() {
     let shared = Shared::new(CLIENTS);
     let waits = std::thread::scope(|scope| {
         let threads = contenders(scope, &cluster, |_| &keys, mix, &shared);
-        shared.run(64 * 100, &threads);
+        shared.run(64 * 100);
         join(threads)
     });
     waits.print(&format!("{CLIENTS} clients over eight keys, {mix:?}"));
@@ -222,7 +218,7 @@ fn single_commands_do_not_starve_under_contention() {
             })
         });
         let singles: Vec<_> = singles.collect();
-        shared.run(64 * 50, &contenders);
+        shared.run(64 * 50);
         (join(contenders), join(singles))
     });
     contended.print("the contending clients");
@@ -263,7 +259,7 @@ fn contention_does_not_slow_transactions_on_other_keys() {
                 })
             });
             let apart: Vec<_> = apart.collect();
-            shared.run(64 * 50, &contenders);
+            shared.run(64 * 50);
             (join(contenders), join(apart))
         })
     };

@@ -12,7 +12,7 @@ use crate::appends::run_and_check;
 use crate::checker::assert_linearizable;
 use crate::harness::network::Connection;
 use crate::harness::{
-    Client, Cluster, Protocol, REPLICATED, StopOnDrop, TIMEOUT, eventually, http,
+    Client, Cluster, Protocol, REPLICATED, StopOnDrop, TIMEOUT, eventually, http, wait_for_progress,
 };
 use crate::recorder::{Outcome, Recording, WorkloadOptions, outcome};
 use crate::registers::{count_unknown, record};
@@ -231,7 +231,7 @@ fn scripts_have_no_cycle_under_faults() {
     run_and_check(&mut cluster, &names, |cluster, workload| {
         // Grow the lists first, to cover large values, which the script's node reads from its
         // own replica instead of receiving them from the leader.
-        (0..30).for_each(|_| workload.wait_for_replies(100));
+        workload.wait_for_replies(3_000);
         workload.use_scripts();
         let mut nemesis = Nemesis::new(15);
         while nemesis.has_time_left() {
@@ -348,10 +348,7 @@ fn total_balance_is_preserved_under_faults() {
                 nemesis.inject_faults(&mut cluster);
             }
             nemesis.heal(&mut cluster);
-            let before = moved.load(Ordering::Relaxed);
-            eventually("transfers make progress", TIMEOUT, || {
-                (moved.load(Ordering::Relaxed) > before + 50).then_some(())
-            });
+            wait_for_progress(moved, 50, "transfers");
         }));
         drop(at_end);
         if let Err(cause) = outcome {

@@ -1,7 +1,7 @@
 //! Clients that record their requests and replies, with logical timestamps.
 
 use crate::checker::Call;
-use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, show};
+use crate::harness::{Client, Cluster, Protocol, show, wait_for_progress};
 use crate::model::{Key, Op, Ret, read};
 use crate::queues::{Kind, QueueOp};
 use quorate_testkit::rng::SeededRng;
@@ -95,14 +95,10 @@ impl Recording {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Waits until `calls` more calls have a reply, or the recording is stopped.
+    /// Waits until `calls` more calls have a reply.
     #[track_caller]
     pub fn wait_for_replies(&self, calls: u64) {
-        let before = self.answered.load(Ordering::Relaxed);
-        eventually(&format!("{calls} more calls are answered"), TIMEOUT, || {
-            (self.answered.load(Ordering::Relaxed) >= before + calls || !self.is_running())
-                .then_some(())
-        });
+        wait_for_progress(&self.answered, calls, "replies");
     }
 
     /// Creates a client for `node`.
