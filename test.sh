@@ -15,6 +15,7 @@
 #   ./test.sh upgrade      a rolling upgrade from the previous cluster version; needs the git history
 #   ./test.sh simulation   whole clusters in simulated time, under faults; needs Python 3.11 and git
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
+#   ./test.sh prebuild     only compiles the programs of the last three suites
 #
 # Packages for Python and Node.js are installed under target/.
 set -euo pipefail
@@ -72,13 +73,23 @@ kubernetes() {
     python_tests kubernetes
 }
 
-# The previous build is that of the last commit before the newest version was raised. Set
-# QUORATE_PREVIOUS to use a released binary instead.
 upgrade() {
     step "rolling upgrade from the previous cluster version"
-    if [[ -z ${QUORATE_PREVIOUS:-} ]]; then
-        require git
-        local file=crates/cluster/src/version.rs raised dir
+    build_previous
+    binary_test --test cluster -- --ignored upgrade::
+}
+
+# Builds the last commit before the newest version was raised, and exports the binary's path as
+# QUORATE_PREVIOUS. Set that variable to use a released binary instead.
+build_previous() {
+    [[ -z ${QUORATE_PREVIOUS:-} ]] || return 0
+    require git flock
+    local file=crates/cluster/src/version.rs root raised dir
+    root=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous")
+    mkdir -p "$root"
+    # The lock makes this wait for a concurrent `./test.sh prebuild`.
+    {
+        flock 9
         if [[ -n ${CI:-} && $(git rev-parse --is-shallow-repository) == true ]]; then
             git fetch --quiet --unshallow
         fi
@@ -87,18 +98,19 @@ upgrade() {
             echo "test.sh: the previous version is not in this clone: run git fetch --unshallow" >&2
             exit 1
         fi
-        dir=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous/$raised")
+        dir=$root/$raised
         if [[ ! -x $dir/quorate ]]; then
             mkdir -p "$dir/source"
             git archive "$raised^" | tar -x -C "$dir/source"
+            # The binary serves one short test, so optimising it would cost more than it saves.
             cargo build --locked --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir/source/target" \
-                --config profile.dev.debug=false --config profile.dev.incremental=false
+                --config profile.dev.opt-level=0 --config profile.dev.debug=false \
+                --config profile.dev.incremental=false
             mv "$dir/source/target/debug/quorate" "$dir/quorate"
             rm -rf "$dir/source"
         fi
-        export QUORATE_PREVIOUS=$dir/quorate
-    fi
-    binary_test --test cluster -- --ignored upgrade::
+    } 9>"$root/lock"
+    export QUORATE_PREVIOUS=$dir/quorate
 }
 
 # The first seed is derived from the sources. Every change therefore gets new seeds, and a failure in
@@ -107,12 +119,19 @@ simulation() {
     step "whole-cluster simulation"
     require python3 git
     tests/simulation/mutants.py --check
-    cargo test --locked --profile simulation --features simulation --example simulate -- --skip history::
+    simulator_test -- --skip history::
     local first
     first=$(git ls-files --stage src crates tests/simulation | cksum)
     cargo simulate verify --first "${first% *}"
     cargo simulate search --first "${first% *}" --seeds 400 --seconds 180
     cargo simulate search --first "${first% *}" --seeds 200 --seconds 120 --resize
+}
+
+simulator_test() { cargo test --locked --profile simulation --features simulation --example simulate "$@"; }
+
+memory() {
+    step "unsafe code under AddressSanitizer"
+    sanitizer_test
 }
 
 # Stable Rust ships the sanitizer's runtime, but accepts the flag only with RUSTC_BOOTSTRAP. An explicit
@@ -121,12 +140,19 @@ simulation() {
 # The binding measures its stack depth by the address of a local variable. The check for use after
 # return would move that variable to the heap, so it is disabled. So is the leak check, because
 # KeyHasher::new leaks its seed by design.
-memory() {
-    step "unsafe code under AddressSanitizer"
+sanitizer_test() {
     ASAN_OPTIONS=detect_stack_use_after_return=0:detect_leaks=0 \
         RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=address CFLAGS=-fsanitize=address \
         cargo test --locked --lib --package quorate-store --package quorate-lua \
-        --target "$(rustc --print host-tuple)" --target-dir "${CARGO_TARGET_DIR:-target}/asan"
+        --target "$(rustc --print host-tuple)" --target-dir "${CARGO_TARGET_DIR:-target}/asan" "$@"
+}
+
+# These builds share no artifacts with the other suites, so they can run beside them.
+prebuild() {
+    build_previous
+    simulator_test --no-run
+    cargo simulate --help >/dev/null
+    sanitizer_test --no-run
 }
 
 require() {
@@ -150,6 +176,10 @@ python_tests() {
 
 case ${1:-rust} in
     rust | redis | clients | frameworks | examples | kubernetes | upgrade | simulation | memory) "${1:-rust}" ;;
+    prebuild)
+        prebuild
+        exit
+        ;;
     all)
         rust
         redis
@@ -162,7 +192,7 @@ case ${1:-rust} in
         memory
         ;;
     *)
-        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|upgrade|simulation|memory]" >&2
+        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|upgrade|simulation|memory|prebuild]" >&2
         exit 2
         ;;
 esac
