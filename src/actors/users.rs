@@ -62,7 +62,7 @@ pub struct UserStore {
     changes: Changes,
     /// Whether the node listens beyond loopback without `insecure: true`.
     is_exposed: bool,
-    /// Whether the node began without stored users, and the catalog has yet to record its declarations.
+    /// Whether the node began without stored users, and has yet to store a revision with its declarations.
     /// The file [`JOINING`] keeps this state across a restart.
     is_joining: bool,
     is_formed: bool,
@@ -254,10 +254,11 @@ impl UserStore {
         self.finish_joining(ctx);
     }
 
-    /// Deletes the file [`JOINING`] once the catalog has recorded this node's declarations. Later edits
-    /// of the configuration then take effect at a restart.
+    /// Deletes the file [`JOINING`] once a revision with this node's declarations is on its disk. Later
+    /// edits of the configuration then take effect at a restart.
     fn finish_joining(&mut self, ctx: &mut Context<Self>) {
-        if self.declared.is_some() || !std::mem::take(&mut self.is_joining) {
+        let is_stored = self.lease.durable_revision() >= self.known.revision();
+        if self.declared.is_some() || !is_stored || !std::mem::take(&mut self.is_joining) {
             return;
         }
         let dir = self.config.data_dir(self.node);

@@ -570,7 +570,18 @@ fn replacement_that_restarts_while_it_joins_does_not_change_the_password() {
     cluster.spawn(2);
     eventually("node 2 has stored the users", TIMEOUT, || exists(&cluster, "users").then_some(()));
     cluster.kill(2);
-    (2..=3).for_each(|id| cluster.spawn(id));
+
+    // The catalog records the declarations, but node 2 cannot store that revision yet.
+    let obstacle = cluster.data(2).join("users.new");
+    cluster.spawn(2);
+    eventually("node 2 has started", TIMEOUT, || cluster.status(2));
+    eventually("no write is in progress", TIMEOUT, || fs::create_dir(&obstacle).ok());
+    cluster.spawn(3);
+    eventually("node 2 retries for several rounds", TIMEOUT, || {
+        (cluster.log(2).matches("; trying again").count() > 5).then_some(())
+    });
+    assert!(exists(&cluster, "joining"));
+    fs::remove_dir(obstacle).unwrap();
     eventually("node 2 has joined", TIMEOUT, || (!exists(&cluster, "joining")).then_some(()));
     cluster.wait_ready(2);
     assert!(login(&cluster, 2, "current") && !login(&cluster, 2, "revoked"));

@@ -147,8 +147,8 @@ const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
 /// The file that stores the node's latest known revision of the users and settings.
 pub const USERS: &str = "users";
-/// An empty file that accompanies a new [`USERS`] file until the catalog has recorded the users that the
-/// node declares.
+/// An empty file that accompanies a new [`USERS`] file until that file records the users that the node
+/// declares.
 pub const JOINING: &str = "joining";
 /// The file that stores the node's latest revision of the cluster map.
 pub const MAP: &str = "map";
