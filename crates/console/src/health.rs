@@ -241,12 +241,14 @@ pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealt
         }
     }
     let is_starting = |id| seen.condition(id) == NodeCondition::Starting;
+    // A node whose map is out of date may still try to reach a removed node.
+    let is_member = |id| seen.nodes.contains_key(id);
     let level = if seen.responding().count() > 0 && seen.responding().all(is_starting) {
         HealthLevel::Forming
     } else if !findings.unavailable.is_empty() {
         HealthLevel::Unavailable
     } else if nodes.iter().all(|node| node.condition == NodeCondition::Up)
-        && nodes.iter().all(|node| node.unreachable.is_empty())
+        && !nodes.iter().flat_map(|node| &node.unreachable).any(is_member)
         && findings.under_replicated.is_empty()
     {
         HealthLevel::Healthy
@@ -351,9 +353,19 @@ impl<'a> Observations<'a> {
     /// Returns whether a partition's only replica has begun to hand over, and no node serves it.
     fn is_between_nodes(&self, place: &ReplicaPlace) -> bool {
         let is_leaving = |one: &&ReplicaObservation| one.voters.iter().any(|at| *at != place.node);
-        let at = |node| self.replicas.get(&ReplicaPlace { node, ..*place });
-        self.replicas.get(place).is_some_and(is_leaving)
-            && !self.nodes.keys().copied().filter_map(at).any(|one| one.serving)
+        self.replicas.get(place).is_some_and(is_leaving) && !self.is_served(place.partition)
+    }
+
+    /// Returns whether a node has yet to create the only replica of a partition.
+    fn is_absent(&self, place: &ReplicaPlace) -> bool {
+        !self.is_missing(place.node)
+            && !self.replicas.contains_key(place)
+            && !self.is_served(place.partition)
+    }
+
+    fn is_served(&self, partition: u16) -> bool {
+        let at = |node| self.replicas.get(&ReplicaPlace { partition, node });
+        self.nodes.keys().copied().filter_map(at).any(|one| one.serving)
     }
 
     fn judge_single(&self, place: &ReplicaPlace, is_on_disk: bool) -> RangeHealth {
@@ -372,8 +384,10 @@ impl<'a> Observations<'a> {
         let nodes = || range.iter().filter(|at| !self.is_between_nodes(at)).map(|place| place.node);
         let reports = range.iter().filter_map(|place| self.replicas.get(place));
         let peers = reports.flat_map(|replica| &replica.peer_replicas);
+        let absent: BTreeSet<u16> =
+            range.iter().filter(|at| self.is_absent(at)).map(|at| at.node).collect();
         let is_empty = |at: &&ReplicaPlace| self.replicas.get(at).is_some_and(|one| one.rebuilding);
-        let empty: BTreeSet<u16> = range.iter().filter(is_empty).map(|at| at.node).collect();
+        let empty = &absent | &range.iter().filter(is_empty).map(|at| at.node).collect();
         let behind = peers.filter(|peer| peer.lag_ms > LAG_MS_MAX).filter_map(|peer| peer.node);
         let lagging: BTreeSet<u16> = behind.chain(empty.iter().copied()).collect();
         let sound = || nodes().filter(|node| self.is_sound(*node) && !empty.contains(node));
@@ -387,7 +401,7 @@ impl<'a> Observations<'a> {
         };
         let quorum = read.max(write);
         let may_fail = self.margin(&sound().collect(), quorum);
-        let is_available = self.reach(&running).any(|count| count >= quorum);
+        let is_available = self.reach(&(&running - &absent)).any(|count| count >= quorum);
         RangeHealth { is_available, current, may_fail, risk }
     }
 

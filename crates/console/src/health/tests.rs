@@ -321,3 +321,27 @@ fn only_replica_is_unavailable_while_its_handover_has_no_leader() {
     fixture.node(2).replicas.push(destination);
     assert_eq!(fixture.health().level, HealthLevel::Healthy);
 }
+
+#[test]
+fn eventual_replica_that_does_not_exist_yet_is_not_a_copy() {
+    let mut cluster = Fixture::new(3, &[(Eventual { read: 2, write: 2 }, 3, true)]);
+    cluster.node(3).replicas.clear();
+    cluster.says("Degraded: node 3 is catching up; no data is at risk; no node may fail.");
+    let health = cluster.kill(2).health();
+    assert_eq!((health.level, health.data_at_risk), (HealthLevel::Unavailable, true));
+}
+
+#[test]
+fn eventual_replica_that_has_just_moved_still_counts() {
+    let mut cluster = Fixture::new(4, &[(Eventual { read: 3, write: 3 }, 3, true)]);
+    let moved = cluster.node(1).replicas.remove(0);
+    cluster.node(4).replicas.push(moved);
+    assert_eq!(cluster.health().level, HealthLevel::Healthy);
+}
+
+#[test]
+fn link_to_a_removed_node_is_no_problem() {
+    let mut cluster = three();
+    cluster.node(1).unreachable.push(4);
+    cluster.says("Healthy: all 3 nodes are up; no data is at risk; 1 node may fail.");
+}
