@@ -68,7 +68,7 @@ pub fn eventually<T>(
     }
 }
 
-/// Waits until `counter` has grown by `amount`. `unit` names what it counts, in the plural.
+/// Waits until `counter` has grown by `amount`. `unit` is a plural noun for the failure message.
 ///
 /// There is no deadline for the whole amount, because it would measure the speed of the machine.
 ///
