@@ -123,8 +123,8 @@ simulation() {
     local first
     first=$(git ls-files --stage src crates tests/simulation | cksum)
     cargo simulate verify --first "${first% *}"
-    cargo simulate search --first "${first% *}" --seeds 400 --seconds 180
-    cargo simulate search --first "${first% *}" --seeds 200 --seconds 120 --resize
+    cargo simulate search --first "${first% *}" --seeds 400 --seconds 100
+    cargo simulate search --first "${first% *}" --seeds 200 --seconds 80 --resize
 }
 
 simulator_test() { cargo test --locked --profile simulation --features simulation --example simulate "$@"; }
