@@ -112,8 +112,15 @@ class Protected(Cluster):
 
     def restart(self, *nodes):
         for node in nodes:
+            eventually(f"node {node} has stored its declarations", lambda: self.has_joined(node))
+        for node in nodes:
             self.kill(node)
         self.start_all()
+
+    def has_joined(self, node):
+        """Returns whether a restart of the node would apply edits of its declared users."""
+        data = self.directory / f"data/node-{node}"
+        return (data / "users").exists() and not (data / "joining").exists()
 
     def log(self, node):
         return (self.directory / f"node-{node}.log").read_text(errors="replace")
