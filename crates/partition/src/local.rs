@@ -19,7 +19,7 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableInde
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
-use quorate_consensus::{LoggedEntry, ReportedTime};
+use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
 use quorate_store::tables::{Access, KeyRef};
 
 /// The smallest forward jump of the partition clock, in ms, that is logged as a warning.
@@ -317,12 +317,19 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Reports to raft that the entries up to `index` are applied, and starts a follower's clock if
-    /// it has no reading yet.
-    pub(crate) fn applied(&mut self, index: u64, mono: u64) {
-        let Some(pipeline) = &mut self.pipeline else { return };
-        pipeline.group_mut().applied(index);
-        if self.clock.known().is_none() && self.follows_recent_log() {
+    /// Reports to raft that `entries` are applied, and starts a follower's clock if it has no reading
+    /// yet.
+    pub(crate) fn applied(&mut self, entries: &[Committed], mono: u64) {
+        let (Some(pipeline), Some(last)) = (&mut self.pipeline, entries.last()) else { return };
+        pipeline.group_mut().applied(last.index);
+        // An entry of an earlier term has waited for an election, so its timestamp is old. Without a
+        // reading, this replica requests one if it becomes leader.
+        let term = pipeline.group().term();
+        let is_recent = |entry: &Committed| entry.term == term && !entry.data.is_empty();
+        if self.clock.known().is_none()
+            && self.follows_recent_log()
+            && entries.iter().any(is_recent)
+        {
             self.clock.follow(self.replica.last_timestamp(), mono);
         }
     }

@@ -141,9 +141,7 @@ impl<M: StateMachine> Partition<M> {
         for entry in &committed {
             self.commit(entry, now, effects, turn)?;
         }
-        if let Some(last) = committed.last() {
-            self.local.applied(last.index, now.mono);
-        }
+        self.local.applied(&committed, now.mono);
         output.committed = committed;
         output.clear();
         self.update_leadership(now, effects, turn);

@@ -7,6 +7,8 @@ use super::*;
 use crate::Partition;
 use crate::bucket::Outbox;
 use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
+use crate::clock::HybridClock;
+use crate::local::LocalReplica;
 use crate::replica::Replica;
 use quorate_base::ids::AnnouncedReplica;
 use quorate_base::ids::Millis;
@@ -431,4 +433,39 @@ fn equally_slow_disks_do_not_prevent_balancing() {
     cluster.sync_ms = nodes().map(|node| (node, 250)).collect();
     cluster.run(FAILBACK_AFTER_MS + 2 * BACKOFF_MS_MIN);
     assert_eq!(cluster.led(), [2, 2, 2]);
+}
+
+#[test]
+fn restarted_follower_does_not_start_its_clock_from_an_earlier_term() {
+    let mut cluster = Cluster::formed();
+    let (id, restarted, incarnation) = (PartitionId(0), NodeId(3), Incarnation(2));
+    let transfer = |cluster: &mut Cluster, to| {
+        cluster.buckets.values_mut().for_each(|bucket| _ = bucket.prefer(id, to));
+        cluster.run(200);
+        assert!(cluster.buckets.get_mut(&to).unwrap().partition_mut(id).unwrap().is_led_here());
+    };
+    fn local(cluster: &mut Cluster) -> &mut LocalReplica<Redis> {
+        let bucket = cluster.buckets.get_mut(&NodeId(3)).unwrap();
+        &mut bucket.partition_mut(PartitionId(0)).unwrap().local
+    }
+    // Node 2 logs the incarnation of node 1 now, so later terms have no timestamped entry.
+    transfer(&mut cluster, NodeId(2));
+    let replica = local(&mut cluster);
+    (replica.clock, replica.incarnation) = (HybridClock::default(), incarnation);
+
+    // The leader logs the restart, but the follower receives that entry only in the next term.
+    cluster.unresponsive = Some(restarted);
+    let now = cluster.now();
+    for (_, bucket) in cluster.buckets.range_mut(..restarted) {
+        bucket.node_up(restarted, incarnation, now, &mut Outbox::default());
+    }
+    cluster.run(3_000);
+    transfer(&mut cluster, NodeId(1));
+    cluster.unresponsive = None;
+    cluster.run(500);
+    assert_eq!(local(&mut cluster).replica.incarnation_of(restarted), Some(incarnation));
+
+    transfer(&mut cluster, restarted);
+    let now = cluster.now();
+    assert_eq!(local(&mut cluster).timestamp(now), now.wall);
 }
