@@ -13,6 +13,7 @@
 #   ./test.sh kubernetes   the Helm chart, in network namespaces; needs Python 3.11 with venv, helm
 #                          and curl
 #   ./test.sh upgrade      a rolling upgrade from the previous cluster version; needs the git history
+#                          and flock
 #   ./test.sh simulation   whole clusters in simulated time, under faults; needs Python 3.11 and git
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #   ./test.sh prebuild     only compiles the programs of the last three suites
@@ -87,11 +88,12 @@ build_previous() {
     local file=crates/cluster/src/version.rs root raised dir
     root=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous")
     mkdir -p "$root"
-    # The lock makes this wait for a concurrent `./test.sh prebuild`.
+    # The lock makes this wait for a concurrent `./test.sh prebuild`. Commands that may leave a daemon
+    # behind do not inherit it.
     {
         flock 9
         if [[ -n ${CI:-} && $(git rev-parse --is-shallow-repository) == true ]]; then
-            git fetch --quiet --unshallow
+            git fetch --quiet --unshallow 9>&-
         fi
         raised=$(git log --max-count=1 --format=%H -S"$(grep 'const NEWEST:' $file)" -- $file)
         if ! git rev-parse --quiet --verify "$raised^" >/dev/null; then
@@ -105,7 +107,7 @@ build_previous() {
             # The binary serves one short test, so optimising it would cost more than it saves.
             cargo build --locked --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir/source/target" \
                 --config profile.dev.opt-level=0 --config profile.dev.debug=false \
-                --config profile.dev.incremental=false
+                --config profile.dev.incremental=false 9>&-
             mv "$dir/source/target/debug/quorate" "$dir/quorate"
             rm -rf "$dir/source"
         fi
