@@ -442,9 +442,18 @@ fn replicas_do_not_repeat_the_work_of_a_long_script() {
     client.call("CONFIG SET notify-keyspace-events El");
     listener.send(&["PSUBSCRIBE", "__keyevent@0__:*"]);
     listener.next(TIMEOUT).expect("a confirmation");
-    let busy_loop = "for n = 20000, 12001, -1 do redis.call('lrem', KEYS[1], 1, n) end return 1";
+    // The limit is a duration, so the script scans the list for one second on any machine. The
+    // estimate omits the slowest command, and a stall must therefore not count in full.
+    let busy_loop = "local spent = 0 \
+        repeat \
+            local begun = os.clock() \
+            redis.call('lrem', KEYS[1], 1, 20000) \
+            redis.call('rpush', KEYS[1], 20000) \
+            spent = spent + math.min(os.clock() - begun, 0.05) \
+        until spent > 1 \
+        return redis.call('lrem', KEYS[1], 1, 20000)";
     assert_eq!(eval(&mut client, busy_loop, &[&list], &[]), "1");
-    assert_eq!(client.call(&format!("RPOP {list}")), "\"12000\"");
+    assert_eq!(client.call(&format!("RPOP {list}")), "\"19999\"");
     let first = listener.next(TIMEOUT).expect("an event");
     assert!(first.contains("rpop"), "the commands were run again: {first}");
     admin_ok(&cluster, &["status", "--verify"]);
