@@ -121,15 +121,25 @@ simulation() {
     step "whole-cluster simulation"
     require python3 git
     tests/simulation/mutants.py --check
-    simulator_test -- --skip history::
-    local first
+    simulator test -- --skip history::
+    simulator build
+    local first simulate=${CARGO_TARGET_DIR:-target}/debug/examples/simulate
     first=$(git ls-files --stage src crates tests/simulation | cksum)
-    cargo simulate verify --first "${first% *}"
-    cargo simulate search --first "${first% *}" --seeds 400 --seconds 100
-    cargo simulate search --first "${first% *}" --seeds 200 --seconds 80 --resize
+    "$simulate" verify --first "${first% *}"
+    "$simulate" search --first "${first% *}" --seeds 400 --seconds 100
+    "$simulate" search --first "${first% *}" --seeds 200 --seconds 80 --resize
 }
 
-simulator_test() { cargo test --locked --profile simulation --features simulation --example simulate "$@"; }
+# Runs the cargo command $1 on the simulator. Unlike `cargo simulate`, this reuses the libraries of the
+# unit tests. That suits a short search: the program is slower, but builds in a fraction of the time.
+simulator() {
+    local package optimised=()
+    for package in quorate quorate-transport quorate-wal quorate-wire; do
+        optimised+=(--config "profile.test.package.$package.opt-level=2")
+    done
+    cargo "$1" --locked --workspace --profile test --features simulation,testing --example simulate \
+        "${optimised[@]}" "${@:2}"
+}
 
 memory() {
     step "unsafe code under AddressSanitizer"
@@ -149,12 +159,12 @@ sanitizer_test() {
         --target "$(rustc --print host-tuple)" --target-dir "${CARGO_TARGET_DIR:-target}/asan" "$@"
 }
 
-# These builds share no artifacts with the other suites, so they can run beside them.
+# The simulator comes last, because it locks the directory in which the other suites are built.
 prebuild() {
     build_previous
-    simulator_test --no-run
-    cargo simulate --help >/dev/null
     sanitizer_test --no-run
+    simulator test --no-run
+    simulator build
 }
 
 require() {
