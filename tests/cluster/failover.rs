@@ -2,7 +2,7 @@
 
 use crate::audit::run_audited;
 use crate::harness::network::Connection;
-use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, FAILBACK_TIMEOUT, Protocol, TIMEOUT, eventually};
 use std::time::{Duration, Instant};
 
 /// A fault duration that exceeds both the length of any election and the link timeout between
@@ -368,7 +368,7 @@ fn quiescent_groups_replace_a_paused_leader() {
         cluster.current_leader(&key, 2).filter(|leader| *leader != 1)
     });
     cluster.resume(1);
-    eventually("leadership returns", TIMEOUT, || {
+    eventually("leadership returns", FAILBACK_TIMEOUT, || {
         cluster.current_leader(&key, 2).filter(|leader| *leader == 1)
     });
     cluster.wait_quiescent();

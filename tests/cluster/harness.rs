@@ -32,6 +32,10 @@ pub const PARTITIONS: u16 = 12;
 /// The default timeout for any wait in a test. It is generous, to allow for slow and busy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The timeout for a node to lead again after it lost leadership while it was reachable. It must first
+/// pass disk probes for 10 s, and one late probe restarts that time.
+pub const FAILBACK_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The default storage class: three replicas, with writes synced before they are acknowledged.
 pub const REPLICATED: &str = "{ mode: strong, replicas: 3, durability: sync }";
 

@@ -1,7 +1,9 @@
 //! Tests of resource exhaustion: blocked log output, too few file descriptors, and a hung disk.
 
 use crate::harness::ports::free_base;
-use crate::harness::{Cluster, TIMEOUT, binary, dial, eventually, http, read_to_end};
+use crate::harness::{
+    Cluster, FAILBACK_TIMEOUT, TIMEOUT, binary, dial, eventually, http, read_to_end,
+};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -177,7 +179,7 @@ fn leader_steps_down_when_its_disk_hangs() {
     cluster.wait_ready(1);
 
     std::fs::remove_file(&hangs).expect("the disk resumes");
-    eventually("the node leads again", TIMEOUT, || {
+    eventually("the node leads again", FAILBACK_TIMEOUT, || {
         let is_back = cluster.current_leader(&key, 1) == Some(1);
         (is_back && client.call(&format!("SET {key} after")) == "OK").then_some(())
     });
