@@ -324,10 +324,9 @@ impl Session {
     async fn fill(&mut self) -> io::Result<bool> {
         self.update_info();
         if self.feed.is_some() {
-            self.entry.is_marked.set(false);
-            self.entry.streams_feed.set(true);
+            self.entry.set_parked(true);
             self.stream_monitor_feed().await?;
-            self.entry.streams_feed.set(false);
+            self.entry.set_parked(false);
         }
         let missing_bytes = self.requests.required_len(self.input.len()) - self.input.len();
         let mut least = self.allowance.request / if self.input.is_empty() { 1 } else { 2 };

@@ -301,6 +301,8 @@ impl WorkerState {
             WorkerRequest::Unblock { client, by_error } => {
                 WorkerResponse::Count(u64::from(self.blocked.unblock(client, by_error)))
             }
+            // A pause would delay the shutdown.
+            WorkerRequest::Pause { .. } if self.clients.is_draining() => WorkerResponse::Done,
             WorkerRequest::Pause { until, writes_only } => {
                 self.pauses.begin(Pause { until, writes_only }, self.setup.steady());
                 WorkerResponse::Done

@@ -15,8 +15,21 @@ use std::time::{Duration, Instant};
 /// clients must cover both. It is empty because the harness already configures two.
 const TWO_THREADS: &str = "";
 
+/// Sends `CLIENT PAUSE WRITE` and then `requests` to node 1, and waits until the node holds one of them.
+/// Returns the paused client, which has read the reply to the pause, and a second client.
+pub fn pause_with(cluster: &Cluster, requests: &[&str]) -> (Client, Client) {
+    let (mut paused, mut other) = (cluster.connect(1), cluster.connect(1));
+    let lines = ["CLIENT PAUSE 600000 WRITE"].iter().chain(requests);
+    paused.send_all(&lines.map(|line| line.to_string()).collect::<Vec<_>>());
+    assert_eq!(paused.next(TIMEOUT).unwrap(), "OK");
+    eventually("the write is paused", TIMEOUT, || {
+        (info_number(&mut other, "blocked_clients") == Some(1)).then_some(())
+    });
+    (paused, other)
+}
+
 /// Returns a numeric field of `INFO`.
-fn info_number(client: &mut Client, field: &str) -> Option<u64> {
+pub fn info_number(client: &mut Client, field: &str) -> Option<u64> {
     let info = client.call("INFO all");
     let begin = info.find(&format!("\\n{field}:"))? + field.len() + 3;
     let rest: String = info[begin..].chars().take_while(char::is_ascii_digit).collect();
@@ -860,4 +873,13 @@ fn invalid_handshake_is_rejected_with_a_reason() {
     let keys = cluster.keys_everywhere("after", 1);
     client.mset_all(&keys, "1").unwrap();
     assert_eq!(client.mget(&keys).unwrap().len(), 3);
+}
+
+#[test]
+fn shutdown_answers_paused_clients_and_ignores_later_pauses() {
+    let mut cluster = Cluster::start();
+    let (mut paused, _) = pause_with(&cluster, &["INCR n", "CLIENT PAUSE 600000 WRITE", "INCR n"]);
+    cluster.process(1).signal("TERM");
+    assert_eq!([(); 3].map(|()| paused.next(TIMEOUT).unwrap()), ["1", "OK", "2"]);
+    assert!(cluster.process(1).wait().success());
 }

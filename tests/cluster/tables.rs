@@ -6,6 +6,7 @@ use crate::membership::{
     yaml_of,
 };
 use crate::operations::{admin, admin_ok};
+use crate::server::pause_with;
 use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
@@ -79,6 +80,20 @@ fn backup_does_not_delay_a_change_of_the_tables() {
     assert!(!client.call("CLUSTER BACKUP 0123456789abcdef").starts_with('-'));
     write_tables(&cluster, &tables.replace("index: 1", "index: 2"));
     admin_ok(&cluster, &["apply"]);
+}
+
+#[test]
+fn paused_client_does_not_delay_a_change_of_its_table() {
+    let cluster = Cluster::start();
+    let (mut paused, mut other) = pause_with(&cluster, &["SELECT 5", "INCR n"]);
+    write_tables(&cluster, "tables: [{ index: 5, durability: interval }]\n");
+    admin_ok(&cluster, &["apply"]);
+    eventually("the table is open", TIMEOUT, || {
+        (on_table(&cluster, 1, 5).call("EXISTS n") == "0").then_some(())
+    });
+    assert_eq!(other.call("CLIENT UNPAUSE"), "OK");
+    assert_eq!([(); 2].map(|()| paused.next(TIMEOUT).unwrap()), ["OK", "1"]);
+    assert_eq!(on_table(&cluster, 2, 5).call("EXISTS n"), "1");
 }
 
 #[test]

@@ -39,8 +39,9 @@ const FAILOVER_MAX: Duration = Duration::from_millis(1_500);
 const MEMORY_MAX: usize = 96 << 20;
 const DISK_MAX: usize = 96 << 20;
 
-/// The CPU time of a run in seconds, after which the kernel ends it. That reveals endless loops.
-const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 600 };
+/// The CPU time of a run in seconds, after which the kernel ends it with `SIGXCPU`. That reveals endless
+/// loops.
+pub const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 601 };
 
 /// A broken promise.
 #[derive(Clone, Debug)]

@@ -1,9 +1,11 @@
 //! Runs of many seeds, each in a child process, and the reduction of a failing seed's faults.
 
 use crate::Overrides;
+use crate::run::CPU_LIMIT;
 use crate::scenario::Scenario;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
@@ -68,8 +70,12 @@ fn replay(arguments: &str) -> Outcome {
         let (seconds, text) = rest.split_once(" s: ")?;
         Some((seconds.parse().ok()?, text.to_owned()))
     });
-    let (simulated_seconds, text) =
-        last.unwrap_or((0.0, format!("the run ends ({})", child.status)));
+    let (simulated_seconds, text) = last.unwrap_or_else(|| match child.status.signal() {
+        Some(libc::SIGXCPU) => {
+            (0.0, format!("the run finishes within {} s of CPU time", CPU_LIMIT.rlim_cur))
+        }
+        _ => (0.0, format!("the run does not crash ({})", child.status)),
+    });
     let mut numbers = text.split(' ').filter_map(|word| word.parse().ok());
     let requests = [(); 2].map(|()| numbers.next().filter(|_| child.status.success()).unwrap_or(0));
     let property = (!child.status.success()).then_some(text);

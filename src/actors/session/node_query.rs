@@ -323,27 +323,30 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the `CLIENT PAUSE` ends or the Session must close. Returns at once if only
-    /// writes are paused and the held request calls only `no-writes` scripts.
+    /// Waits until the `CLIENT PAUSE` ends. Returns at once if only writes are paused and the held
+    /// request calls only `no-writes` scripts.
+    ///
+    /// A Session that must close gracefully keeps waiting, because it owes the client a reply.
+    ///
+    /// # Errors
+    /// The Session was killed.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
         if self.worker.pauses.is_for_writes_only() && self.holds_read_only_scripts().await {
             self.state.passes_pause = true;
             return Ok(());
         }
         self.worker.pauses.count_paused(true);
-        poll_fn(|context| {
-            let ends = self.entry.signal.poll(context);
-            match !ends && self.worker.pauses.poll(context) {
-                true => Poll::Pending,
-                false => Poll::Ready(()),
+        self.entry.set_parked(true);
+        let ended = poll_fn(|context| {
+            if self.entry.signal.poll_kill(context) {
+                return Poll::Ready(Err(killed()));
             }
+            if self.worker.pauses.poll(context) { Poll::Pending } else { Poll::Ready(Ok(())) }
         })
         .await;
+        self.entry.set_parked(false);
         self.worker.pauses.count_paused(false);
-        match self.entry.signal.is_killed() {
-            true => Err(killed()),
-            false => Ok(()),
-        }
+        ended
     }
 
     /// Returns whether the held request counts as a write only because it calls scripts, and all of

@@ -50,8 +50,8 @@ pub struct ClientEntry {
     pub awaits_request: Cell<bool>,
     /// Whether the Session is still executing a request that [`Clients::mark_requests`] has found.
     pub is_marked: Cell<bool>,
-    /// Whether the Session is sending the feed of `MONITOR`, which is not a request.
-    pub streams_feed: Cell<bool>,
+    /// See [`ClientEntry::set_parked`].
+    is_parked: Cell<bool>,
     /// Raised when the Session must close.
     pub signal: Signal,
     /// Wakes the Session while the client is blocked.
@@ -169,7 +169,7 @@ impl Clients {
             send_queue: Cell::new(None),
             awaits_request: Cell::new(false),
             is_marked: Cell::new(false),
-            streams_feed: Cell::new(false),
+            is_parked: Cell::new(false),
             signal: Signal::default(),
             waker: BlockedWaker::default(),
             output: RefCell::default(),
@@ -233,7 +233,7 @@ impl Clients {
     /// Marks the requests in progress. They may have been routed before a table was closed.
     pub(super) fn mark_requests(&self) {
         self.for_each(|entry| {
-            entry.is_marked.set(!entry.awaits_request.get() && !entry.streams_feed.get());
+            entry.is_marked.set(!entry.awaits_request.get() && !entry.is_parked.get());
         });
         self.earlier_tokens.borrow_mut().push(Rc::downgrade(&self.token.take()));
     }
@@ -264,6 +264,15 @@ impl Clients {
     /// Makes the current Sessions close after they have replied to the requests that they have read.
     pub fn close_all(&self) {
         self.for_each(|entry| entry.signal.raise());
+    }
+}
+
+impl ClientEntry {
+    /// Records whether the Session is in a long wait with no routed request: it sends the feed of
+    /// `MONITOR`, or is held by `CLIENT PAUSE`. A change of the tables does not wait for such a Session.
+    pub fn set_parked(&self, is_parked: bool) {
+        self.is_parked.set(is_parked);
+        self.is_marked.set(false);
     }
 }
 
