@@ -101,9 +101,9 @@ fn own_entry(options: &NodeOptions, config: &Config, id: NodeId) -> Result<Node>
     let member =
         || Ok(maps::read(config, id)?.and_then(|map| Some(map.members.get(&id)?.node.clone())));
     match (config.node(id), options.host.clone()) {
-        (Some(_), Some(_)) => {
-            Err(Error::Arguments(format!("--host: {file} already lists node {id}")))
-        }
+        (Some(_), Some(_)) => Err(Error::Arguments(format!(
+            "--host: {file} already lists node {id}; omit the option"
+        ))),
         (Some(listed), None) => Ok(listed.clone()),
         (None, host) => match member()? {
             Some(member) => Ok(Node { host: host.unwrap_or(member.host.clone()), ..member }),

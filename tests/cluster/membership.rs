@@ -5,6 +5,7 @@ use crate::harness::{
     read_some, run,
 };
 use crate::operations::{admin, admin_ok};
+use crate::server::{info_number, pause_with};
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::fs;
@@ -101,6 +102,11 @@ pub fn assert_filled(client: &mut Client) {
 
 /// Returns the keys of `fill` that one complete `SCAN` finds.
 fn scan(client: &mut Client) -> BTreeSet<String> {
+    scan_with(client, || ())
+}
+
+/// Like [`scan`], but calls `between_pages` before it continues with a cursor.
+fn scan_with(client: &mut Client, mut between_pages: impl FnMut()) -> BTreeSet<String> {
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     loop {
         let reply = client.query(&["SCAN", &cursor, "MATCH", "key:*", "COUNT", "20"]).unwrap();
@@ -110,6 +116,7 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
         if cursor == "0" {
             return found;
         }
+        between_pages();
     }
 }
 
@@ -162,6 +169,53 @@ fn clients_see_no_errors_while_nodes_join_and_leave() {
     assert_eq!(client.call("AUTH early secret"), "OK");
     assert!(admin_ok(&cluster, &["status"]).starts_with("Healthy: all 3 nodes are up"));
     admin_ok(&cluster, &["status", "--verify"]);
+}
+
+#[test]
+fn rebalance_during_a_scan_misses_no_key_and_leaves_no_moved_key() {
+    let mut cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    fill(&mut client);
+    let mut pages = 0;
+    let found = scan_with(&mut client, || {
+        pages += 1;
+        if pages == 5 {
+            join(&mut cluster, 1, "");
+            wait_balanced(&cluster, &[1, 2, 3, 4], 36);
+        }
+    });
+    assert!(pages > 5 && found.len() == KEYS, "{} keys in {pages} pages", found.len());
+    eventually("each key is stored three times", TIMEOUT, || {
+        (stored_keys(&cluster, &[1, 2, 3, 4], |_| true)? == 3 * KEYS as u64).then_some(())
+    });
+}
+
+#[test]
+fn cluster_survives_the_loss_of_a_zone_and_keeps_its_third_zone() {
+    let mut cluster = Cluster::new(4);
+    let mut yaml = yaml_of(&cluster, &[1, 2, 3, 4], "");
+    for (id, zone) in (1..).zip(["a", "a", "b", "c"]) {
+        yaml = yaml.replace(&format!("{{ id: {id},"), &format!("{{ id: {id}, zone: {zone},"));
+    }
+    cluster.write("cluster.yaml", &yaml);
+    cluster.start_all();
+    fill(&mut cluster.connect(3));
+    let (code, _, error) = admin(&cluster, &["decommission", "4"]);
+    assert!(code == Some(1) && error.contains("zone a would hold a quorum"), "{error}");
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    assert_filled(&mut cluster.connect(3));
+}
+
+#[test]
+fn commands_name_a_missing_node_instead_of_waiting_for_it() {
+    let mut cluster = Cluster::new(4);
+    cluster.start_all();
+    cluster.kill(3);
+    let (code, _, error) = admin(&cluster, &["decommission", "2"]);
+    assert!(code == Some(1) && error.contains("restart or replace node 3 first"), "{error}");
+    let (code, out, error) = admin(&cluster, &["moves", "wait"]);
+    assert!(out.contains("Not responding: node 3."), "{out}");
+    assert!(code == Some(1) && error.contains("the replicas on node 3 are unavailable"), "{error}");
 }
 
 #[test]
@@ -304,6 +358,20 @@ fn drain_moves_leaders_and_clients_but_protects_the_quorum() {
         4
     );
     assert_eq!(http(cluster.ports(1).http, "/readyz").unwrap().0, 200);
+}
+
+#[test]
+fn drain_answers_a_paused_client_when_the_pause_ends() {
+    let cluster = Cluster::start();
+    let (mut paused, mut idle) = pause_with(&cluster, &["INCR n"]);
+    admin_ok(&cluster, &["drain", "1"]);
+    eventually("the idle client is disconnected", TIMEOUT, || idle.query(&["PING"]).err());
+    assert_eq!(cluster.connect(2).call("EXISTS n"), "0");
+    let mut operator = cluster.connect(1);
+    assert_eq!(info_number(&mut operator, "blocked_clients"), Some(1));
+    assert_eq!(operator.call("CLIENT UNPAUSE"), "OK");
+    assert_eq!(paused.next(TIMEOUT).unwrap(), "1");
+    assert!(paused.query(&["PING"]).is_err());
 }
 
 #[test]

@@ -121,7 +121,8 @@ enum AdminCommand {
         /// Return once the cluster has accepted the request
         #[arg(long)]
         no_wait: bool,
-        /// Discard the keys that only an unreachable node holds
+        /// Discard the keys that only an unreachable node holds, and skip the checks of zones and of
+        /// nodes that are down
         #[arg(long)]
         force: bool,
     },
@@ -359,7 +360,8 @@ impl Node {
             Ok(status) => (Some(status), None),
             Err(error) if error.kind() == std::io::ErrorKind::Other => {
                 let options = "authenticate with --user and --password-file, or --token-file; \
-                     for HTTPS, add --tls and --cacert";
+                     the cluster's file must declare `users` or `http_token`; for HTTPS, add --tls and \
+                     --cacert";
                 (None, Some(format!("{}:{}: {error}; {options}", self.host, self.http)))
             }
             Err(error) => {
@@ -412,7 +414,8 @@ impl Cluster {
                     let failures: Vec<_> =
                         nodes.iter().filter_map(|node| node.failure.as_deref()).collect();
                     format!(
-                        "no node of cluster '{name}' is reachable over HTTP: {}",
+                        "no node of cluster '{name}' is reachable over HTTP: {}; check that the nodes \
+                         run, and that a standalone server has --http-port",
                         failures.join("; ")
                     )
                 }))

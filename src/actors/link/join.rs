@@ -60,7 +60,9 @@ pub fn request_join(
             Ok(Err(error)) => JoinResponse::Postponed(format!(
                 "{error}; check that this is a peer port, and that `secret` and `tls` match"
             )),
-            Err(_) => JoinResponse::Postponed("the request timed out".into()),
+            Err(_) => JoinResponse::Postponed(
+                "the request timed out; check that this is a peer port".into(),
+            ),
         }
     }
 }

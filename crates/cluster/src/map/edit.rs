@@ -251,12 +251,7 @@ fn drain(
         MemberState::Drained | MemberState::Leaving => return Ok(()),
         MemberState::Active => {}
     }
-    // A drained node may be stopped at any time.
-    let stays = |other: &NodeId| {
-        *other != node
-            && map.members.get(other).is_some_and(|one| one.state != MemberState::Drained)
-    };
-    let remaining: BTreeSet<NodeId> = reachable.iter().copied().filter(stays).collect();
+    let remaining = remaining_after_drain(map, node, reachable);
     let mut held = map.placement.held_by(node).filter(|id| map.is_used(*id) && !force);
     let endangered = held.find(|id| !is_served(map, *id, &remaining));
     drop(held);
@@ -275,6 +270,40 @@ fn drain(
     }
     member(map, node)?.state = MemberState::Drained;
     Ok(())
+}
+
+/// Returns a partition that needs `node` because other replicas are still being rebuilt, with the nodes
+/// of those replicas. The checks of [`MapEdit::Drain`] know only which nodes are reachable.
+///
+/// `rebuilding` holds the partition and the node of each replica that is being rebuilt.
+pub fn needed_during_rebuild(
+    map: &ClusterMap,
+    node: NodeId,
+    running: &BTreeSet<NodeId>,
+    rebuilding: &BTreeSet<(PartitionId, NodeId)>,
+) -> Option<(PartitionId, BTreeSet<NodeId>)> {
+    let others = remaining_after_drain(map, node, running);
+    map.placement.held_by(node).filter(|id| map.is_used(*id)).find_map(|partition| {
+        let replicas_of = |id| map.placement.replicas(id).iter().map(move |holder| (id, *holder));
+        let replicas = map.schema.copies_of(partition).flat_map(replicas_of);
+        let behind = replicas.filter(|one| rebuilding.contains(one) && others.contains(&one.1));
+        let behind: BTreeSet<NodeId> = behind.map(|(_, holder)| holder).collect();
+        let is_needed = !behind.is_empty() && !is_served(map, partition, &(&others - &behind));
+        is_needed.then_some((partition, behind))
+    })
+}
+
+/// Returns the `running` nodes other than `node` and the drained ones, which may be stopped at any time.
+fn remaining_after_drain(
+    map: &ClusterMap,
+    node: NodeId,
+    running: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let stays = |other: &NodeId| {
+        *other != node
+            && map.members.get(other).is_some_and(|one| one.state != MemberState::Drained)
+    };
+    running.iter().copied().filter(stays).collect()
 }
 
 /// Returns the nodes of a partition's replicas. For an eventual table, these include the nodes of the
@@ -374,15 +403,66 @@ fn cancel(map: &mut ClusterMap) {
     }
 }
 
+/// Returns the map after the whole plan, if the joining nodes arrive and the selected other nodes run.
+fn complete_with(map: &ClusterMap, is_running: impl Fn(NodeId) -> bool) -> ClusterMap {
+    let mut future = map.clone();
+    for (node, member) in &mut future.members {
+        member.is_unreachable = member.state != MemberState::Joining && !is_running(*node);
+        if member.state == MemberState::Joining {
+            member.state = MemberState::Active;
+        }
+    }
+    planner::complete(&future)
+}
+
+/// Checks a decommission that the cluster would accept for risks that an operator must confirm. `after`
+/// is the map with the decommission.
+///
+/// # Errors
+/// The risk and its remedy: the removal cannot finish with the `running` nodes, or it gives one zone a
+/// quorum.
+pub fn check_removal(
+    before: &ClusterMap,
+    after: &ClusterMap,
+    running: &BTreeSet<NodeId>,
+) -> Result<(), String> {
+    let state = |map: &ClusterMap, node| map.members.get(&node).map(|member| member.state);
+    let is_leaving = |map, node| state(map, node) == Some(MemberState::Leaving);
+    let now = complete_with(after, |node| running.contains(&node));
+    let mut removed = running.iter().filter(|node| is_leaving(after, **node));
+    if let Some(node) = removed
+        .find(|node| !is_leaving(before, **node) && now.placement.held_by(**node).next().is_some())
+    {
+        let down = after.members.iter().filter(|(id, one)| one.may_hold() && !running.contains(id));
+        let down: Vec<String> = down.map(|(id, _)| format!("node {id}")).collect();
+        return Err(format!(
+            "the running nodes cannot take all replicas of node {node}: restart or replace {} first",
+            down.join(" and ")
+        ));
+    }
+    let [earlier, later] = [before, after].map(|map| complete_with(map, |_| true));
+    match zone_with_quorum(&later).filter(|_| zone_with_quorum(&earlier).is_none()) {
+        Some(zone) => {
+            Err(format!("zone {zone} would hold a quorum: add a node in another zone first"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns a zone that holds a majority of the replicas of a replicated partition.
+pub fn zone_with_quorum(map: &ClusterMap) -> Option<&str> {
+    let zone = |node: &NodeId| map.members.get(node)?.node.zone.as_deref();
+    map.placement.iter().find_map(|(_, one)| {
+        let count = |name| one.replicas.iter().filter(|node| zone(node) == Some(name)).count();
+        let holds_quorum = |name: &_| count(*name) > 1 && 2 * count(*name) > one.replicas.len();
+        one.replicas.iter().filter_map(zone).find(holds_quorum)
+    })
+}
+
 /// Checks that the plan can empty all leaving nodes, and give every partition its replicas.
 fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), String> {
-    let mut future = map.clone();
-    for member in future.members.values_mut().filter(|one| one.state == MemberState::Joining) {
-        member.state = MemberState::Active;
-    }
-    future.members.values_mut().for_each(|member| member.is_unreachable = false);
-    let planned = planner::complete(&future);
-    let holders = future.members.values().filter(|member| member.may_hold()).count();
+    let planned = complete_with(map, |_| true);
+    let holders = planned.members.values().filter(|member| member.may_hold()).count();
     for (partition, assignment) in planned.placement.iter() {
         let class = map.class_of(partition);
         let is_leaving = |node: &&NodeId| map.members[*node].state == MemberState::Leaving;

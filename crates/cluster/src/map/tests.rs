@@ -440,6 +440,26 @@ fn unsafe_edits_are_refused_with_a_reason() {
 }
 
 #[test]
+fn removal_needs_confirmation_if_it_would_stall_or_give_a_zone_a_quorum() {
+    let check = |zones: &[&str], down: &[u16], removed: u16| {
+        let nodes = (1..).zip(zones).map(|(id, zone)| node(id, Some(zone)));
+        let mut model = Model::new(nodes, 12, 3);
+        down.iter().for_each(|id| model.controller.set_reachable(NodeId(*id), false));
+        let before = model.map.clone();
+        model.edit(&[MapEdit::Decommission(NodeId(removed))]).unwrap();
+        edit::check_removal(&before, &model.map, model.controller.reachable())
+    };
+    let four = ["a", "b", "c", "d"];
+    assert_eq!(check(&four, &[], 2), Ok(()));
+    assert_eq!(check(&four, &[3], 3), Ok(()));
+    assert!(check(&four, &[3], 2).unwrap_err().ends_with("restart or replace node 3 first"));
+    assert_eq!(check(&["a", "a", "b", "c"], &[], 2), Ok(()));
+    assert!(check(&["a", "a", "b", "c"], &[], 4).unwrap_err().starts_with("zone a would hold"));
+    // One of two zones always holds a quorum.
+    assert_eq!(check(&["a", "a", "b", "b"], &[], 4), Ok(()));
+}
+
+#[test]
 fn removed_id_is_never_reused() {
     let mut model = Model::of(4, 12, 3);
     model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();
@@ -547,6 +567,33 @@ fn drain_protects_tables_without_a_raft_group() {
         model.change_table(class).unwrap();
         model.settle();
         assert_eq!(model.edit(&drain).is_err(), is_refused, "{class:?}");
+    }
+}
+
+#[test]
+fn node_is_needed_while_another_replica_of_its_keys_is_rebuilt() {
+    let mut model = Model::of(3, 12, 3);
+    let mut tables: Vec<_> =
+        TableIndex::all().map(|one| model.map.schema.definition(one)).collect();
+    tables[1] = (EVENTUAL, TableOptions { read: 2, write: 2, ..tables[1].1.clone() });
+    let schema = model.map.schema.changed(&tables, TableSet::default()).unwrap();
+    model.edit(&[MapEdit::SetSchema(schema)]).unwrap();
+    model.settle();
+
+    let (map, running) = (&model.map, (1..=3).map(NodeId).collect());
+    let needed = |node, rebuilding: &[_]| {
+        let rebuilding = rebuilding.iter().copied().collect();
+        edit::needed_during_rebuild(map, NodeId(node), &running, &rebuilding)
+    };
+    assert_eq!(needed(1, &[]), None);
+    for is_eventual in [false, true] {
+        let mut held = map.placement.held_by(NodeId(3));
+        let id =
+            held.find(|id| map.schema.class_of(*id).unwrap().is_eventual() == is_eventual).unwrap();
+        let (partition, nodes) = needed(1, &[(id, NodeId(3))]).unwrap();
+        assert!(map.schema.copies_of(id).any(|copy| copy == partition));
+        assert_eq!(Vec::from_iter(nodes), [NodeId(3)]);
+        assert_eq!(needed(3, &[(id, NodeId(3))]), None);
     }
 }
 

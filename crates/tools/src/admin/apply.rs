@@ -370,7 +370,11 @@ fn differences(
         if cluster.nodes.iter().any(|one| one.id == id.0 && one.status.is_some()) {
             let running = member.node.address(Service::Peer);
             let remedy = "correct the file, or stop the node and apply again";
-            add(None, format!("node {id} runs at {running}, with other addresses: {remedy}"));
+            let problem = match member.node.peer {
+                0 => format!("node {id} has no peer port: restart it with --peer-port"),
+                _ => format!("node {id} runs at {running}, with other addresses: {remedy}"),
+            };
+            add(None, problem);
         } else {
             let address = node.address(Service::Peer);
             add(Some(MapEdit::Join(node.clone())), format!("expect node {id} at {address}"));

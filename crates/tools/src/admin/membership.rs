@@ -7,13 +7,14 @@ use super::{Cluster, Node, call, show, unexpected_reply};
 use crate::client::link::Link;
 use clap::Subcommand;
 use indicatif::{HumanBytes, HumanDuration};
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::size::Size;
-use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::{ClusterMap, MemberState, planner};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,8 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time within which leaders should have reached their preferred nodes.
-const LEADERS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a command waits for leaders to reach their preferred nodes, and for a missing node
+/// to return.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of replicas per node below which a placement counts as coarse. One replica more or
 /// less then changes a node's share by more than a quarter.
@@ -72,6 +74,33 @@ impl Cluster {
 
     pub(super) fn required_map(&self) -> Result<ClusterMap, String> {
         self.map().ok_or_else(|| "no node reports a cluster map: check `admin status`".to_owned())
+    }
+
+    /// Returns the nodes that have reported their status.
+    fn running(&self) -> BTreeSet<NodeId> {
+        self.nodes.iter().filter(|node| node.status.is_some()).map(|node| NodeId(node.id)).collect()
+    }
+
+    /// Returns the nodes that hold replicas, but have not reported their status.
+    fn missing_holders(&self, map: &ClusterMap) -> Vec<u16> {
+        let running = self.running();
+        let missing = map.members.keys().filter(|node| !running.contains(node));
+        missing
+            .filter(|node| map.placement.held_by(**node).next().is_some())
+            .map(|id| id.0)
+            .collect()
+    }
+
+    /// Returns the partition and the node of each replica that is being rebuilt.
+    fn rebuilding(&self) -> BTreeSet<(PartitionId, NodeId)> {
+        let mut all = BTreeSet::new();
+        for node in &self.nodes {
+            let replicas = node.status.iter().filter_map(|status| status["replicas"].as_array());
+            let rebuilding = replicas.flatten().filter(|one| one["rebuilding"] == true);
+            let ids = rebuilding.filter_map(|one| one["id"].as_u64());
+            all.extend(ids.map(|id| (PartitionId(id as u16), NodeId(node.id))));
+        }
+        all
     }
 
     /// Connects to the first node that is ready.
@@ -122,7 +151,11 @@ impl Cluster {
             if map.revision >= revision && is_done(self, &map)? {
                 return Ok(());
             }
-            let progress = summary(&map).join("\n");
+            let (mut lines, missing) = (summary(&map), self.missing_holders(&map));
+            if !missing.is_empty() {
+                lines.push(format!("Not responding: {}.", numbered("node", missing)));
+            }
+            let progress = lines.join("\n");
             let is_due = printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL);
             if is_due && progress != printed && !progress.is_empty() {
                 show(&progress)?;
@@ -143,6 +176,11 @@ pub(super) fn decommission(
 ) -> Result<(), String> {
     let mut edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
     edits.extend(nodes.iter().filter(|_| force).map(|node| MapEdit::Abandon(NodeId(*node))));
+    if !force {
+        let (before, after) = (cluster.required_map()?, cluster.edit(&edits, true)?);
+        edit::check_removal(&before, &after, &cluster.running())
+            .map_err(|risk| format!("{risk}, or pass --force"))?;
+    }
     let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
     if !waits {
         return show(&format!("decommissioning {named}: `admin status` shows the progress"));
@@ -171,7 +209,7 @@ pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), 
     cluster.wait(map.revision, |cluster, map| {
         let shared = map.placement.partitions().filter(|id| map.placement.is_replicated(*id));
         let led = shared.filter(|id| cluster.leader(id.0) == Some(node)).count();
-        match led > 0 && begun.elapsed() > LEADERS_TIMEOUT {
+        match led > 0 && begun.elapsed() > SETTLE_TIMEOUT {
             true => Err(format!("node {node} still leads {led} partitions: check `admin status`")),
             false => Ok(led == 0),
         }
@@ -180,28 +218,16 @@ pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), 
 }
 
 /// Refuses to drain a node whose partitions need it because other replicas are still being rebuilt.
-/// The cluster's own check knows only which nodes are reachable.
 fn check_rebuilding(cluster: &Cluster, node: NodeId) -> Result<(), String> {
-    let placement = cluster.required_map()?.placement;
-    for partition in placement.held_by(node) {
-        let voters = placement.replicas(partition);
-        let is_rebuilding = |other: &&Node| {
-            let replicas = other.status.iter().filter_map(|status| status["replicas"].as_array());
-            replicas.flatten().any(|one| one["id"] == partition.0 && one["rebuilding"] == true)
-        };
-        let others = cluster.nodes.iter().filter(|one| one.id != node.0);
-        let others = others.filter(|one| voters.contains(&NodeId(one.id)));
-        let rebuilding: Vec<u16> = others.clone().filter(is_rebuilding).map(|one| one.id).collect();
-        let running = others.filter(|one| one.status.is_some()).count();
-        if !rebuilding.is_empty() && 2 * (running - rebuilding.len()) <= voters.len() {
-            return Err(format!(
-                "partition {partition} is still being rebuilt on {}: wait until `admin status` is \
-                 healthy, or pass --force",
-                numbered("node", rebuilding)
-            ));
-        }
+    let (running, rebuilding) = (cluster.running(), cluster.rebuilding());
+    match edit::needed_during_rebuild(&cluster.required_map()?, node, &running, &rebuilding) {
+        None => Ok(()),
+        Some((partition, nodes)) => Err(format!(
+            "partition {partition} is still being rebuilt on {}: wait until `admin status` is \
+             healthy, or pass --force",
+            numbered("node", nodes.iter().map(|node| node.0))
+        )),
     }
-    Ok(())
 }
 
 /// Runs `admin undrain`.
@@ -236,11 +262,21 @@ pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Stri
 fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
     let (mut placed_at, mut are_led) = (None, false);
     cluster.wait(0, |cluster, map| {
-        placed_at = is_placed(map).then(|| placed_at.unwrap_or_else(Instant::now));
+        let missing = cluster.missing_holders(map);
+        // The refill of an eventual replica cannot finish while another replica is missing.
+        let is_rebuilding = missing.is_empty() && !cluster.rebuilding().is_empty();
+        placed_at = (is_placed(map) && !is_rebuilding).then(|| placed_at.unwrap_or_else(Instant::now));
+        let is_overdue = placed_at.is_some_and(|at| at.elapsed() > SETTLE_TIMEOUT);
+        if !missing.is_empty() && is_overdue {
+            return Err(format!(
+                "the replicas on {} are unavailable: restart, replace or decommission each such node",
+                numbered("node", missing)
+            ));
+        }
         let mut partitions = map.placement.iter();
         are_led = partitions
             .all(|(id, one)| cluster.leader(id.0) == one.replicas.first().map(|node| node.0));
-        Ok(placed_at.is_some_and(|at| are_led || at.elapsed() > LEADERS_TIMEOUT))
+        Ok(is_overdue || placed_at.is_some() && missing.is_empty() && are_led)
     })?;
     show(match are_led {
         true => "all replicas and leaders are in place",
@@ -290,12 +326,7 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
             numbered("node", stuck)
         ));
     }
-    let zone = |node: &NodeId| map.members.get(node)?.node.zone.as_ref();
-    let crowded = planned.placement.iter().find_map(|(_, one)| {
-        let count = |name| one.replicas.iter().filter(|node| zone(node) == Some(name)).count();
-        let holds_quorum = |name: &_| count(*name) > 1 && 2 * count(*name) > one.replicas.len();
-        one.replicas.iter().filter_map(zone).find(holds_quorum)
-    });
+    let crowded = edit::zone_with_quorum(&planned);
     lines.extend(
         crowded.map(|zone| format!("Zone {zone} holds a quorum: add nodes in other zones.")),
     );
