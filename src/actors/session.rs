@@ -105,8 +105,10 @@ pub async fn serve(
         worker.node.report_host(&client);
     }
     let place = worker.register(&client);
+    place.entry.set_parked(true);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &worker)).await;
+    place.entry.set_parked(false);
     let Some((stream, half)) = received.map(Stream::split) else { return };
     let client = Client { is_encrypted: stream.is_encrypted(), is_sentinel, ..client };
     let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.outputs.clone()));
@@ -296,7 +298,10 @@ impl Session {
                 }
                 // Rare commands are boxed, to keep the future of every connection small.
                 match next {
-                    Next::Flush => continue,
+                    Next::Flush => {
+                        self.entry.is_marked.set(false);
+                        continue;
+                    }
                     Next::Read => break,
                     Next::Run(barrier) => Box::pin(self.run_barrier(barrier)).await?,
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,

@@ -200,7 +200,7 @@ impl WorkerState {
         }
         let change = map.table_change.as_ref().filter(|change| !change.closed.is_empty());
         if change.is_some_and(|change| change.phase == TablePhase::Closing) {
-            self.clients.mark_requests();
+            self.clients.mark_requests(self.setup.steady());
         }
     }
 

@@ -1,6 +1,6 @@
 //! Tables that are added, changed and dropped with `admin apply` while the cluster serves.
 
-use crate::harness::{Cluster, StopOnDrop, TIMEOUT, eventually, http};
+use crate::harness::{Cluster, Process, StopOnDrop, TIMEOUT, dial, eventually, http, run};
 use crate::membership::{
     MIXED_TABLES, assert_filled, fill, join, map, on_table, wait_healthy, work_without_errors,
     yaml_of,
@@ -11,6 +11,7 @@ use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use std::process::Stdio;
 use std::sync::atomic::AtomicBool;
 
 fn write_tables(cluster: &Cluster, tables: &str) {
@@ -97,6 +98,23 @@ fn paused_client_does_not_delay_a_change_of_its_table() {
 }
 
 #[test]
+fn silent_connection_to_a_tls_port_does_not_delay_a_change_of_the_tables() {
+    const TOKEN: &str = "a-token-that-is-long-enough";
+    let mut cluster = Cluster::new(3);
+    let file = cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    let (certs, token) = (file.with_file_name("certs"), cluster.write("token", TOKEN));
+    let made = run(&["certs", certs.to_str().unwrap(), "--config", file.to_str().unwrap()]);
+    assert_eq!(made.0, Some(0), "{made:?}");
+    let tls = "clients: optional, client_certificates: false, http: false";
+    let secure = format!("tls: {{ dir: {certs:?}, {tls} }}\nhttp_token: {TOKEN}\n");
+    write_tables(&cluster, &secure);
+    cluster.start_all();
+    let _silent = dial(cluster.ports(2).client);
+    write_tables(&cluster, &format!("{secure}tables: [{{ index: 5, durability: interval }}]\n"));
+    admin_ok(&cluster, &["apply", "--token-file", token.to_str().unwrap()]);
+}
+
+#[test]
 fn apply_sets_the_default_eviction_policy() {
     let cluster = Cluster::start();
     let yaml = yaml_of(&cluster, &[1, 2, 3], "");
@@ -107,6 +125,64 @@ fn apply_sets_the_default_eviction_policy() {
     admin_ok(&cluster, &["apply"]);
     assert!(cluster.connect(2).call("CONFIG GET maxmemory-policy").contains("allkeys-lru"));
     assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
+}
+
+/// Returns whether all nodes have a budget and an eviction policy for table 2.
+fn all_nodes_have(cluster: &Cluster, budget: &str, policy: &str) -> bool {
+    let has = |id, name, value| {
+        cluster.connect(id).call(&format!("CONFIG GET {name}")).contains(&format!("\"{value}\""))
+    };
+    cluster.ids().all(|id| has(id, "maxmemory.2", budget) && has(id, "maxmemory-policy.2", policy))
+}
+
+#[test]
+fn lower_budget_never_meets_the_earlier_eviction_policy() {
+    let cluster = Cluster::start_with("tables: [{ index: 2, eviction: allkeys-lru }]\n");
+    let (mut client, keys) = (on_table(&cluster, 1, 2), (0..500).map(|key| key.to_string()));
+    client.mset_all(&keys.collect::<Vec<_>>(), &"x".repeat(8_000)).unwrap();
+    write_tables(&cluster, "tables: [{ index: 2, eviction: noeviction, memory: 1MiB }]\n");
+    admin_ok(&cluster, &["apply"]);
+    assert!(all_nodes_have(&cluster, "1048576", "noeviction"));
+    assert_eq!(client.call("DBSIZE"), "500");
+}
+
+#[test]
+fn interrupted_drop_of_a_cache_leaves_no_eviction_policy() {
+    let cache = "tables: [{ index: 2, replicas: 1, durability: none, eviction: allkeys-lru, memory: 2MiB }]\n";
+    let cluster = Cluster::start_with(cache);
+    // The unfinished request keeps the change in its first phase.
+    let target = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (mut busy, port) = (cluster.connect(1), target.local_addr().unwrap().port());
+    assert_eq!(busy.call("SET key 1"), "OK");
+    busy.send(&["MIGRATE", "127.0.0.1", &port.to_string(), "key", "0", "600000"]);
+    let silent = target.accept().unwrap();
+
+    let file = cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
+    let args = ["admin", "--config", file.to_str().unwrap(), "apply", "--drop", "2"];
+    let mut tool = Process::start_with_output(&args, Stdio::null());
+    cluster.wait_log(1, &["delays the change of the tables", "CLIENT KILL ID"]);
+    tool.kill();
+    drop(silent);
+    eventually("the change has ended", TIMEOUT, || {
+        map(&cluster, 1)["table_change"].is_null().then_some(())
+    });
+    assert!(all_nodes_have(&cluster, "0", "default"));
+}
+
+#[test]
+fn apply_changes_all_nodes_if_one_already_runs_with_the_new_file() {
+    let cache = "tables: [{ index: 2, name: cache, eviction: allkeys-lru, memory: 2MiB }]\n";
+    for early in [1, 3] {
+        let mut cluster = Cluster::start_with(cache);
+        write_tables(&cluster, "");
+        cluster.kill(early);
+        cluster.spawn(early);
+        wait_healthy(&cluster);
+        admin_ok(&cluster, &["apply", "--drop", "2"]);
+        assert!(all_nodes_have(&cluster, "0", "default"));
+        let (code, _, error) = admin(&cluster, &["apply", "--drop", "2"]);
+        assert!(code == Some(1) && error.contains("does not change table 2"), "{error}");
+    }
 }
 
 #[test]

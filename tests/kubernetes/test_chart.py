@@ -204,3 +204,12 @@ def test_pods_form_a_cluster_that_scales_and_is_backed_up(cluster, scheme):
         assert cluster.start(job, "backup", address).wait(60) == 0
     (backup,) = (cluster.directory / "backups").iterdir()
     run(BINARY, "admin", "verify-backup", backup)
+
+    if scheme == "https":
+        while cluster.pods:
+            _, pod = cluster.pods.popitem()
+            pod.kill()
+            pod.wait()
+        mutual = VALUES["config"] | {"tls": {"client_certificates": True}}
+        cluster.install(render(**values, nodes=4, nodeIds={"3": 14}, formed=True, config=mutual))
+        assert cluster.start(job, "backup", 102).wait(90) == 0

@@ -143,7 +143,9 @@ pub(super) fn refusal<'a>(
     let is_conditional = spec.name == "set" && args.skip(2).any(super::strings::is_condition);
     let is_known = ORDINARY.contains(&spec.name) || merging::MERGING.contains(&spec.name);
     (is_conditional || !is_known && !spec.name.starts_with("v.")).then(|| {
-        let name = spec.name.to_uppercase();
+        // The internal operations of blocking commands have names in parentheses.
+        let is_internal = spec.name.starts_with('(');
+        let name = if is_internal { "blocking".into() } else { spec.name.to_uppercase() };
         format!(
             "ERR {name} is not supported on eventual tables: it requires totally ordered writes"
         )

@@ -324,6 +324,12 @@ impl Settings {
         const BUFFER: &str = "client-query-buffer-limit";
         const VALUE: &str = "proto-max-bulk-len";
         self.resolved.clear();
+        // An override may date from before its table became eventual.
+        for (name, ..) in
+            SETTINGS.iter().filter(|row| self.fixed_policies.iter().any(|one| one == row.0))
+        {
+            self.resolved.insert(name, EvictionPolicy::NoEviction.name().to_owned());
+        }
         let configured = self.configured.get(VALUE).and_then(|bytes| bytes.parse().ok());
         let is_raised = configured.is_some_and(|configured| self.size(VALUE) > configured);
         if is_raised && !self.overrides.contains_key(BUFFER) {
@@ -448,8 +454,8 @@ impl Settings {
     /// Fixes the eviction policy of an eventual table at `noeviction`.
     pub fn forbid_eviction(&mut self, table: TableIndex) {
         let name = format!("maxmemory-policy.{table}");
+        self.fixed_policies.push(name.clone());
         self.init(&name, EvictionPolicy::NoEviction.name().to_owned());
-        self.fixed_policies.push(name);
     }
 
     /// Sets the highest `maxclients` value that `CONFIG SET` accepts.

@@ -128,7 +128,9 @@ impl Handler<ReportLeaders> for Bucket {
             let is_verifying =
                 map.table_change.as_ref().is_some_and(|one| one.phase == TablePhase::Verifying);
             let checked = map.closed_tables().iter().filter(|_| is_verifying).collect();
-            details.is_drained = worker.clients.have_finished_earlier_requests(map.closed_tables());
+            details.is_drained = worker
+                .clients
+                .have_finished_earlier_requests(map.closed_tables(), worker.setup.steady());
             self.core.report_details(checked, self.now(), &mut details);
             report.details = Some(details);
         }

@@ -101,10 +101,13 @@ impl Session {
         timeout(OUTPUT_FULL_TIMEOUT, self.drain_to(left, false)).await.unwrap_or(Ok(()))
     }
 
-    /// Waits until all replies have been written.
+    /// Waits until all replies have been written. No routed request may be outstanding.
     pub(super) async fn finish(&mut self) -> io::Result<()> {
         self.update_info();
-        self.drain_to(0, false).await
+        self.entry.set_parked(true);
+        let drained = self.drain_to(0, false).await;
+        self.entry.set_parked(false);
+        drained
     }
 
     /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client

@@ -18,6 +18,9 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 
+/// The time in ms after which a client that delays a change of the tables is named in the log.
+const MARKED_WARNING_MS: u64 = 5_000;
+
 /// A worker thread's clients, by id.
 #[derive(Debug, Default)]
 pub struct Clients {
@@ -30,6 +33,8 @@ pub struct Clients {
     /// that may still be held.
     token: RefCell<Rc<()>>,
     earlier_tokens: RefCell<Vec<Weak<()>>>,
+    /// The time at which a client with a marked request is named in the log.
+    warn_at: Cell<Option<Millis>>,
 }
 
 /// A client's entry in the registry.
@@ -231,7 +236,8 @@ impl Clients {
     }
 
     /// Marks the requests in progress. They may have been routed before a table was closed.
-    pub(super) fn mark_requests(&self) {
+    pub(super) fn mark_requests(&self, now: Millis) {
+        self.warn_at.set(Some(Millis(now.0 + MARKED_WARNING_MS)));
         self.for_each(|entry| {
             entry.is_marked.set(!entry.awaits_request.get() && !entry.is_parked.get());
         });
@@ -240,7 +246,7 @@ impl Clients {
 
     /// Returns whether all marked requests have finished. A client that is blocked on a `closed` table
     /// is disconnected, because it would wait on the table's old partitions.
-    pub fn have_finished_earlier_requests(&self, closed: TableSet) -> bool {
+    pub fn have_finished_earlier_requests(&self, closed: TableSet, now: Millis) -> bool {
         let mut tokens = self.earlier_tokens.borrow_mut();
         tokens.retain(|token| token.strong_count() > 0);
         let mut are_finished = tokens.is_empty();
@@ -248,7 +254,17 @@ impl Clients {
             match (entry.waker.is_set(), closed.contains(entry.info.borrow().table)) {
                 (true, false) => continue,
                 (true, true) => entry.signal.kill(),
-                (false, _) => {}
+                (false, _) if closed.is_empty() || self.warn_at.get().is_none_or(|at| now < at) => {
+                }
+                (false, _) => {
+                    self.warn_at.set(None);
+                    let ClientInfo { id, address, .. } = &*entry.info.borrow();
+                    log::warn!(
+                        target: "session",
+                        "client {id} at {address} delays the change of the tables with unfinished \
+                         requests; `CLIENT KILL ID {id}` disconnects it"
+                    );
+                }
             }
             are_finished = false;
         }
@@ -268,8 +284,9 @@ impl Clients {
 }
 
 impl ClientEntry {
-    /// Records whether the Session is in a long wait with no routed request: it sends the feed of
-    /// `MONITOR`, or is held by `CLIENT PAUSE`. A change of the tables does not wait for such a Session.
+    /// Records whether the Session is in a long wait with no routed request: for its TLS handshake, the
+    /// feed of `MONITOR`, the end of a `CLIENT PAUSE`, or the delivery of its last replies. A change of
+    /// the tables does not wait for such a Session.
     pub fn set_parked(&self, is_parked: bool) {
         self.is_parked.set(is_parked);
         self.is_marked.set(false);

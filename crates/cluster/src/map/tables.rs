@@ -68,7 +68,8 @@ pub(super) fn begin(
     match &map.table_change {
         Some(change) if change.next == *next => return Ok(()),
         Some(_) => return Err("the tables are still changing: wait, and try again".into()),
-        None if map.schema == *next => return Ok(()),
+        // Until the map defines the tables, another node's file may have different ones.
+        None if map.schema == *next && map.defines_tables => return Ok(()),
         None => {}
     }
     if !next.has_room() {
@@ -126,7 +127,9 @@ pub(super) fn advance(
             let drained: BTreeSet<NodeId> =
                 details().filter(|(_, one)| one.is_drained).map(|(node, _)| node).collect();
             match map.members.keys().find(|node| !drained.contains(node)) {
-                Some(node) => timed_out(format!("node {node} is down, or a client keeps it busy")),
+                Some(node) => timed_out(format!(
+                    "node {node} is down, or its log names a client that keeps it busy"
+                )),
                 None => Ok(Some(TablePhase::Verifying)),
             }
         }

@@ -1,9 +1,10 @@
 //! `admin apply`: makes a running cluster match a configuration file.
 //!
-//! The tables change first, because that needs all members. The eviction settings follow, and then
-//! the nodes and the replica counts, whose moves the cluster carries out by itself.
+//! The eviction settings change first, in one step. The tables follow, and then the nodes and the replica
+//! counts. The cluster finishes a change of the tables by itself, so an interruption cannot leave a new
+//! table with the eviction policy of its predecessor.
 
-use super::membership::{nodes_in, remaining_moves};
+use super::membership::{map_of, nodes_in, remaining_moves};
 use super::{Cluster, call, show, unexpected_reply};
 use crate::client::link::Link;
 use indicatif::HumanBytes;
@@ -16,6 +17,7 @@ use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_config::{Config, Service};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -48,7 +50,7 @@ pub(super) fn run(
     config: &Config,
     options: &ApplyOptions,
 ) -> Result<(), String> {
-    let map = cluster.required_map()?;
+    let map = map_to_compare(&cluster, config)?;
     let (partitions, own_count) = (map.partitions_per_class() as u16, config.partitions());
     let config = &config.clone().with_default_partitions(partitions);
     check_fixed_settings(&cluster, config, &map)?;
@@ -67,7 +69,7 @@ pub(super) fn run(
             "new nodes would default to {own_count} partitions: add `partitions: {partitions}` to the file"
         ));
     }
-    let settings = eviction_differences(&mut link, &map.schema, config)?;
+    let settings = EvictionChanges::new(&cluster, &mut link, &map.schema, config)?;
     let dropped = &options.drop;
     // Repeating a command must not delete the keys that were written since its first run.
     if let Some(table) =
@@ -80,7 +82,8 @@ pub(super) fn run(
     }
     lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
     lines.extend(describe_tables(&map.schema, &next));
-    lines.extend(settings.iter().map(|(name, value)| format!("set {name} to {value}")));
+    let last: BTreeMap<_, _> = settings.before.iter().chain(&settings.after).collect();
+    lines.extend(last.iter().map(|(name, value)| format!("set {name} to {value}")));
     if lines.is_empty() {
         return show("the cluster matches the file");
     }
@@ -113,33 +116,55 @@ pub(super) fn run(
     // Unless the map defines the tables, each node derives their partitions from this file.
     let is_implied =
         map.defines_tables || (config.schema(), config.catalog()) == (&next, map.catalog);
+    let mut change = Vec::new();
     if resized == next && is_implied && dropped.is_empty() {
         let changed =
             next.classes().filter(|(at, class)| class.replicas != replicas(&map.schema, *at));
         edits.extend(changed.map(|(range, class)| MapEdit::SetReplicas(range, class.replicas)));
     } else {
-        let change = [MapEdit::SetSchema(next)];
+        change.push(MapEdit::SetSchema(next));
         cluster.edit(&change, true)?;
-        if !options.dry_run {
-            if !edits.is_empty() {
-                cluster.edit(&edits, true)?;
-            }
-            dropped.iter().try_for_each(|table| delete_keys(&mut link, *table))?;
-            let revision = cluster.edit(&change, false)?.revision;
-            cluster.wait(revision, |_, map| match &map.table_failure {
-                Some(reason) if !dropped.is_empty() => {
-                    Err(format!("the keys were deleted, but the tables were not changed: {reason}"))
-                }
-                Some(reason) => Err(format!("the tables were not changed: {reason}")),
-                None => Ok(map.table_change.is_none()),
-            })?;
-        }
     }
-    for (name, value) in settings.iter().filter(|_| !options.dry_run) {
-        expect_success(&mut link, &["CONFIG", "SET", name, value])?;
+    let planned = if edits.is_empty() { None } else { Some(cluster.edit(&edits, true)?) };
+    if options.dry_run {
+        return show(&conclusion(planned, true).join("\n"));
     }
-    let result = if edits.is_empty() { None } else { Some(cluster.edit(&edits, options.dry_run)?) };
-    show(&conclusion(result, options.dry_run).join("\n"))
+    dropped.iter().try_for_each(|table| delete_keys(&mut link, *table))?;
+    set_together(&mut link, &settings.before)?;
+    if !change.is_empty() {
+        change_tables(&mut cluster, &change).map_err(|problem| {
+            let deleted = (!dropped.is_empty()).then_some("the keys were deleted, but ");
+            let changed =
+                (!settings.before.is_empty()).then_some("; the eviction settings were set");
+            format!("{}{problem}{}", deleted.unwrap_or_default(), changed.unwrap_or_default())
+        })?;
+    }
+    set_together(&mut link, &settings.after)?;
+    let result = if edits.is_empty() { None } else { Some(cluster.edit(&edits, false)?) };
+    show(&conclusion(result, false).join("\n"))
+}
+
+/// Returns the latest map. Until the map defines the tables, each node reports those of its own file,
+/// so this prefers a node whose tables differ from `config`.
+fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, String> {
+    let latest = cluster.required_map()?;
+    let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
+    let mut maps = statuses.filter(|status| status["formed"] == true).filter_map(map_of);
+    let differs = |map: &ClusterMap| {
+        let mut tables = config.tables().iter();
+        map.schema != Schema::default()
+            && tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
+    };
+    Ok(maps.find(|map| map.revision == latest.revision && differs(map)).unwrap_or(latest))
+}
+
+/// Starts a change of the tables, and waits for its end.
+fn change_tables(cluster: &mut Cluster, change: &[MapEdit]) -> Result<(), String> {
+    let revision = cluster.edit(change, false)?.revision;
+    cluster.wait(revision, |_, map| match &map.table_failure {
+        Some(reason) => Err(format!("the tables were not changed: {reason}")),
+        None => Ok(map.table_change.is_none()),
+    })
 }
 
 /// Returns the last lines of the output. `map` results from the edits, if there were any.
@@ -261,39 +286,84 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
     changes.into_iter().map(line).collect()
 }
 
-/// Returns the memory budgets and eviction policies of tables that differ from the running ones, as
-/// `CONFIG` settings.
-fn eviction_differences(
-    link: &mut Link,
-    schema: &Schema,
-    config: &Config,
-) -> Result<Vec<(String, String)>, String> {
-    let mut get = |name: &str| match expect_success(link, &["CONFIG", "GET", name])? {
-        Value::Array(pair) => match &pair[..] {
-            [_, Value::Bulk(value)] => Ok(String::from_utf8_lossy(value).into_owned()),
-            _ => Err(format!("the node has no setting {name}")),
-        },
-        other => Err(unexpected_reply(&other)),
-    };
-    let (total, mut differences) = (get("maxmemory")?.parse().unwrap_or(0), Vec::new());
-    if get("maxmemory-policy")? != config.eviction.name() {
-        differences.push(("maxmemory-policy".to_owned(), config.eviction.name().to_owned()));
-    }
-    for table in config.tables() {
-        let [budget, eviction] =
-            ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
-        if get(&budget)? != table.memory.bytes(total).to_string() {
-            differences.push((budget, table.memory.to_string()));
+/// Values by the name of their `CONFIG` setting.
+type Settings = BTreeMap<String, String>;
+
+/// The memory budgets and eviction policies in the file that differ from those of any node.
+#[derive(Default)]
+struct EvictionChanges {
+    /// The settings for before the change of the tables.
+    before: Settings,
+    /// The policies of tables that stop being eventual, which accept only `noeviction` until then.
+    after: Settings,
+}
+
+impl EvictionChanges {
+    fn new(
+        cluster: &Cluster,
+        link: &mut Link,
+        schema: &Schema,
+        config: &Config,
+    ) -> Result<EvictionChanges, String> {
+        // Without an override, each node takes these settings from its own file.
+        let mut running = vec![memory_settings(link)?];
+        let nodes = cluster.nodes.iter().filter(|node| node.status.is_some());
+        running.extend(nodes.filter_map(|node| memory_settings(&mut node.link().ok()?).ok()));
+        let differs = |name: &str, value: &str| running.iter().any(|node| lacks(node, name, value));
+
+        let mut changes = EvictionChanges::default();
+        if differs("maxmemory-policy", config.eviction.name()) {
+            changes.before.insert("maxmemory-policy".into(), config.eviction.name().into());
         }
-        let (policy, running) =
-            (table.eviction.map_or("default", |policy| policy.name()), get(&eviction)?);
-        // An eventual table reports `noeviction`, which hides any policy that it had before.
-        let (class, _) = schema.definition(table.index);
-        if (class.is_eventual() || running != policy) && !table.class.is_eventual() {
-            differences.push((eviction, policy.to_owned()));
+        for table in config.tables() {
+            let [budget, eviction] =
+                ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
+            if running.iter().any(|node| {
+                let total = node.get("maxmemory").and_then(|bytes| bytes.parse().ok());
+                lacks(node, &budget, &table.memory.bytes(total.unwrap_or(0)).to_string())
+            }) {
+                changes.before.insert(budget, table.memory.to_string());
+            }
+            let policy = table.eviction.map_or("default", |policy| policy.name());
+            match (schema.definition(table.index).0.is_eventual(), table.class.is_eventual()) {
+                // An eventual table hides any earlier policy, which would otherwise return.
+                (true, false) => {
+                    changes.before.insert(eviction.clone(), "noeviction".into());
+                    changes.after.insert(eviction, policy.into());
+                }
+                (false, false) if differs(&eviction, policy) => {
+                    changes.before.insert(eviction, policy.into());
+                }
+                _ => {}
+            }
         }
+        Ok(changes)
     }
-    Ok(differences)
+}
+
+fn lacks(settings: &Settings, name: &str, value: &str) -> bool {
+    settings.get(name).is_none_or(|running| running != value)
+}
+
+/// Returns a node's memory limits and eviction policies.
+fn memory_settings(link: &mut Link) -> Result<Settings, String> {
+    let reply = expect_success(link, &["CONFIG", "GET", "maxmemory*"])?;
+    let Value::Array(words) = &reply else { return Err(unexpected_reply(&reply)) };
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let pairs = words.chunks(2).map(|pair| match pair {
+        [Value::Bulk(name), Value::Bulk(value)] => Ok((text(name), text(value))),
+        _ => Err(unexpected_reply(&reply)),
+    });
+    pairs.collect()
+}
+
+/// Changes settings in one step. Between separate steps, a lower budget could meet a policy that evicts.
+fn set_together(link: &mut Link, settings: &Settings) -> Result<(), String> {
+    if settings.is_empty() {
+        return Ok(());
+    }
+    let pairs = settings.iter().flat_map(|(name, value)| [name.as_str(), value]);
+    expect_success(link, &["CONFIG", "SET"].into_iter().chain(pairs).collect::<Vec<_>>()).map(drop)
 }
 
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.

@@ -121,18 +121,23 @@ impl Cluster {
         nodes.sort_by_key(|node| {
             node.status.as_ref().is_none_or(|status| status["health"] != "ready")
         });
-        let mut problem = "no node is reachable".to_owned();
+        let (mut problem, mut doubt) = ("no node is reachable".to_owned(), "");
         for node in nodes {
-            problem = match node.link().and_then(|mut link| call(&mut link, args)) {
+            let link = node.link();
+            let is_sent = link.is_ok() && !is_dry_run;
+            problem = match link.and_then(|mut link| call(&mut link, args)) {
                 Ok(Value::Bulk(map)) => {
                     return ClusterMap::parse(&map).ok_or("invalid cluster map".into());
                 }
                 Ok(Value::Error(error)) if error.starts_with("ERR ") => {
-                    return Err(error[4..].into());
+                    return Err(format!("{}{doubt}", &error[4..]));
                 }
                 Ok(other) => format!("node {}: {}", node.id, unexpected_reply(&other)),
                 Err(error) => format!("node {}: {error}", node.id),
             };
+            if is_sent {
+                doubt = "; an earlier attempt may have succeeded, so check `admin status`";
+            }
         }
         Err(problem)
     }

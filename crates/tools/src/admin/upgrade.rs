@@ -59,15 +59,20 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
         ));
     }
     // An older node would not understand the request.
-    if let Some(old) =
-        cluster.nodes.iter().find(|node| newest(node).is_some_and(|one| one < target))
-    {
-        return Err(format!("node {} does not support version {target}: upgrade it", old.id));
-    }
+    check_support(&cluster, target)?;
     let revision = cluster.edit(&[MapEdit::Finalize(target)], false)?.revision;
     cluster.wait(revision, |cluster, _| {
+        check_support(cluster, target)?;
         let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
         Ok(statuses.all(|status| status["map"]["version"] == target))
     })?;
     show(&format!("version {target} is active: nodes can no longer return to the previous release"))
+}
+
+/// Fails if a running node does not support the version `target`.
+fn check_support(cluster: &Cluster, target: u32) -> Result<(), String> {
+    match cluster.nodes.iter().find(|node| newest(node).is_some_and(|one| one < target)) {
+        Some(old) => Err(format!("node {} does not support version {target}: upgrade it", old.id)),
+        None => Ok(()),
+    }
 }
