@@ -155,6 +155,8 @@ impl SlotRanges {
 ///
 /// All clones share their state, so one [`SlotMap::assign`] updates all actors of a node. A table is
 /// [closed](PartitionId::is_closed) before it moves to other partitions, so no request sees both.
+/// A table can close between any two lookups, however. Code that routes a key twice must reject a
+/// closed result.
 #[derive(Clone, Debug)]
 pub struct SlotMap {
     slot_ranges: SlotRanges,

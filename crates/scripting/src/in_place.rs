@@ -7,7 +7,7 @@ use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall};
 use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
-use quorate_batch::{Batch, Replies};
+use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::{Redis, effects};
 use quorate_partition::bucket::{Bucket, Executed, InPlace};
 
@@ -30,10 +30,11 @@ impl Evaluator {
         bucket.prefetch(batch.heads());
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
+            // Only a transaction reports writes to other tables, which `WAIT` has to count. Another
+            // thread may have closed the table during the run.
+            let can_commit = |one: OpHead| one.table == op.head.table && !one.partition.is_closed();
             match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {
-                Ok(())
-                    if self.workspace.effects().heads().all(|one| one.table == op.head.table) => {}
-                // Only a transaction reports writes to other tables, which `WAIT` has to count.
+                Ok(()) if self.workspace.effects().heads().all(can_commit) => {}
                 Ok(()) => {
                     replies.discard_partial();
                     self.workspace.clear();

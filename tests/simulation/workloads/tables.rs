@@ -18,13 +18,20 @@ use tokio::time::sleep;
 /// The errors of a closed table, and of an eventual table that lacks a replica.
 const ERRORS: &[&str] = &["TRYAGAIN the table is changing", "NOREPLICAS"];
 
+const SCRIPT: &str = "return redis.call('SET', KEYS[1], redis.call('EXISTS', KEYS[2]))";
+
 pub async fn run(context: &Context) -> Checked {
     let is_durable = !context.scenario.has_fault(FaultKind::LostDisk) && context.rng().bool();
     let writers = Client::several(context, "writer", 2).map(async |client| {
         let (mut client, mut keys) = (client.with(format!("SELECT {CHANGING_TABLE}")), Vec::new());
         while client.proceed().await? {
             let key = format!("key{}", tick());
-            let write = client.call(Request::new(format!("SET {key} 1")).allowing(ERRORS)).await?;
+            // The second key of a script may be in another partition, which needs a round of locks.
+            let write = match is_durable && client.rng.bool() {
+                true => Request::of(["EVAL", SCRIPT, "2", &key, "other"]),
+                false => Request::new(format!("SET {key} 1")),
+            };
+            let write = client.call(write.allowing(ERRORS)).await?;
             sleep(Duration::from_millis(client.rng.pick(&[0, 50, 2_000]))).await;
             let read = client.call(Request::new(format!("GET {key}")).allowing(ERRORS)).await?;
             let is_lost = write.reply() == Some(&Value::Simple("OK".into()))
