@@ -1,6 +1,6 @@
 //! Tables that are added, changed and dropped with `admin apply` while the cluster serves.
 
-use crate::harness::{Cluster, Process, StopOnDrop, TIMEOUT, dial, eventually, http, run};
+use crate::harness::{Client, Cluster, Process, StopOnDrop, TIMEOUT, dial, eventually, http, run};
 use crate::membership::{
     MIXED_TABLES, assert_filled, fill, join, map, on_table, wait_healthy, work_without_errors,
     yaml_of,
@@ -12,7 +12,7 @@ use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
 use std::process::Stdio;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 fn write_tables(cluster: &Cluster, tables: &str) {
     cluster.write("cluster.yaml", &yaml_of(cluster, &[1, 2, 3], tables));
@@ -147,6 +147,23 @@ fn lower_budget_never_meets_the_earlier_eviction_policy() {
 }
 
 #[test]
+fn apply_stores_the_policies_that_protect_tables_from_a_new_default() {
+    let cluster = Cluster::start_with("tables: [{ index: 2, eviction: noeviction }]\n");
+    let tables = "tables: [{ index: 2, eviction: noeviction }, { index: 3, mode: eventual }]\n";
+    let yaml = yaml_of(&cluster, &[1, 2, 3], tables);
+    cluster.write(
+        "cluster.yaml",
+        &yaml.replace("mode: strong", "eviction: allkeys-lru, mode: strong"),
+    );
+    admin_ok(&cluster, &["apply"]);
+    let overrides = cluster.connect(1).call("CONFIG OVERRIDES");
+    for table in [2, 3] {
+        let expected = format!("\"maxmemory-policy.{table}\" \"noeviction\"");
+        assert!(overrides.contains(&expected), "{overrides}");
+    }
+}
+
+#[test]
 fn interrupted_drop_of_a_cache_leaves_no_eviction_policy() {
     let cache = "tables: [{ index: 2, replicas: 1, durability: none, eviction: allkeys-lru, memory: 2MiB }]\n";
     let cluster = Cluster::start_with(cache);
@@ -244,13 +261,62 @@ fn table_with_keys_changes_its_settings_but_not_its_partitions() {
     (0..=2).for_each(|table| assert_filled(&mut on_table(&cluster, 3, table)));
 }
 
-#[test]
-fn cluster_abandons_the_change_of_a_table_that_has_received_a_key() {
-    let cluster = Cluster::start();
-    let schema = ClusterMap::parse(map(&cluster, 1).to_string().as_bytes()).unwrap().schema;
+/// Starts to move table 1 into memory, without the tool's check that the table is empty.
+fn begin_unchecked_change(cluster: &Cluster) {
+    let schema = ClusterMap::parse(map(cluster, 1).to_string().as_bytes()).unwrap().schema;
     let mut tables: Vec<_> = TableIndex::all().map(|table| schema.definition(table)).collect();
     tables[1].0 = Class::IN_MEMORY;
     let edit = MapEdit::SetSchema(schema.changed(&tables, TableSet::default()).unwrap());
+    let edits = serde_json::to_string(&[edit]).unwrap();
+    cluster.connect(1).query(&["CLUSTER", "RECONFIGURE", &edits]).unwrap();
+}
+
+/// Calls a script on new keys of table 1 until `stop` is set, and returns the acknowledged keys. The
+/// script reads its key, computes for `steps` steps, and then writes the key.
+fn write_with_scripts(mut client: Client, steps: u32, stop: &AtomicBool) -> Vec<String> {
+    let script = "redis.call('get', KEYS[1]) \
+        for _ = 1, ARGV[1] do end \
+        return redis.call('set', KEYS[1], 1)";
+    let keys = (0..).map(|round| format!("{steps}:{round}"));
+    let running = keys.take_while(|_| !stop.load(Ordering::Relaxed));
+    let is_written =
+        |key: &String| client.query(&["EVAL", script, "1", key, &steps.to_string()]).is_ok();
+    running.filter(is_written).collect()
+}
+
+#[test]
+fn script_loses_no_write_if_its_table_closes_while_it_runs() {
+    let cluster = Cluster::start();
+    assert_eq!(on_table(&cluster, 1, 1).call("SET occupied 1"), "OK");
+    let stop = AtomicBool::new(false);
+    let acknowledged: Vec<String> = std::thread::scope(|scope| {
+        let (guard, stop) = (StopOnDrop(&stop), &stop);
+        // Short scripts run in the leader's Bucket, and long ones under locks.
+        let writers = [(1, 5_000), (2, 10_000), (3, 20_000), (2, 5_000_000)].map(|(id, steps)| {
+            let client = on_table(&cluster, id, 1);
+            scope.spawn(move || write_with_scripts(client, steps, stop))
+        });
+        for _ in 0..8 {
+            let keys = || on_table(&cluster, 1, 1).call("DBSIZE").parse::<u64>().ok();
+            let before = eventually("the table is open", TIMEOUT, keys);
+            eventually("scripts are running", TIMEOUT, || (keys()? > before + 20).then_some(()));
+            begin_unchecked_change(&cluster);
+            eventually("the change is abandoned", TIMEOUT, || {
+                map(&cluster, 1)["table_failure"].as_str().map(drop)
+            });
+        }
+        drop(guard);
+        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
+    });
+    let mut client = on_table(&cluster, 1, 1);
+    let values = eventually("the table is open", TIMEOUT, || client.mget(&acknowledged).ok());
+    let lost = acknowledged.iter().zip(values).filter(|(_, value)| value.is_none());
+    assert_eq!(lost.map(|(key, _)| key).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn cluster_abandons_the_change_of_a_table_that_has_received_a_key() {
+    let cluster = Cluster::start();
     let (mut client, mut blocked, mut other) =
         (on_table(&cluster, 2, 1), on_table(&cluster, 3, 1), cluster.connect(3));
     assert_eq!(client.call("SET late 1"), "OK");
@@ -259,8 +325,7 @@ fn cluster_abandons_the_change_of_a_table_that_has_received_a_key() {
     eventually("both clients are blocked", TIMEOUT, || {
         cluster.connect(3).call("INFO clients").contains("blocked_clients:2").then_some(())
     });
-    let edits = serde_json::to_string(&[edit]).unwrap();
-    cluster.connect(1).query(&["CLUSTER", "RECONFIGURE", &edits]).unwrap();
+    begin_unchecked_change(&cluster);
     cluster.wait_log(2, &["the tables were not changed: table 1 has keys"]);
     eventually("the table is open", TIMEOUT, || (client.call("GET late") == "\"1\"").then_some(()));
     assert!(blocked.query(&["PING"]).is_err());
@@ -298,7 +363,7 @@ fn change_of_class_aborts_its_watchers_and_ignores_monitors() {
     eventually("the table is open", TIMEOUT, || {
         (on_table(&cluster, 2, 5).call("SET lock first NX") == "OK").then_some(())
     });
-    let exec = |client: &mut crate::harness::Client| {
+    let exec = |client: &mut Client| {
         assert_eq!([client.call("MULTI"), client.call("SET lock second")], ["OK", "QUEUED"]);
         client.call("EXEC").contains("OK")
     };

@@ -121,8 +121,8 @@ enum AdminCommand {
         /// Return once the cluster has accepted the request
         #[arg(long)]
         no_wait: bool,
-        /// Discard the keys that only an unreachable node holds, and skip the checks of zones and of
-        /// nodes that are down
+        /// Proceed even if a zone would gain a quorum or a needed node is down, and discard the keys
+        /// that only an unreachable node holds
         #[arg(long)]
         force: bool,
     },

@@ -134,7 +134,6 @@ pub async fn run(command: Command, worker: Rc<WorkerState>) {
     // Count the request as a client, so that shutdown waits for it.
     let connected = worker.setup.connected.clone();
     connected.fetch_add(1, Ordering::Relaxed);
-    let _token = worker.clients.request_token();
     execute(command, worker).await;
     connected.fetch_sub(1, Ordering::Relaxed);
 }
@@ -153,6 +152,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
         if !wait_for_pause(spec, &worker, &mut reply).await {
             return;
         }
+        let _token = worker.clients.request_token();
         // Reject the command instead of waiting for a majority, because newer users might not
         // accept the request's password.
         let allowed = match client.user.is_some()

@@ -144,7 +144,7 @@ pub(super) fn run(
     show(&conclusion(result, false).join("\n"))
 }
 
-/// Returns the latest map. Until the map defines the tables, each node reports those of its own file,
+/// Returns the latest map. Until the map defines the tables, each node reports the tables in its file,
 /// so this prefers a node whose tables differ from `config`.
 fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, String> {
     let latest = cluster.required_map()?;
@@ -289,7 +289,7 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
 /// Values by the name of their `CONFIG` setting.
 type Settings = BTreeMap<String, String>;
 
-/// The memory budgets and eviction policies in the file that differ from those of any node.
+/// The memory budgets and eviction policies in the file that any node lacks.
 #[derive(Default)]
 struct EvictionChanges {
     /// The settings for before the change of the tables.
@@ -315,27 +315,39 @@ impl EvictionChanges {
         if differs("maxmemory-policy", config.eviction.name()) {
             changes.before.insert("maxmemory-policy".into(), config.eviction.name().into());
         }
+        // The policies that need no change, but on which the safety of the other changes depends.
+        let mut confirmed = Settings::new();
         for table in config.tables() {
             let [budget, eviction] =
                 ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
-            if running.iter().any(|node| {
+            let is_resized = running.iter().any(|node| {
                 let total = node.get("maxmemory").and_then(|bytes| bytes.parse().ok());
                 lacks(node, &budget, &table.memory.bytes(total.unwrap_or(0)).to_string())
-            }) {
+            });
+            if is_resized {
                 changes.before.insert(budget, table.memory.to_string());
             }
-            let policy = table.eviction.map_or("default", |policy| policy.name());
+            let policy = table.eviction.map_or("default", |policy| policy.name()).to_owned();
             match (schema.definition(table.index).0.is_eventual(), table.class.is_eventual()) {
-                // An eventual table hides any earlier policy, which would otherwise return.
+                (true, true) => {}
+                // The table stays strong if the change is abandoned.
+                (false, true) => _ = changes.before.insert(eviction, "noeviction".into()),
+                // An override from before the table became eventual would apply again.
                 (true, false) => {
                     changes.before.insert(eviction.clone(), "noeviction".into());
-                    changes.after.insert(eviction, policy.into());
+                    changes.after.insert(eviction, policy);
                 }
-                (false, false) if differs(&eviction, policy) => {
-                    changes.before.insert(eviction, policy.into());
+                _ if differs(&eviction, &policy) => _ = changes.before.insert(eviction, policy),
+                _ if is_resized || table.eviction.is_some() => {
+                    _ = confirmed.insert(eviction, policy)
                 }
                 _ => {}
             }
+        }
+        // A node that is down, or restarts with another file, would otherwise combine the new overrides
+        // with the policies in its own file.
+        if !changes.before.is_empty() {
+            changes.before.extend(confirmed);
         }
         Ok(changes)
     }

@@ -180,10 +180,12 @@ pub(super) fn decommission(
     force: bool,
 ) -> Result<(), String> {
     let mut edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
-    edits.extend(nodes.iter().filter(|_| force).map(|node| MapEdit::Abandon(NodeId(*node))));
+    let running = cluster.running();
+    let down = nodes.iter().map(|node| NodeId(*node)).filter(|node| !running.contains(node));
+    edits.extend(down.filter(|_| force).map(MapEdit::Abandon));
     if !force {
         let (before, after) = (cluster.required_map()?, cluster.edit(&edits, true)?);
-        edit::check_removal(&before, &after, &cluster.running())
+        edit::check_removal(&before, &after, &running)
             .map_err(|risk| format!("{risk}, or pass --force"))?;
     }
     let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
@@ -265,28 +267,32 @@ pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Stri
 /// Runs `admin moves wait`. A leader may stay away from its preferred node for good, for example after
 /// `transfer-leader`, so the wait for leaders is limited.
 fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
-    let (mut placed_at, mut are_led) = (None, false);
+    let (mut placed_at, mut blocked_at, mut are_led) = (None, None, false);
     cluster.wait(0, |cluster, map| {
         let missing = cluster.missing_holders(map);
-        // The refill of an eventual replica cannot finish while another replica is missing.
-        let is_rebuilding = missing.is_empty() && !cluster.rebuilding().is_empty();
-        placed_at = (is_placed(map) && !is_rebuilding).then(|| placed_at.unwrap_or_else(Instant::now));
-        let is_overdue = placed_at.is_some_and(|at| at.elapsed() > SETTLE_TIMEOUT);
-        if !missing.is_empty() && is_overdue {
+        let is_moving = map.placement.iter().any(|(_, one)| one.moving.is_some());
+        if has_lasted(&mut blocked_at, !missing.is_empty() && !is_moving) {
             return Err(format!(
                 "the replicas on {} are unavailable: restart, replace or decommission each such node",
                 numbered("node", missing)
             ));
         }
+        let is_complete = missing.is_empty() && cluster.rebuilding().is_empty() && is_placed(map);
         let mut partitions = map.placement.iter();
         are_led = partitions
             .all(|(id, one)| cluster.leader(id.0) == one.replicas.first().map(|node| node.0));
-        Ok(is_overdue || placed_at.is_some() && missing.is_empty() && are_led)
+        Ok(has_lasted(&mut placed_at, is_complete) || is_complete && are_led)
     })?;
     show(match are_led {
         true => "all replicas and leaders are in place",
         false => "all replicas are in place, but some leaders are not: see `admin status`",
     })
+}
+
+/// Records in `since` when a condition became true. Returns whether that was [`SETTLE_TIMEOUT`] ago.
+fn has_lasted(since: &mut Option<Instant>, is_true: bool) -> bool {
+    *since = is_true.then(|| since.unwrap_or_else(Instant::now));
+    since.is_some_and(|at| at.elapsed() > SETTLE_TIMEOUT)
 }
 
 /// Returns whether no node is joining or leaving, and no move remains.
