@@ -11,6 +11,7 @@ use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use std::net::{TcpListener, TcpStream};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -163,23 +164,27 @@ fn apply_stores_the_policies_that_protect_tables_from_a_new_default() {
     }
 }
 
+/// Starts a request on node 1 that lasts until the result is dropped. Meanwhile, a change of the tables
+/// stays in its first phase.
+fn stall_a_request(cluster: &Cluster) -> (Client, TcpStream) {
+    let target = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (mut client, port) = (cluster.connect(1), target.local_addr().unwrap().port());
+    assert_eq!(client.call("SET key 1"), "OK");
+    client.send(&["MIGRATE", "127.0.0.1", &port.to_string(), "key", "0", "600000"]);
+    (client, target.accept().unwrap().0)
+}
+
 #[test]
 fn interrupted_drop_of_a_cache_leaves_no_eviction_policy() {
     let cache = "tables: [{ index: 2, replicas: 1, durability: none, eviction: allkeys-lru, memory: 2MiB }]\n";
     let cluster = Cluster::start_with(cache);
-    // The unfinished request keeps the change in its first phase.
-    let target = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (mut busy, port) = (cluster.connect(1), target.local_addr().unwrap().port());
-    assert_eq!(busy.call("SET key 1"), "OK");
-    busy.send(&["MIGRATE", "127.0.0.1", &port.to_string(), "key", "0", "600000"]);
-    let silent = target.accept().unwrap();
-
+    let stalled = stall_a_request(&cluster);
     let file = cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
     let args = ["admin", "--config", file.to_str().unwrap(), "apply", "--drop", "2"];
     let mut tool = Process::start_with_output(&args, Stdio::null());
     cluster.wait_log(1, &["delays the change of the tables", "CLIENT KILL ID"]);
     tool.kill();
-    drop(silent);
+    drop(stalled);
     eventually("the change has ended", TIMEOUT, || {
         map(&cluster, 1)["table_change"].is_null().then_some(())
     });
@@ -312,6 +317,22 @@ fn script_loses_no_write_if_its_table_closes_while_it_runs() {
     let values = eventually("the table is open", TIMEOUT, || client.mget(&acknowledged).ok());
     let lost = acknowledged.iter().zip(values).filter(|(_, value)| value.is_none());
     assert_eq!(lost.map(|(key, _)| key).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn transaction_that_swaps_a_closed_table_has_no_effect() {
+    let cluster = Cluster::start();
+    let (mut client, _stalled) = (on_table(&cluster, 1, 4), stall_a_request(&cluster));
+    assert_eq!(client.call("SET staged 1"), "OK");
+    begin_unchecked_change(&cluster);
+    eventually("the table is closed", TIMEOUT, || {
+        on_table(&cluster, 1, 1).call("GET key").starts_with("-TRYAGAIN").then_some(())
+    });
+    for swap in ["SWAPDB 4 1", "SWAPDB 1 4"] {
+        let replies = client.pipeline(&["MULTI", swap, "FLUSHDB", "EXEC"].map(String::from));
+        assert!(replies[3].starts_with("-TRYAGAIN"), "{replies:?}");
+    }
+    assert_eq!(client.call("EXISTS staged"), "1");
 }
 
 #[test]

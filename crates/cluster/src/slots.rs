@@ -264,9 +264,12 @@ impl SlotMap {
         firsts.into_iter().flat_map(ids).collect()
     }
 
-    /// Returns whether two tables have the same storage class, and therefore the same partitions.
+    /// Returns whether two tables have the same storage class, and therefore the same partitions. Closing
+    /// a table does not change the result.
     pub fn share_partitions(&self, one: TableIndex, other: TableIndex) -> bool {
-        self.first(one) == self.first(other)
+        let first_stored =
+            |table: TableIndex| self.tables.first_stored[table.index()].load(Relaxed);
+        first_stored(one) == first_stored(other)
     }
 }
 

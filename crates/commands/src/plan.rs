@@ -144,7 +144,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                             "ERR cannot swap tables {one} and {other}: they have different storage classes"
                         ).into());
                     }
-                    Some((one, _)) => place.slot_map.partitions_of(one),
+                    // If either table is closed, the request must be addressed to it.
+                    Some((one, other)) => match place.slot_map.partitions_of(other) {
+                        closed if closed.first().is_closed() => closed,
+                        _ => place.slot_map.partitions_of(one),
+                    },
                     // The table numbers are invalid. The partitions report the error.
                     None => place.partitions(),
                 },

@@ -27,7 +27,7 @@ pub async fn run(context: &Context) -> Checked {
         while client.proceed().await? {
             let key = format!("key{}", tick());
             // The second key of a script may be in another partition, which needs a round of locks.
-            let write = match is_durable && client.rng.bool() {
+            let write = match is_durable && client.rng.one_in(2) {
                 true => Request::of(["EVAL", SCRIPT, "2", &key, "other"]),
                 false => Request::new(format!("SET {key} 1")),
             };
