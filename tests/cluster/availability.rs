@@ -1,6 +1,7 @@
 //! Health checks, backups and `WAIT` in a cluster whose tables have different replica counts.
 
 use crate::harness::{Cluster, TIMEOUT, eventually, http};
+use crate::membership::wait_healthy;
 use crate::operations::{admin, admin_ok, rows};
 
 /// Table 1 has partitions 12-23, table 2 has 24-59 (three replicas) and table 3 has 60-71.
@@ -37,6 +38,8 @@ fn node_is_ready_while_it_reaches_a_quorum() {
 #[test]
 fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
     let mut cluster = Cluster::start_with(TABLES);
+    // A new eventual replica counts as catching up until all others have repaired it once.
+    wait_healthy(&cluster);
     let mut client = cluster.connect(1);
     for table in 0..=4 {
         assert_eq!(client.call(&format!("SELECT {table}")), "OK");
