@@ -33,7 +33,6 @@ use quorate_base::schema::{Schema, VirtualPartition};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_config::Config;
 use quorate_partition::snapshots::ToSnapshotStore;
@@ -67,8 +66,6 @@ pub struct Router {
     remotes: Arc<ArcSwap<Remotes>>,
     /// The virtual partitions of eventual tables.
     shared: Arc<ArcSwap<BTreeMap<PartitionId, SharedPartition>>>,
-    /// The partitions of each table, which all actors of the node share.
-    slot_map: SlotMap,
     /// This worker's Coordinator.
     pub coordinator: CoordinatorAddress,
     /// This worker's lock manager.
@@ -172,7 +169,7 @@ impl Router {
     /// Creates the first worker's router, without other nodes. `config` results from `map`.
     pub fn new(
         node: NodeId,
-        (topology, slot_map): (Arc<Topology>, SlotMap),
+        topology: Arc<Topology>,
         (map, config): (Arc<ClusterMap>, Arc<Config>),
         LocalActors { buckets, workers, users, map_store, disk, sentinel, console }: LocalActors,
     ) -> Arc<Router> {
@@ -184,7 +181,6 @@ impl Router {
             node,
             topology,
             shared,
-            slot_map,
             worker: 0,
             placed: ids.map(|id| bucket_index(&config, id, buckets.len()) as u16).collect(),
             map: Arc::new(ArcSwap::from_pointee((map, config))),
@@ -236,7 +232,6 @@ impl Router {
         }
         self.map.store(Arc::new((map.clone(), config.clone())));
         self.topology.set_placement(placement.clone());
-        self.slot_map.assign(&map.schema, map.closed_tables());
         let message = SetMap { map: map.clone(), placement, config };
         // The first Coordinator connects to new nodes, which the other actors must know by then.
         self.buckets.iter().for_each(|bucket| bucket.do_send(message.clone()));

@@ -11,6 +11,7 @@
 use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
 use futures::future::select_all;
 use quorate_base::ids::PartitionId;
+use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::latency::SlowArgs;
 use quorate_commands::reply::Reply;
@@ -97,6 +98,8 @@ pub struct RunLong {
     pub left: Duration,
     /// The size limits of the compact collection encodings.
     pub thresholds: Thresholds,
+    /// The routes at the start of the run, which stay the same until its end.
+    pub slot_map: SlotMap,
     /// The channel for the run's events. Closing it cancels the run.
     pub events: mpsc::UnboundedSender<RunnerEvent>,
 }
@@ -168,7 +171,7 @@ impl Handler<ReservedRun> for Runner {
     type Result = ();
 
     fn handle(&mut self, ReservedRun(run, _permit): ReservedRun, _: &mut SyncContext<Self>) {
-        let RunLong { mut job, left, thresholds, events } = run;
+        let RunLong { mut job, left, thresholds, slot_map, events } = run;
         let Some(op) = job.next_call() else { return };
         let Some(call) = ScriptCall::read(&op) else { return };
         let keys = call.keys.to_string();
@@ -182,6 +185,7 @@ impl Handler<ReservedRun> for Runner {
         });
         self.running.send_replace(Some(running.clone()));
         self.evaluator.set_thresholds(thresholds);
+        self.evaluator.set_slot_map(slot_map);
         let place = job.next_index();
         let waited = Cell::new(Duration::ZERO);
         let mut context = RunnerContext {

@@ -194,6 +194,7 @@ impl WorkerState {
 
     /// Adapts this thread to a new cluster map.
     pub fn set_map(&self, map: &ClusterMap) {
+        self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));
         for table in map.closed_tables().iter() {
             self.closed_at.borrow_mut()[table.index()] = map.revision;

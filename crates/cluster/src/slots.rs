@@ -153,16 +153,19 @@ impl SlotRanges {
 
 /// The map from each table's slots to partitions.
 ///
-/// All clones share their state, so one [`SlotMap::assign`] updates all actors of a node. A table is
-/// [closed](PartitionId::is_closed) before it moves to other partitions, so no request sees both.
-/// A table can close between any two lookups, however. Code that routes a key twice must reject a
-/// closed result.
+/// Clones share their state, so one [`SlotMap::assign`] updates all actors of a worker thread. Each
+/// thread has its own [copy](SlotMap::detach), which only that thread assigns. The routes therefore
+/// change between two messages, and never while an actor handles one.
+///
+/// A table is [closed](PartitionId::is_closed) before it moves to other partitions, so no request sees
+/// both. Code that routes a key again in a later message must reject a closed result.
 #[derive(Clone, Debug)]
 pub struct SlotMap {
     slot_ranges: SlotRanges,
     tables: Arc<TableRoutes>,
 }
 
+/// The fields are atomic only so that a core can be built on one thread and run on another.
 #[derive(Debug, Default)]
 struct TableRoutes {
     /// For each table, the first partition id that requests use: that of its storage class, or a
@@ -189,6 +192,18 @@ impl SlotMap {
             tables.stored.fetch_max(first + count, Relaxed);
         }
         SlotMap { slot_ranges, tables: Arc::new(tables) }
+    }
+
+    /// Returns a map with the same routes, which changes independently of this one.
+    pub fn detach(&self) -> SlotMap {
+        let TableRoutes { first, first_stored, eventual_replicas, stored } = &*self.tables;
+        let tables = TableRoutes {
+            first: first.each_ref().map(|id| id.load(Relaxed).into()),
+            first_stored: first_stored.each_ref().map(|id| id.load(Relaxed).into()),
+            eventual_replicas: eventual_replicas.each_ref().map(|count| count.load(Relaxed).into()),
+            stored: stored.load(Relaxed).into(),
+        };
+        SlotMap { slot_ranges: self.slot_ranges, tables: Arc::new(tables) }
     }
 
     /// Routes all tables as `schema` defines them, except the `closed` ones.

@@ -30,8 +30,8 @@ impl Evaluator {
         bucket.prefetch(batch.heads());
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
-            // Only a transaction reports writes to other tables, which `WAIT` has to count. Another
-            // thread may have closed the table during the run.
+            // Only a transaction reports writes to other tables, which `WAIT` has to count. The
+            // table may have closed since the call was routed.
             let can_commit = |one: OpHead| one.table == op.head.table && !one.partition.is_closed();
             match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {
                 Ok(()) if self.workspace.effects().heads().all(can_commit) => {}

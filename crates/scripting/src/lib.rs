@@ -170,6 +170,11 @@ impl Evaluator {
         Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
     }
 
+    /// Replaces the routes for later runs.
+    pub fn set_slot_map(&mut self, slot_map: SlotMap) {
+        self.slot_map = slot_map;
+    }
+
     /// Sets the size thresholds up to which collections use their compact encoding.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.workspace.set_thresholds(thresholds);

@@ -68,6 +68,8 @@ struct StartupContext {
     layout: ThreadLayout,
     env: NodeEnv,
     setup: WorkerSetup,
+    /// The slot map of each worker thread.
+    slot_maps: Vec<SlotMap>,
     /// The random id that this node proposes if the cluster has none.
     candidate_id: ClusterId,
 }
@@ -158,7 +160,9 @@ pub async fn start(
         credentials: credentials.clone(),
         shutdown: setup.shutdown.clone(),
     };
-    let plan = StartupContext { setup, candidate_id, file, config, own, id, layout, env };
+    let slot_maps = layout.workers.iter().map(|_| setup.slot_map.detach()).collect();
+    let plan =
+        StartupContext { setup, slot_maps, candidate_id, file, config, own, id, layout, env };
 
     let topology = Arc::new(Topology::with_capacity(
         map.schema.ids_max().max(map.placement.len()),
@@ -187,8 +191,7 @@ pub async fn start(
         sentinel: sentinel.map(Actor::start),
         console: console.clone().into(),
     };
-    let router =
-        Router::new(id, (topology, plan.setup.slot_map.clone()), (map, plan.config.clone()), local);
+    let router = Router::new(id, topology, (map, plan.config.clone()), local);
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(RejectedConnections::default());
@@ -438,7 +441,7 @@ impl StartupContext {
         let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
         let mut core =
             core::Bucket::new(id, incarnation, topology.clone(), &[], hasher, first_ticket, wait);
-        core.set_slot_map(self.setup.slot_map.clone());
+        core.set_slot_map(self.slot_maps[number].clone());
         bucket::configure_core(&mut core, id, &persisted.map, config);
         core.set_writers(persisted.directory().map(Directory::writers).unwrap_or_default());
         for partition in in_memory.keys().copied().filter(is_here) {
@@ -551,7 +554,7 @@ impl StartupContext {
         let mut transactions =
             Transactions::new(self.id, incarnation, topology.view(), hasher, wait)
                 .on_worker(worker as u8);
-        transactions.set_slot_map(self.setup.slot_map.clone());
+        transactions.set_slot_map(self.slot_maps[worker].clone());
         coordinator::set_durability_levels(&mut transactions, &self.config);
         Worker {
             coordinator: thread
@@ -562,11 +565,11 @@ impl StartupContext {
 
     fn start_buckets(&self, cores: Vec<core::Bucket<Redis>>) -> Vec<Addr<Bucket>> {
         let env = self.env;
-        let start = |(thread, core): (&Thread, _)| {
-            let setup = self.setup.clone();
+        let start = |((thread, core), slot_map): ((&Thread, _), &SlotMap)| {
+            let setup = WorkerSetup { slot_map: slot_map.clone(), ..self.setup.clone() };
             thread.start(move || Bucket::new(core, env.clock, setup, env.failpoint))
         };
-        self.layout.workers.iter().zip(cores).map(start).collect()
+        self.layout.workers.iter().zip(cores).zip(&self.slot_maps).map(start).collect()
     }
 
     /// Starts the actors that write to the disk.

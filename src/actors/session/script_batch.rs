@@ -330,7 +330,8 @@ impl BatchDriver<'_> {
         let (events, mut receiver) = mpsc::unbounded_channel();
         let left = script_time.saturating_sub(self.spent.1);
         let thresholds = worker.node.stats().settings.collections();
-        runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, events });
+        let (job, slot_map) = (Box::new(self.job.clone()), worker.setup.slot_map.detach());
+        runner.run(RunLong { job, left, thresholds, slot_map, events });
         let (since, mut is_busy) = (Instant::now(), false);
         let mut checks = interval(CHECK_INTERVAL);
         loop {

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 /// The configuration and shared handles that each worker thread starts with.
 #[derive(Clone, Debug)]
 pub struct WorkerSetup {
-    /// The mapping from each table's slots to partitions.
+    /// The mapping from each table's slots to partitions. Each worker thread has its own copy.
     pub slot_map: SlotMap,
     /// The hash function for keys.
     pub hasher: KeyHasher,
