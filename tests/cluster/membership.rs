@@ -711,16 +711,16 @@ fn leaders_stay_in_place_until_a_backup_ends() {
 }
 
 #[test]
-fn dead_node_with_sole_replicas_is_decommissioned_only_with_force() {
+fn dead_node_with_sole_replicas_is_decommissioned_only_if_the_loss_is_accepted() {
     let mut cluster = Cluster::start_with(MIXED_TABLES);
     (0..=4).for_each(|table| fill(&mut on_table(&cluster, 1, table)));
     join(&mut cluster, 1, MIXED_TABLES);
     wait_balanced(&cluster, &[1, 2, 3, 4], 36 + 72);
     cluster.kill(1);
     (2..=4).for_each(|id| _ = cluster.wait_log(id, &["lost node 1"]));
-    let (code, _, error) = admin(&cluster, &["decommission", "1"]);
-    assert!(code == Some(1) && error.contains("pass --force to discard"), "{error}");
-    admin_ok(&cluster, &["decommission", "1", "--force"]);
+    let (code, _, error) = admin(&cluster, &["decommission", "1", "--force"]);
+    assert!(code == Some(1) && error.contains("with --accept-loss to discard"), "{error}");
+    admin_ok(&cluster, &["decommission", "1", "--accept-loss"]);
     wait_balanced(&cluster, &[2, 3, 4], 36 + 72);
     for table in [1, 3] {
         let mut client = on_table(&cluster, 2, table);

@@ -114,18 +114,7 @@ enum AdminCommand {
     /// Make the cluster's nodes, zones and tables match a configuration file
     Apply(apply::ApplyOptions),
     /// Move everything off nodes, and remove them from the cluster
-    Decommission {
-        /// IDs of the nodes; they may be dead
-        #[arg(required = true)]
-        nodes: Vec<u16>,
-        /// Return once the cluster has accepted the request
-        #[arg(long)]
-        no_wait: bool,
-        /// Proceed even if a zone would gain a quorum or a needed node is down, and discard the keys
-        /// that only an unreachable node holds
-        #[arg(long)]
-        force: bool,
-    },
+    Decommission(membership::DecommissionOptions),
     /// Move leaders and clients off a node, before maintenance
     Drain {
         /// ID of the node
@@ -282,9 +271,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
             let config = Config::load(admin.file()).map_err(|error| error.to_string())?;
             apply::run(cluster, &config, options)
         }
-        AdminCommand::Decommission { nodes, no_wait, force } => {
-            membership::decommission(cluster, nodes, !no_wait, *force)
-        }
+        AdminCommand::Decommission(options) => membership::decommission(cluster, options),
         AdminCommand::Drain { node, force } => membership::drain(cluster, *node, *force),
         AdminCommand::Undrain { node } => membership::undrain(&cluster, *node),
         AdminCommand::Moves { command } => membership::moves(cluster, command),

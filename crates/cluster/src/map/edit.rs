@@ -497,7 +497,7 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
         {
             return Err(format!(
                 "only node {node} holds partition {partition}, and it is unreachable: restart it, \
-                 or pass --force to discard the keys that no other node has"
+                 or decommission it with --accept-loss to discard the keys that no other node has"
             ));
         }
         if current.iter().any(|node| is_leaving(&node)) && !has_quorum(current, reachable) {

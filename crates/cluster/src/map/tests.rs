@@ -631,7 +631,7 @@ fn replicas_of_an_eventual_table_never_share_a_node() {
         MapEdit::Decommission(NodeId(2)),
         MapEdit::Abandon(NodeId(1)),
     ];
-    assert!(model.edit(&edits[..2]).unwrap_err().contains("--force"));
+    assert!(model.edit(&edits[..2]).unwrap_err().contains("--accept-loss"));
     model.edit(&edits).unwrap();
     model.settle_with(check);
     assert_eq!(model.map.members.len(), 7);

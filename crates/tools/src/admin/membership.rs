@@ -5,7 +5,7 @@
 
 use super::{Cluster, Node, call, show, unexpected_reply};
 use crate::client::link::Link;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanDuration};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::size::Size;
@@ -31,6 +31,23 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of replicas per node below which a placement counts as coarse. One replica more or
 /// less then changes a node's share by more than a quarter.
 const REPLICAS_PER_NODE_MIN: usize = 4;
+
+/// The arguments of `admin decommission`.
+#[derive(Debug, Args)]
+pub(super) struct DecommissionOptions {
+    /// IDs of the nodes; they may be dead
+    #[arg(required = true)]
+    nodes: Vec<u16>,
+    /// Return once the cluster has accepted the request
+    #[arg(long)]
+    no_wait: bool,
+    /// Proceed even if a zone would gain a quorum, or a node that must take replicas is down
+    #[arg(long)]
+    force: bool,
+    /// Discard the keys that only an unreachable node holds
+    #[arg(long)]
+    accept_loss: bool,
+}
 
 /// The subcommands of `admin moves`.
 #[derive(Debug, Subcommand)]
@@ -175,21 +192,20 @@ impl Cluster {
 /// Runs `admin decommission`.
 pub(super) fn decommission(
     mut cluster: Cluster,
-    nodes: &[u16],
-    waits: bool,
-    force: bool,
+    options: &DecommissionOptions,
 ) -> Result<(), String> {
+    let &DecommissionOptions { ref nodes, no_wait, force, accept_loss } = options;
     let mut edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
     let running = cluster.running();
     let down = nodes.iter().map(|node| NodeId(*node)).filter(|node| !running.contains(node));
-    edits.extend(down.filter(|_| force).map(MapEdit::Abandon));
+    edits.extend(down.filter(|_| accept_loss).map(MapEdit::Abandon));
     if !force {
         let (before, after) = (cluster.required_map()?, cluster.edit(&edits, true)?);
         edit::check_removal(&before, &after, &running)
             .map_err(|risk| format!("{risk}, or pass --force"))?;
     }
     let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
-    if !waits {
+    if no_wait {
         return show(&format!("decommissioning {named}: `admin status` shows the progress"));
     }
     cluster.wait(map.revision, |_, map| {
