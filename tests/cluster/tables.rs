@@ -320,7 +320,7 @@ fn script_loses_no_write_if_its_table_closes_while_it_runs() {
 }
 
 #[test]
-fn transaction_that_swaps_a_closed_table_has_no_effect() {
+fn commands_on_several_tables_have_no_effect_while_one_is_closed() {
     let cluster = Cluster::start();
     let (mut client, _stalled) = (on_table(&cluster, 1, 4), stall_a_request(&cluster));
     assert_eq!(client.call("SET staged 1"), "OK");
@@ -328,10 +328,15 @@ fn transaction_that_swaps_a_closed_table_has_no_effect() {
     eventually("the table is closed", TIMEOUT, || {
         on_table(&cluster, 1, 1).call("GET key").starts_with("-TRYAGAIN").then_some(())
     });
-    for swap in ["SWAPDB 4 1", "SWAPDB 1 4"] {
-        let replies = client.pipeline(&["MULTI", swap, "FLUSHDB", "EXEC"].map(String::from));
-        assert!(replies[3].starts_with("-TRYAGAIN"), "{replies:?}");
+    let script = "EVAL return(redis.call('FLUSHALL')) 0";
+    for command in ["SWAPDB 4 1", "SWAPDB 1 4", "FLUSHALL", script] {
+        let replies = client.pipeline(&["MULTI", command, "FLUSHDB", "EXEC"].map(String::from));
+        assert!(replies[3].starts_with("-TRYAGAIN"), "{command}: {replies:?}");
+        let reply = client.call(command);
+        assert!(reply.starts_with("-TRYAGAIN"), "{command}: {reply}");
     }
+    let reply = client.call("CLUSTER BACKUP 0123456789abcdef");
+    assert!(reply.starts_with("-TRYAGAIN"), "{reply}");
     assert_eq!(client.call("EXISTS staged"), "1");
 }
 

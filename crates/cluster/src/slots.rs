@@ -268,12 +268,16 @@ impl SlotMap {
     }
 
     /// Returns the partitions that store any table outside `skipped`, in order.
+    ///
+    /// The result includes the closed partitions if such a table is closed. Other nodes may already
+    /// write to that table's new partitions, so a request for all of them must be rejected.
     pub fn all_except(&self, skipped: TableSet) -> Vec<PartitionId> {
         let (count, mut firsts) = (self.slot_ranges.partitions, BTreeSet::new());
         for table in TableIndex::all().filter(|table| !skipped.contains(*table)) {
             let first = self.tables.first_stored[table.index()].load(Relaxed);
             let copies = 0..u16::from(self.eventual_replicas(table).max(1));
             firsts.extend(copies.map(|copy| first.saturating_add(copy * count)));
+            firsts.extend(Some(self.first(table)).filter(|id| PartitionId(*id).is_closed()));
         }
         let ids = |first: u16| (first..first.saturating_add(count)).map(PartitionId);
         firsts.into_iter().flat_map(ids).collect()
