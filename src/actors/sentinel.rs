@@ -9,7 +9,7 @@ use quorate_base::ids::NodeId;
 use quorate_cluster::availability::{
     Availability, AvailabilityEvent, AvailabilityReport, HostSet, REDIAL_MAX,
 };
-use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_commands::sentinel::{SentinelNode, SentinelView};
 use quorate_config::{Config, Node};
 use std::sync::Arc;
@@ -73,9 +73,11 @@ impl Sentinel {
         let quorum = quorum(config, map);
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView { name: config.sentinel_master.clone(), own, quorum, nodes };
+        let mut availability = Availability::new(own, quorum);
+        availability.apply(reconfigured(own, quorum, map));
         Some(Sentinel {
             own,
-            availability: Availability::new(own, quorum),
+            availability,
             view: watch::Sender::new(Arc::new(view)),
             send: None,
             buckets: Vec::new(),
@@ -153,6 +155,13 @@ fn quorum(config: &Config, map: &ClusterMap) -> usize {
     if needs_majority { map.voters().count() / 2 + 1 } else { 1 }
 }
 
+/// Returns the event that puts `map` into force on node `own`.
+fn reconfigured(own: NodeId, quorum: usize, map: &ClusterMap) -> AvailabilityEvent {
+    let is_drained = map.members.get(&own).is_some_and(|member| member.is_drained());
+    let joining = map.nodes_in(MemberState::Joining).collect();
+    AvailabilityEvent::Reconfigured { quorum, joining, is_drained }
+}
+
 fn advertised(node: &Node) -> SentinelNode {
     let (host, port) = node.advertised(node.client);
     SentinelNode {
@@ -192,11 +201,10 @@ impl Handler<SetMap> for Sentinel {
 
     fn handle(&mut self, SetMap { map, config, .. }: SetMap, ctx: &mut Context<Self>) {
         let quorum = quorum(&config, &map);
-        let is_drained = map.members.get(&self.own).is_some_and(|member| member.is_drained());
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView { quorum, nodes, ..SentinelView::clone(&self.view.borrow()) };
         self.update_view(view);
-        self.observe(AvailabilityEvent::Reconfigured { quorum, is_drained }, ctx);
+        self.observe(reconfigured(self.own, quorum, &map), ctx);
     }
 }
 

@@ -10,13 +10,15 @@
 //! node fails or returns, so a node withdraws only if it stays outranked. The node with the
 //! greatest reach never withdraws.
 //!
+//! A joining node has no replicas, so it counts neither for a quorum nor for another node's reach.
+//!
 //! Availability only directs clients. A wrong answer costs a client a retry, and never affects the
 //! data.
 
 use crate::link::{BACKOFF_MS_MAX, DIAL_MS_MAX};
 use quorate_base::ids::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The longest time until a node dials a peer that has returned.
@@ -69,6 +71,7 @@ pub struct AvailabilityReport {
 pub struct Availability {
     own: NodeId,
     quorum: usize,
+    joining: BTreeSet<NodeId>,
     is_formed: bool,
     is_stopping: bool,
     is_drained: bool,
@@ -86,7 +89,7 @@ struct LinkedPeer {
 }
 
 /// An event that can change the availability of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AvailabilityEvent {
     /// This node has begun to serve clients.
     Formed,
@@ -96,6 +99,8 @@ pub enum AvailabilityEvent {
     Reconfigured {
         /// The number of nodes that this node must reach, including itself.
         quorum: usize,
+        /// The members that are still joining.
+        joining: BTreeSet<NodeId>,
         /// Whether an operator has drained or is decommissioning this node.
         is_drained: bool,
     },
@@ -126,6 +131,7 @@ impl Availability {
         Availability {
             own,
             quorum,
+            joining: BTreeSet::new(),
             is_formed: false,
             is_stopping: false,
             is_drained: false,
@@ -142,8 +148,9 @@ impl Availability {
         match event {
             AvailabilityEvent::Formed => self.is_formed = true,
             AvailabilityEvent::Stopping => self.is_stopping = true,
-            AvailabilityEvent::Reconfigured { quorum, is_drained } => {
-                (self.quorum, self.is_drained) = (quorum, is_drained);
+            AvailabilityEvent::Reconfigured { quorum, ref joining, is_drained } => {
+                (self.quorum, self.joining, self.is_drained) =
+                    (quorum, joining.clone(), is_drained);
             }
             AvailabilityEvent::Linked(node) => _ = self.peers.insert(node, LinkedPeer::default()),
             AvailabilityEvent::Unlinked(node) => _ = self.peers.remove(&node),
@@ -198,16 +205,17 @@ impl Availability {
     }
 
     fn has_quorum(&self) -> bool {
-        1 + self.reports().count() >= self.quorum
+        usize::from(!self.joining.contains(&self.own)) + self.reports().count() >= self.quorum
     }
 
     fn reach(&self) -> usize {
         self.reports().filter(|peer| peer.serves).count()
     }
 
-    /// Returns the reports of the peers that respond.
+    /// Returns the reports of the peers that respond and have finished joining.
     fn reports(&self) -> impl Iterator<Item = AvailabilityReport> {
-        self.peers.values().filter(|peer| !peer.is_suspected).map(|peer| peer.report)
+        let members = self.peers.iter().filter(|(node, _)| !self.joining.contains(node));
+        members.filter(|(_, peer)| !peer.is_suspected).map(|(_, peer)| peer.report)
     }
 }
 
@@ -294,7 +302,7 @@ mod tests {
             (Stopping, &[two, three], &[three]),
         ];
         for (event, reports, available) in steps {
-            assert_eq!(availability.apply(*event), *reports, "{event:?}");
+            assert_eq!(availability.apply(event.clone()), *reports, "{event:?}");
             let mut found = vec![one, two, three];
             found.retain(|node| availability.report(*node).is_available);
             assert_eq!(found, *available, "{event:?}");
@@ -317,6 +325,23 @@ mod tests {
         cluster.wait();
         cluster.link(1, 3, Linked);
         assert_eq!(cluster.views(), "123,123,123");
+    }
+
+    #[test]
+    fn joining_node_counts_for_no_quorum_and_outranks_no_node() {
+        let mut cluster = Cluster::healthy(4);
+        let map = Reconfigured { quorum: 2, joining: [NodeId(4)].into(), is_drained: false };
+        (1..=4).for_each(|id| cluster.apply(id, map.clone()));
+        cluster.wait();
+        assert_eq!(cluster.views(), "1234,1234,1234,1234");
+        (1..=2).for_each(|id| cluster.link(id, 4, Unlinked));
+        cluster.wait();
+        assert_eq!(cluster.views(), "123,123,123,3");
+        (1..=2).for_each(|id| cluster.link(id, 3, Unlinked));
+        assert_eq!(
+            [1, 2, 3, 4].map(|id| cluster.node(id).is_cut_off()),
+            [false, false, true, true]
+        );
     }
 
     #[test]

@@ -299,6 +299,11 @@ impl ClusterMap {
         voters.map(|member| member.node.id)
     }
 
+    /// Returns the members in one stage of membership.
+    pub fn nodes_in(&self, state: MemberState) -> impl Iterator<Item = NodeId> {
+        self.members.values().filter(move |one| one.state == state).map(|one| one.node.id)
+    }
+
     /// Returns the number of partitions in each storage class.
     pub fn partitions_per_class(&self) -> usize {
         self.placement.len() / self.classes.len()

@@ -53,8 +53,8 @@ impl VersionRange {
         let VersionRange { active, newest } = other;
         if active < OLDEST {
             return Err(format!(
-                "uses protocol version {active}, which is older than {OLDEST}: upgrade it one \
-                 release at a time, and run `admin upgrade finalize` after each"
+                "uses protocol version {active}, which is older than {OLDEST}: stop all nodes, \
+                 and start them with this release (see the manual's page on upgrades)"
             ));
         }
         if active > self.newest {
@@ -88,7 +88,7 @@ mod tests {
         }
         for (own, other, remedy) in [
             (finalized, old, "run the cluster's release"),
-            (new, range(24, 24), "one release at a time"),
+            (new, range(24, 24), "stop all nodes"),
             (finalized, range(27, 28), "upgrade this node's cluster first"),
         ] {
             assert!(own.check(other).unwrap_err().contains(remedy));

@@ -4,7 +4,7 @@
 //! counts. The cluster finishes a change of the tables by itself, so an interruption cannot leave a new
 //! table with the eviction policy of its predecessor.
 
-use super::membership::{map_of, nodes_in, remaining_moves};
+use super::membership::{map_of, remaining_moves};
 use super::{Cluster, call, show, unexpected_reply};
 use crate::client::link::Link;
 use indicatif::HumanBytes;
@@ -170,7 +170,7 @@ fn change_tables(cluster: &mut Cluster, change: &[MapEdit]) -> Result<(), String
 /// Returns the last lines of the output. `map` results from the edits, if there were any.
 fn conclusion(map: Option<ClusterMap>, is_dry_run: bool) -> Vec<String> {
     let joining: Vec<u16> =
-        map.iter().flat_map(|map| nodes_in(map, MemberState::Joining)).collect();
+        map.iter().flat_map(|map| map.nodes_in(MemberState::Joining)).map(|node| node.0).collect();
     let moves = map.and_then(|mut map| {
         for member in map.members.values_mut().filter(|one| one.state == MemberState::Joining) {
             member.state = MemberState::Active;

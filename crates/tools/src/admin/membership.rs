@@ -319,10 +319,6 @@ fn is_placed(map: &ClusterMap) -> bool {
         && planner::is_complete(map)
 }
 
-pub(super) fn nodes_in(map: &ClusterMap, state: MemberState) -> impl Iterator<Item = u16> {
-    map.members.values().filter(move |member| member.state == state).map(|member| member.node.id.0)
-}
-
 /// Returns the lines of `admin status` about nodes that are not simply active, and about moves.
 pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
     let mut lines = Vec::new();
@@ -331,7 +327,7 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
         (MemberState::Drained, "Drained"),
         (MemberState::Leaving, "Decommissioning"),
     ] {
-        let nodes: Vec<u16> = nodes_in(map, state).collect();
+        let nodes: Vec<u16> = map.nodes_in(state).map(|node| node.0).collect();
         lines.extend((!nodes.is_empty()).then(|| format!("{label}: {}.", numbered("node", nodes))));
     }
     let dead: Vec<u16> =
@@ -353,10 +349,11 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
             numbered("node", stuck)
         ));
     }
-    let crowded = edit::zone_with_quorum(&planned);
-    lines.extend(
-        crowded.map(|zone| format!("Zone {zone} holds a quorum: add nodes in other zones.")),
-    );
+    if let Some(zone) = edit::zone_with_quorum(&planned) {
+        lines.push(format!("Zone {zone} holds a quorum: add nodes in other zones."));
+    } else if let Some(zone) = edit::zone_with_quorum(map) {
+        lines.push(format!("Zone {zone} holds a quorum until the moves have finished."));
+    }
     if map.moves.is_paused {
         lines.push("Moves are paused until `admin moves resume`.".into());
     }
