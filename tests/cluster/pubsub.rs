@@ -253,6 +253,23 @@ fn keyspace_events_reach_subscribers_on_other_nodes() {
     });
 }
 
+#[test]
+fn write_to_an_eventual_table_emits_one_event() {
+    let cluster =
+        Cluster::start_with("tables: [{ index: 2, mode: eventual, replicas: 3, write: 3 }]\n");
+    let mut client = cluster.connect(1);
+    assert_eq!(client.call("CONFIG SET notify-keyspace-events EA"), "OK");
+    let mut listener = subscriber(&cluster, 2, "PSUBSCRIBE __keyevent@2__:*");
+    assert_eq!(client.call("SELECT 2"), "OK");
+    // The second `SET` overwrites a tombstone.
+    for (line, event) in [("SET key 1", "set"), ("DEL key", "del"), ("SET key 2", "set")] {
+        client.call(line);
+        let received = next(&mut listener);
+        assert!(received.ends_with(&format!(":{event}\" \"key\"]")), "{line}: {received}");
+    }
+    assert_eq!(listener.next(SHORT_DELAY), None);
+}
+
 /// A client caches each value that it reads until the key is invalidated. When a read returns, no
 /// cached value may be older than a write that was acknowledged before the read began.
 #[test]

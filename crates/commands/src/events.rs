@@ -232,7 +232,8 @@ fn record_events(
     keys: &[KeyBefore<'_>],
 ) {
     let (now, hasher) = (call.now, call.tables.hasher());
-    if spec.doc.syntax.is_empty() && default_event == CHANGED {
+    let is_replication = matches!(op.head.code, codes::MERGE | codes::COLLECT);
+    if is_replication || spec.doc.syntax.is_empty() && default_event == CHANGED {
         // Replication between eventual replicas emits no named event, because the replica that
         // served the client has already emitted it.
         let touched = keys

@@ -271,6 +271,12 @@ impl KeyEventLog {
         );
     }
 
+    /// Turns the current operation's `expired` events into unnamed changes, as an eventual table needs.
+    pub fn unname_expiries(&mut self) {
+        let own = self.events.iter_mut().skip(self.begun);
+        own.filter(|one| one.event == EXPIRED).for_each(|one| one.event = CHANGED);
+    }
+
     /// Records a change when a client reads a key that has expired but has not been removed yet, so
     /// that client-side caches are invalidated.
     pub(crate) fn see_expired(&mut self, table: TableIndex, key: &[u8]) {
