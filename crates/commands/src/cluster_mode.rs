@@ -21,6 +21,9 @@ use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
 use quorate_cluster::topology::Topology;
 use std::collections::BTreeSet;
 
+/// The multiplier of the 32-bit Fowler-Noll-Vo hash.
+const FNV_PRIME: u32 = 0x0100_0193;
+
 /// Returns the slot of a data command or script call whose keys are all in one slot. Any node
 /// serves other commands, because they have no single leader.
 pub fn redirectable_slot(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Option<Slot> {
@@ -63,14 +66,14 @@ pub fn beyond_cut(replicas: &[NodeId], reaches: impl Fn(NodeId) -> bool) -> Opti
 /// The slot ranges that one node covers in `DBSIZE`, `KEYS` and `SCAN`.
 ///
 /// A range belongs to the first of its replicas, in placement order, that is a master. In a settled
-/// cluster that is its leader. Unlike leadership, the shares change only when the set of masters
-/// does, so a leader change cannot move a range out from under a scan.
+/// cluster that is its leader. Unlike leadership, the shares change only with the placement or
+/// the set of masters, so a leader change cannot move a range out from under a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeShare {
     /// Whether the node covers each slot range.
     covers: Vec<bool>,
-    /// A digest of the set of masters, which `SCAN` stores in its cursor. It is at least 1, and
-    /// less than the number of slots in a range.
+    /// A digest of the placement and the set of masters, which `SCAN` stores in its cursor. It is at
+    /// least 1, and less than the number of slots in a range.
     pub(super) digest: u16,
 }
 
@@ -87,8 +90,10 @@ impl NodeShare {
         let nodes: BTreeSet<NodeId> = ids().flat_map(replicas).collect();
         let weights = (1..).zip(nodes).filter(|(_, one)| masters.contains(one));
         let sum: u16 = weights.map(|(weight, _): (u16, _)| weight).sum();
+        let mix = |hash: u32, one: NodeId| (hash ^ u32::from(one.0)).wrapping_mul(FNV_PRIME);
+        let placed = (ids().flat_map(replicas).fold(0, mix) >> 17) as u16;
         let values = (SLOTS / ranges.partitions() - 1).max(1);
-        NodeShare { covers: covers.collect(), digest: 1 + sum % values }
+        NodeShare { covers: covers.collect(), digest: 1 + (placed + sum) % values }
     }
 
     /// Returns whether the node covers the slot range with this index.
@@ -130,7 +135,11 @@ pub(super) mod tests {
 
     /// Returns a node's share in a cluster of three nodes and six partitions with these leaders.
     pub(crate) fn share(node: u16, leaders: [u16; 6]) -> NodeShare {
-        let placement = Placement::parse("1,2,3 1,3,2 2,3,1 2,1,3 3,1,2 3,2,1").unwrap();
+        share_under("1,2,3 1,3,2 2,3,1 2,1,3 3,1,2 3,2,1", node, leaders)
+    }
+
+    fn share_under(placement: &str, node: u16, leaders: [u16; 6]) -> NodeShare {
+        let placement = Placement::parse(placement).unwrap();
         let topology = Topology::new(Arc::new(placement));
         for (id, leader) in (0..).zip(leaders) {
             topology.learn(PartitionId(id), NodeId(leader), Term(1));
@@ -147,6 +156,15 @@ pub(super) mod tests {
                     (1..=3).filter(|node| share(*node, leaders).covers(range)).collect();
                 assert!(matches!(covering[..], [node] if leaders.contains(&node)), "{leaders:?}");
             }
+        }
+    }
+
+    #[test]
+    fn digest_changes_when_a_range_passes_to_another_master() {
+        let leaders = [1, 1, 2, 2, 3, 3];
+        for moved in ["2,1,3 1,3,2 2,3,1 2,1,3 3,1,2 3,2,1", "1,2,3 1,3,2 2,3,1 2,1,3 3,1,2 2,3,1"]
+        {
+            assert_ne!(share_under(moved, 3, leaders).digest, share(3, leaders).digest);
         }
     }
 
