@@ -321,7 +321,9 @@ impl Session {
                 Box::pin(self.admit()).await;
             }
         }
-        self.finish().await
+        self.finish().await?;
+        Box::pin(self.linger()).await;
+        Ok(())
     }
 
     /// Reads from the socket. Returns false if the client has disconnected or the Session must

@@ -375,6 +375,21 @@ fn drain_answers_a_paused_client_when_the_pause_ends() {
 }
 
 #[test]
+fn drain_delivers_the_replies_of_a_client_that_keeps_sending() {
+    let cluster = Cluster::start();
+    let (mut slow, mut idle) = (cluster.connect(1), cluster.connect(1));
+    assert_eq!(idle.call("SETRANGE large 1000000 x"), "1000001");
+    slow.send(&["GET", "large"]);
+    slow.send(&["INCR", "n"]);
+    eventually("both commands have run", TIMEOUT, || (idle.call("GET n") == "1").then_some(()));
+    admin_ok(&cluster, &["drain", "1"]);
+    eventually("the idle client is disconnected", TIMEOUT, || idle.query(&["PING"]).err());
+    slow.send(&["PING"]);
+    assert!(slow.next(TIMEOUT).unwrap().ends_with('x'));
+    assert_eq!(slow.next(TIMEOUT).unwrap(), "1");
+}
+
+#[test]
 fn moves_can_be_paused_cancelled_and_resumed_under_heavy_writes() {
     let mut cluster = Cluster::start();
     let mut client = cluster.connect(1);

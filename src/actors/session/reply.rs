@@ -1,11 +1,13 @@
 //! The last step of a command: writing its reply, with backpressure for slow readers.
 
 use super::{Session, killed};
+use quorate_sys::process::send_queue_bytes;
 use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::io::AsyncReadExt;
+use tokio::time::{Instant, timeout};
 
 /// A client that has read none of its pending replies for this long counts as not reading. Its
 /// further requests are then executed despite the backlog, to avoid a deadlock.
@@ -14,6 +16,11 @@ const STALL: Duration = Duration::from_millis(50);
 /// How long a client has to read enough replies after its output has reached
 /// `limits.output_buffer`. It is disconnected otherwise.
 const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a closing Session waits for its client to acknowledge the last replies, and the interval
+/// at which it checks.
+const LINGER_MAX: Duration = Duration::from_secs(5);
+const LINGER_POLL: Duration = Duration::from_millis(10);
 
 impl Session {
     /// Writes the reply of a command that ran alone, and frees its buffers.
@@ -108,6 +115,25 @@ impl Session {
         let drained = self.drain_to(0, false).await;
         self.entry.set_parked(false);
         drained
+    }
+
+    /// Waits until the client's host has acknowledged all replies, for at most [`LINGER_MAX`], and
+    /// discards further requests. Closing a socket with unread input would reset the connection, and
+    /// destroy the replies in its send queue.
+    pub(super) async fn linger(&mut self) {
+        let (socket, until) = (self.state.client.usage.descriptor, Instant::now() + LINGER_MAX);
+        self.entry.set_parked(true);
+        while send_queue_bytes(socket) > Some(0)
+            && Instant::now() < until
+            && !self.entry.signal.is_killed()
+        {
+            self.input.clear();
+            if let Ok(Ok(0) | Err(_)) =
+                timeout(LINGER_POLL, self.stream.read_buf(&mut self.input)).await
+            {
+                return;
+            }
+        }
     }
 
     /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client
