@@ -164,6 +164,11 @@ impl Member {
         }
     }
 
+    /// Returns the node's capacity in bytes, which is unlimited if it is unknown.
+    pub fn bytes_max(&self) -> u64 {
+        if self.capacity == 0 { u64::MAX } else { self.capacity }
+    }
+
     /// Returns whether the node should keep and receive replicas.
     pub fn may_hold(&self) -> bool {
         matches!(self.state, MemberState::Active | MemberState::Drained) && !self.is_dead

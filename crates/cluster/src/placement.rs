@@ -40,6 +40,9 @@ pub struct Assignment {
     /// The size of one replica in bytes, as of the last measurement.
     #[serde(default)]
     pub bytes: u64,
+    /// The part of `bytes` that eviction can free.
+    #[serde(default)]
+    pub evictable: u64,
     /// The operations per second at the leader, as of the last measurement.
     #[serde(default)]
     pub load: u64,
@@ -84,6 +87,11 @@ pub enum MoveResult {
 }
 
 impl Assignment {
+    /// Returns the bytes of one replica that eviction cannot free.
+    pub fn pinned(&self) -> u64 {
+        self.bytes.saturating_sub(self.evictable)
+    }
+
     /// Returns the node that is receiving a replica, if any.
     pub fn incoming(&self) -> Option<NodeId> {
         self.moving?.to

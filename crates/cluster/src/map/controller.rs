@@ -47,6 +47,7 @@ impl PollReport {
             details.operations.extend(part.operations);
             details.is_drained &= part.is_drained;
             details.empty.extend(part.empty);
+            details.evictable.extend(part.evictable);
             details.occupied = details.occupied.or(part.occupied);
         }
     }
@@ -69,6 +70,9 @@ pub struct ReportDetails {
     pub empty: Vec<PartitionId>,
     /// A closed table that has keys.
     pub occupied: Option<TableIndex>,
+    /// The bytes that eviction can free in each partition that the node leads.
+    #[serde(default)]
+    pub evictable: Vec<(PartitionId, u64)>,
 }
 
 /// A leader's count of operations at one time, and their rate since the previous count.
@@ -182,6 +186,12 @@ impl Controller {
                 let assignment = map.placement.assignments.get_mut(led.partition.index());
                 if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
                     assignment.bytes = led.bytes;
+                }
+            }
+            for &(id, bytes) in report.details.iter().flat_map(|one| &one.evictable) {
+                let assignment = map.placement.assignments.get_mut(id.index());
+                if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
+                    assignment.evictable = bytes;
                 }
             }
         }
@@ -375,6 +385,7 @@ impl Controller {
                 *transfers.entry(node).or_default() += 1;
             }
         }
+        let mut free = free_bytes(map);
         let mut first_steps = plan.to_vec();
         // A closed table opens only once its partitions have all replicas, so they are added despite a pause.
         let closed = map.closed_tables();
@@ -404,7 +415,12 @@ impl Controller {
                 self.reports.get(&node).is_some_and(|report| report.revision >= revision)
                     && transfers.get(&node).is_none_or(|count| *count < MOVES_PER_NODE_MAX)
             };
-            if nodes().all(is_ready) {
+            // A node evicts keys only after a copy has arrived, so a full one receives one at a time.
+            let must_wait = |to| free[&to] < assignment.bytes && transfers.contains_key(&to);
+            if nodes().all(is_ready) && !to.is_some_and(must_wait) {
+                if let Some(free) = to.and_then(|to| free.get_mut(&to)) {
+                    *free = free.saturating_sub(assignment.bytes);
+                }
                 nodes().for_each(|node| *transfers.entry(node).or_default() += 1);
                 assignment.moving = Some(moving);
             }
@@ -419,6 +435,18 @@ impl Controller {
             && has_quorum(&assignment.replicas, &self.reachable)
             && has_quorum(&after, &self.reachable)
     }
+}
+
+/// Returns each member's capacity that remains after its replicas and the copies in progress, in bytes.
+fn free_bytes(map: &ClusterMap) -> BTreeMap<NodeId, u64> {
+    let mut free: BTreeMap<_, _> =
+        map.members.iter().map(|(id, one)| (*id, one.bytes_max())).collect();
+    for (_, assignment) in map.placement.iter() {
+        for node in assignment.replicas.iter().copied().chain(assignment.incoming()) {
+            free.entry(node).and_modify(|free| *free = free.saturating_sub(assignment.bytes));
+        }
+    }
+    free
 }
 
 /// Returns whether a majority of `replicas` is in `nodes`.

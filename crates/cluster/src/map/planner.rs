@@ -5,13 +5,16 @@
 //!
 //! 1. **Repair.** Replace the replicas on leaving and dead nodes, and the replicas that put too many
 //!    into one zone. Add or remove replicas until each partition has its class's number.
-//! 2. **Balance.** Move replicas from the node with the most to the node with the fewest, while
+//! 2. **Relieve.** Move large replicas off a node that has almost reached its capacity.
+//! 3. **Balance.** Move replicas from the node with the most to the node with the fewest, while
 //!    their counts differ by at least two.
-//! 3. **Even out.** While a node holds far more bytes than the mean, swap one of its large replicas
+//! 4. **Even out.** While a node holds far more bytes than the mean, swap one of its large replicas
 //!    for a small one.
 //!
-//! Each step reduces the sum of the squared counts or, with equal counts, of the squared sizes. The
-//! plan therefore cannot oscillate. A replica without a valid destination stays where it is.
+//! The last two steps reduce the sum of the squared counts or, with equal counts, of the squared sizes,
+//! and no step fills a node so far that it needs relief. The plan therefore cannot oscillate. A replica without a valid destination stays where it is.
+//!
+//! A cache grows until its node is full, so only the bytes that eviction cannot free limit a node.
 //!
 //! The replicas of an eventual table are separate partitions. The planner treats them as the replicas
 //! of the first one.
@@ -31,6 +34,10 @@ use std::ops::Range;
 
 /// The share of a node's capacity that the planner may fill, in percent.
 const FILL_PERCENT_MAX: u64 = 90;
+
+/// The share of its capacity above which a node gives up replicas, in percent. The gap to
+/// [`FILL_PERCENT_MAX`] keeps small changes of size from moving a replica back and forth.
+const RELIEF_PERCENT: u64 = 95;
 
 /// The amount by which a node may exceed the mean size: a tenth of it, and this many bytes.
 const EXCESS_BYTES_MAX: u64 = 64 << 20;
@@ -110,9 +117,14 @@ pub fn complete(map: &ClusterMap) -> ClusterMap {
         let each = (nodes.len() / map.schema.copies_of(id).count()).max(1);
         for (copy, replicas) in map.schema.copies_of(id).zip(nodes.chunks(each)) {
             let assignment = &mut map.placement.assignments[copy.index()];
-            let Assignment { bytes, load, .. } = *assignment;
-            *assignment =
-                Assignment { replicas: replicas.into(), bytes, load, ..Default::default() };
+            let Assignment { bytes, evictable, load, .. } = *assignment;
+            *assignment = Assignment {
+                replicas: replicas.into(),
+                bytes,
+                evictable,
+                load,
+                ..Default::default()
+            };
         }
     }
     choose_leaders(&mut map, true);
@@ -127,10 +139,13 @@ pub fn is_complete(map: &ClusterMap) -> bool {
         .all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
 }
 
-/// Returns whether moving `amount` from a node to another one that has `gap` less is worth it: it
-/// must at least halve their difference.
-fn narrows(gap: u64, amount: u64) -> bool {
-    amount > 0 && amount.saturating_mul(2).abs_diff(gap) <= gap / 2
+/// Returns whether moving `amount` from a node to another one that has `gap` less is worth it.
+///
+/// The difference stems from the first node's `partitions`, so a useful exchange moves at least half of
+/// its mean share. An exchange that would merely reverse the difference is useless.
+fn narrows(gap: u64, amount: u64, partitions: usize) -> bool {
+    let least = gap / (2 * partitions as u64).max(4);
+    (least.max(1)..=gap - gap / 4).contains(&amount)
 }
 
 /// A node and its planned load. The planner identifies it by its index.
@@ -140,12 +155,33 @@ struct NodeLoad {
     zone: usize,
     may_hold: bool,
     is_reachable: bool,
-    bytes_max: u64,
+    capacity: u64,
     bytes: u64,
+    /// The part of `bytes` that eviction cannot free.
+    pinned: u64,
     /// The number of the node's replicas in all classes.
     replicas: usize,
     /// The node's partitions in the class that is being planned.
     partitions: BTreeSet<usize>,
+}
+
+impl NodeLoad {
+    /// Returns a share of the node's capacity, in bytes.
+    fn percent(&self, percent: u64) -> u64 {
+        self.capacity / 100 * percent
+    }
+
+    fn add(&mut self, replica: &Assignment) {
+        self.replicas += 1;
+        self.bytes = self.bytes.saturating_add(replica.bytes);
+        self.pinned = self.pinned.saturating_add(replica.pinned());
+    }
+
+    fn remove(&mut self, replica: &Assignment) {
+        self.replicas -= 1;
+        self.bytes = self.bytes.saturating_sub(replica.bytes);
+        self.pinned = self.pinned.saturating_sub(replica.pinned());
+    }
 }
 
 /// A placement that is being planned.
@@ -189,18 +225,21 @@ impl PlanDraft<'_> {
                 zone: first.unwrap_or(index),
                 may_hold: member.may_hold(),
                 is_reachable: !member.is_unreachable,
-                bytes_max: match member.capacity {
-                    0 => u64::MAX,
-                    capacity => capacity / 100 * FILL_PERCENT_MAX,
-                },
+                capacity: member.bytes_max(),
                 bytes: 0,
+                pinned: 0,
                 replicas: 0,
                 partitions: BTreeSet::new(),
             }
         };
         let mut nodes: Vec<NodeLoad> = members.iter().enumerate().map(holder).collect();
-        let stays =
-            |member: &Member| matches!(member.state, MemberState::Active | MemberState::Drained);
+        // A leaving node's replicas must wait for a joining node, instead of crowding the other zones.
+        let is_replacing = map.nodes_in(MemberState::Leaving).next().is_some();
+        let stays = |member: &Member| match member.state {
+            MemberState::Active | MemberState::Drained => true,
+            MemberState::Joining => is_replacing,
+            MemberState::Leaving => false,
+        };
         let staying = nodes.iter().zip(&members).filter(|(_, member)| stays(member));
         let zones = staying.map(|(node, _)| node.zone).collect::<BTreeSet<_>>().len();
         let mut current = vec![Vec::new(); map.placement.len()];
@@ -208,10 +247,7 @@ impl PlanDraft<'_> {
             let index = |id| nodes.binary_search_by_key(&id, |node| node.id).ok();
             let held: Vec<usize> =
                 assignment.replicas_after_move().into_iter().filter_map(index).collect();
-            for node in &held {
-                nodes[*node].replicas += 1;
-                nodes[*node].bytes = nodes[*node].bytes.saturating_add(assignment.bytes);
-            }
+            held.iter().for_each(|node| nodes[*node].add(assignment));
             current[map.schema.copies_of(id).next().unwrap_or(id).index()].extend(held);
         }
         PlanDraft { map, nodes, zones, planned: current.clone(), current }
@@ -230,6 +266,7 @@ impl PlanDraft<'_> {
             own.or(replicas).into_iter().for_each(|replicas| self.resize(partition, replicas));
             self.repair(partition);
         }
+        (0..self.nodes.len()).for_each(|node| self.relieve(node));
         while self.balance() {}
         for _ in 0..SWAPS_MAX {
             let Some((heavy, light, large, small)) = self.best_swap() else { break };
@@ -270,6 +307,25 @@ impl PlanDraft<'_> {
             {
                 self.change(partition, Some(from), Some(to));
             }
+        }
+    }
+
+    /// Moves replicas off a node while it is almost full, the smallest first. Replicas below the node's
+    /// mean size stay, because they would free little space.
+    fn relieve(&mut self, from: usize) {
+        while let node = &self.nodes[from]
+            && node.pinned > node.percent(RELIEF_PERCENT)
+        {
+            let mean = node.pinned / node.replicas.max(1) as u64;
+            let large = node.partitions.iter().copied().filter(|one| self.pinned(*one) >= mean);
+            let moves = large.filter_map(|partition| {
+                let replicas = self.planned[partition].len();
+                Some((partition, self.best_destination(partition, Some(from), replicas)?))
+            });
+            let Some((partition, to)) = moves.min_by_key(|(one, _)| self.pinned(*one)) else {
+                return;
+            };
+            self.change(partition, Some(from), Some(to));
         }
     }
 
@@ -324,7 +380,9 @@ impl PlanDraft<'_> {
                 .movable(heavy, light)
                 .flat_map(|large| smalls.iter().map(move |small| (large, *small)));
             let (large, small) = pairs
-                .filter(|(large, small)| narrows(gap, amount(*large, *small)))
+                .filter(|(large, small)| {
+                    narrows(gap, amount(*large, *small), self.nodes[heavy].replicas)
+                })
                 .min_by_key(|(large, small)| amount(*large, *small).abs_diff(gap / 2))?;
             Some((heavy, light, large, small))
         })
@@ -334,10 +392,25 @@ impl PlanDraft<'_> {
         self.map.placement.assignments[partition].bytes
     }
 
-    /// Returns the partitions of the class that can move between two nodes.
+    fn pinned(&self, partition: usize) -> u64 {
+        self.map.placement.assignments[partition].pinned()
+    }
+
+    /// Returns whether a node can take a replica without evicting keys.
+    fn has_room(&self, partition: usize, node: usize) -> bool {
+        let node = &self.nodes[node];
+        node.bytes.saturating_add(self.bytes(partition)) <= node.percent(FILL_PERCENT_MAX)
+    }
+
+    /// Returns the partitions of the class that may move between two nodes for the sake of balance. The
+    /// destination evicts keys for them only while it has fewer replicas in proportion to its capacity.
     fn movable(&self, from: usize, to: usize) -> impl Iterator<Item = usize> {
+        let (source, destination) = (&self.nodes[from], &self.nodes[to]);
+        let may_evict = destination.capacity / (destination.partitions.len() as u64 + 1)
+            >= source.capacity / source.partitions.len().max(1) as u64;
         let fits = move |partition: &usize| {
             self.accepts(*partition, Some(from), to, self.planned[*partition].len())
+                && (may_evict || self.has_room(*partition, to))
         };
         self.nodes[from].partitions.iter().copied().filter(fits)
     }
@@ -366,12 +439,11 @@ impl PlanDraft<'_> {
     fn accepts(&self, partition: usize, from: Option<usize>, to: usize, replicas: usize) -> bool {
         let (node, planned) = (&self.nodes[to], &self.planned[partition]);
         let leaves_zone = from.is_some_and(|from| self.nodes[from].zone == node.zone);
-        let bytes = self.map.placement.assignments[partition].bytes;
         node.may_hold
             && node.is_reachable
             && !planned.contains(&to)
             && self.in_zone(planned, to) - usize::from(leaves_zone) < self.zone_max(replicas)
-            && node.bytes.saturating_add(bytes) <= node.bytes_max
+            && node.pinned.saturating_add(self.pinned(partition)) <= node.percent(FILL_PERCENT_MAX)
     }
 
     fn best_destination(
@@ -381,7 +453,7 @@ impl PlanDraft<'_> {
         replicas: usize,
     ) -> Option<usize> {
         let nodes = (0..self.nodes.len()).filter(|to| self.accepts(partition, from, *to, replicas));
-        nodes.min_by_key(|node| self.load(*node))
+        nodes.min_by_key(|node| (!self.has_room(partition, *node), self.load(*node)))
     }
 
     /// Returns the partition that is cheapest to move between two nodes. Redirecting a planned copy
@@ -408,18 +480,18 @@ impl PlanDraft<'_> {
     }
 
     fn change(&mut self, partition: usize, from: Option<usize>, to: Option<usize>) {
-        let bytes = self.map.placement.assignments[partition].bytes;
+        let assignment = &self.map.placement.assignments[partition];
         let planned = &mut self.planned[partition];
         let position = planned.iter().position(|node| Some(*node) == from);
         let range = position.map_or(planned.len()..planned.len(), |at| at..at + 1);
         planned.splice(range, to);
         if let Some(node) = from.map(|from| &mut self.nodes[from]) {
             node.partitions.remove(&partition);
-            (node.replicas, node.bytes) = (node.replicas - 1, node.bytes.saturating_sub(bytes));
+            node.remove(assignment);
         }
         if let Some(node) = to.map(|to| &mut self.nodes[to]) {
             node.partitions.insert(partition);
-            (node.replicas, node.bytes) = (node.replicas + 1, node.bytes.saturating_add(bytes));
+            node.add(assignment);
         }
     }
 

@@ -41,6 +41,8 @@ struct Model {
     /// The size of each partition, and its operations per ms.
     bytes: fn(PartitionId) -> u64,
     load: fn(PartitionId) -> u64,
+    /// Whether eviction can free all bytes.
+    is_cache: bool,
     /// The table whose keys the leaders report.
     occupied: Option<TableIndex>,
 }
@@ -68,6 +70,7 @@ impl Model {
             copies: 0,
             bytes: |_| PARTITION_BYTES,
             load: |_| 0,
+            is_cache: false,
             occupied: None,
         }
     }
@@ -110,7 +113,11 @@ impl Model {
             let operations =
                 viable.iter().map(|id| (*id, (self.load)(*id) * self.now_ms)).collect();
             let (empty, occupied) = (viable.clone(), self.occupied);
-            let details = Some(ReportDetails { operations, is_drained: true, empty, occupied });
+            let evictable =
+                led.iter().map(|one| (one.partition, one.bytes * u64::from(self.is_cache)));
+            let evictable = evictable.collect();
+            let details =
+                Some(ReportDetails { operations, is_drained: true, empty, occupied, evictable });
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
         }
@@ -309,6 +316,52 @@ fn node_receives_no_more_than_its_memory_allows() {
     assert_eq!(model.counts()[3], 4);
     let refusal = model.edit(&[MapEdit::Decommission(NodeId(1))]).unwrap_err();
     assert!(refusal.contains("within its memory"), "{refusal}");
+}
+
+#[test]
+fn node_that_outgrows_its_capacity_gives_up_replicas_once() {
+    let mut model = Model::of(4, 12, 3);
+    model.capacity.insert(NodeId(4), 11 * PARTITION_BYTES);
+    let mut resize = |bytes: fn(PartitionId) -> u64| {
+        model.bytes = bytes;
+        for _ in 0..3 {
+            model.now_ms += 60_000;
+            model.settle();
+        }
+        (model.counts()[3], model.copies)
+    };
+    assert_eq!(resize(|_| PARTITION_BYTES), (9, 0));
+    assert_eq!(resize(|_| PARTITION_BYTES * 135 / 100), (7, 2));
+    // An eighth replica would fill 94% of the node.
+    assert_eq!(resize(|_| PARTITION_BYTES * 129 / 100), (7, 2));
+}
+
+#[test]
+fn full_cache_shrinks_one_copy_at_a_time_and_respects_a_small_node() {
+    let mut model = Model::of(6, 12, 3);
+    model.is_cache = true;
+    model.capacity = (1..=7).map(|id| (NodeId(id), 6 * PARTITION_BYTES)).collect();
+    model.edit(&[5, 6].map(|id| MapEdit::Decommission(NodeId(id)))).unwrap();
+    model.settle_with(|map| {
+        let incoming: Vec<_> = map.placement.iter().filter_map(|(_, one)| one.incoming()).collect();
+        assert_eq!(BTreeSet::from_iter(&incoming).len(), incoming.len(), "{incoming:?}");
+    });
+    assert_eq!(model.counts(), [9; 4]);
+    model.capacity.insert(NodeId(8), 2 * PARTITION_BYTES);
+    [7, 8].into_iter().for_each(|id| model.join(node(id, None)));
+    model.settle();
+    let counts = model.counts();
+    assert!(spread(&counts[..5]) <= 1 && counts[5] == 2, "{counts:?}");
+}
+
+#[test]
+fn leaving_node_waits_for_the_joining_node_that_provides_the_third_zone() {
+    let mut model = Model::new((1..=4).map(zoned), 12, 3);
+    model.edit(&[MapEdit::Join(node(5, Some("d"))), MapEdit::Decommission(NodeId(3))]).unwrap();
+    model.settle_with(|map| assert_eq!(edit::zone_with_quorum(map), None));
+    model.controller.set_reachable(NodeId(5), true);
+    model.settle_with(|map| assert_eq!(edit::zone_with_quorum(map), None));
+    assert!(model.map.removed.contains(&NodeId(3)));
 }
 
 #[test]
@@ -669,6 +722,30 @@ fn busy_leaders_are_spread_once() {
     let revision = model.map.revision;
     (0..3).for_each(|_| model.recheck());
     assert_eq!((busiest(&model), model.map.revision, model.copies), (22, revision, 0));
+}
+
+#[test]
+fn imbalance_that_is_spread_over_many_partitions_is_evened_out_once() {
+    for (partitions, replicas) in [(60, 1), (240, 1), (60, 3)] {
+        // All large or busy partitions start on node 1.
+        let mut model = Model::of(3, partitions, replicas);
+        match replicas {
+            1 => model.bytes = |id| u64::from(id.0 % 3 == 0) << 28,
+            _ => model.load = |id| u64::from(id.0 % 3 == 0) * 10,
+        }
+        (0..6).for_each(|_| model.recheck());
+        let revision = model.map.revision;
+        (0..3).for_each(|_| model.recheck());
+        let hot = model
+            .total_by_node(|id, one, node| u64::from(id.0 % 3 == 0 && one.replicas[0] == node));
+        let mean = partitions as u64 / 9;
+        assert!(hot.iter().all(|count| *count <= mean + mean / 4 + 1), "{hot:?}");
+        assert!(
+            model.map.revision == revision && model.copies <= partitions / 2,
+            "{}",
+            model.copies
+        );
+    }
 }
 
 #[test]

@@ -112,6 +112,12 @@ impl Evictor {
         self.tracked
     }
 
+    /// Returns the bytes of a partition that the policies allow to evict.
+    pub(super) fn evictable_bytes(&self, tables: &Tables) -> usize {
+        let usage = |cache: &Cache| tables.usage(cache.table, cache.selector.policy());
+        self.caches.iter().filter_map(usage).map(|usage| usage.evictable).sum()
+    }
+
     /// Returns the table's partitions that this Bucket led at the start of the last round.
     fn pool_of(&self, table: TableIndex) -> impl Iterator<Item = PartitionId> {
         let ids = self.slot_map.as_ref().map(|map| map.partitions_of(table));

@@ -233,12 +233,16 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions().filter(|one| one.is_led_here() && !is_pinned(one)).map(report).collect()
     }
 
-    /// Adds the load of the partitions that this node leads to a report, and whether they have keys of
-    /// the `closed` tables.
+    /// Adds the load and the evictable bytes of the partitions that this node leads to a report, and
+    /// whether they have keys of the `closed` tables.
     pub fn report_details(&mut self, closed: TableSet, now: Now, details: &mut ReportDetails) {
         let led = self.partitions().filter(|one| one.is_led_here());
         let led: Vec<_> = led.map(|one| (one.id(), one.operations())).collect();
         details.operations.extend(&led);
+        for one in self.partitions().filter(|one| one.is_led_here()) {
+            let bytes = self.evictor.evictable_bytes(one.replica().tables());
+            details.evictable.push((one.id(), bytes as u64));
+        }
         for (id, _) in led.into_iter().filter(|_| !closed.is_empty()) {
             let Some(partition) = self.partition_mut(id) else { continue };
             // A deposed leader lacks later writes, and an acknowledged one may still hold its locks.

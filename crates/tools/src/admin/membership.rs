@@ -173,7 +173,7 @@ impl Cluster {
             if map.revision >= revision && is_done(self, &map)? {
                 return Ok(());
             }
-            let (mut lines, missing) = (summary(&map), self.missing_holders(&map));
+            let (mut lines, missing) = (summary(self, &map), self.missing_holders(&map));
             if !missing.is_empty() {
                 lines.push(format!("Not responding: {}.", numbered("node", missing)));
             }
@@ -320,7 +320,7 @@ fn is_placed(map: &ClusterMap) -> bool {
 }
 
 /// Returns the lines of `admin status` about nodes that are not simply active, and about moves.
-pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
+pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
     let mut lines = Vec::new();
     for (state, label) in [
         (MemberState::Joining, "Joining"),
@@ -333,6 +333,14 @@ pub(super) fn summary(map: &ClusterMap) -> Vec<String> {
     let dead: Vec<u16> =
         map.members.values().filter(|one| one.is_dead).map(|one| one.node.id.0).collect();
     lines.extend((!dead.is_empty()).then(|| format!("Dead: {}.", numbered("node", dead))));
+    let (running, members) = (cluster.running(), map.voters().count());
+    let up = map.voters().filter(|node| running.contains(node)).count();
+    if 2 * up <= members {
+        lines.push(format!(
+            "No node can join or leave while only {up} of {members} members run: restart a member, or \
+             replace it under its old id."
+        ));
+    }
     lines.extend(remaining_moves(map));
     let closed: Vec<u16> = map.closed_tables().iter().map(|table| table.index() as u16).collect();
     if !closed.is_empty() {

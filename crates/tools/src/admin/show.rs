@@ -96,7 +96,8 @@ fn describe(
         node_table(cluster),
         class_table(cluster, layout, &leaders),
     ];
-    let mut changes = cluster.map().as_ref().map(super::membership::summary).unwrap_or_default();
+    let mut changes =
+        cluster.map().map(|map| super::membership::summary(cluster, &map)).unwrap_or_default();
     changes.extend(super::upgrade::summary(cluster));
     sections.extend((!changes.is_empty()).then(|| changes.join("\n")));
     let troubled = health.unavailable.iter().chain(&health.under_replicated).copied();

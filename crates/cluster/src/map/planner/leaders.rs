@@ -111,7 +111,11 @@ impl Leaders<'_> {
                 let gap = most - loads.get(&cool)?;
                 let quiet = self.led[&cool].iter().copied().find(|&quiet| {
                     self.assignments[quiet].replicas.contains(&hot)
-                        && narrows(gap, load(busy).saturating_sub(load(quiet)))
+                        && narrows(
+                            gap,
+                            load(busy).saturating_sub(load(quiet)),
+                            self.led[&hot].len(),
+                        )
                 });
                 Some((busy, cool, quiet?))
             })
