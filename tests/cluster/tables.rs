@@ -11,7 +11,10 @@ use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use std::io::Write;
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -162,6 +165,29 @@ fn apply_stores_the_policies_that_protect_tables_from_a_new_default() {
         let expected = format!("\"maxmemory-policy.{table}\" \"noeviction\"");
         assert!(overrides.contains(&expected), "{overrides}");
     }
+}
+
+#[test]
+fn apply_that_another_has_overtaken_changes_nothing() {
+    let cluster = Cluster::start();
+    let cache = "tables: [{ index: 2, name: cache, eviction: allkeys-lru, memory: 1MiB }]\n";
+    let file = cluster.write("stale.yaml", &yaml_of(&cluster, &[1, 2, 3], cache));
+    // The tool blocks when it prints its plan, because the socket's buffer is full.
+    let (mut output, mut input) = UnixStream::pair().unwrap();
+    input.set_nonblocking(true).unwrap();
+    while input.write(&[0; 4096]).is_ok() {}
+    input.set_nonblocking(false).unwrap();
+    let args = ["admin", "--config", file.to_str().unwrap(), "apply"];
+    let mut stale = Process::start_with_output(&args, OwnedFd::from(input).into());
+    eventually("the tool has read the settings of the last node", TIMEOUT, || {
+        cluster.connect(3).call("INFO commandstats").contains("config|get").then_some(())
+    });
+
+    write_tables(&cluster, "tables: [{ index: 2, name: orders }]\n");
+    admin_ok(&cluster, &["apply"]);
+    std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+    assert_eq!(stale.wait().code(), Some(1));
+    assert_eq!(admin_ok(&cluster, &["apply"]), "the cluster matches the file\n");
 }
 
 /// Starts a request on node 1 that lasts until the result is dropped. Meanwhile, a change of the tables

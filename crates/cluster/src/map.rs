@@ -77,6 +77,9 @@ pub struct ClusterMap {
     /// The reason why the last change of the tables was abandoned, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table_failure: Option<String>,
+    /// The token of the last [claim](edit::MapEdit::Claim), if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<u64>,
 }
 
 fn oldest_version() -> u32 {
@@ -205,6 +208,7 @@ impl ClusterMap {
             defines_tables: false,
             table_change: None,
             table_failure: None,
+            claim: None,
         }
     }
 

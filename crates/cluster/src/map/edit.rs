@@ -22,6 +22,10 @@ const NAME_BYTES_MAX: usize = 253;
 
 const FINALIZE: &str = "upgrade all nodes, and run `admin upgrade finalize`";
 
+/// The error for a step of `admin apply` whose [claim](MapEdit::Claim) has been superseded.
+pub const OUTDATED: &str =
+    "another `admin apply` has changed the cluster meanwhile: check the file, and apply it again";
+
 /// A request to change the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -47,6 +51,14 @@ pub enum MapEdit {
     /// Replaces the partitions whose only replica is on an unreachable node with empty ones on other
     /// nodes. An eventual table refills them from its other replicas.
     Abandon(NodeId),
+    /// Makes the other edits of the request conditional. Each step of `admin apply` includes a claim, so
+    /// a step fails if another run has taken one since the plan was made.
+    Claim {
+        /// The token that the map must have.
+        previous: Option<u64>,
+        /// The random token that replaces it.
+        token: u64,
+    },
     /// Changes the tables. The schema must result from [`Schema::changed`].
     SetSchema(Schema),
     /// Raises the active version, after which no node can return to an older release.
@@ -81,6 +93,9 @@ pub fn apply(
     reachable: &BTreeSet<NodeId>,
 ) -> Result<ClusterMap, String> {
     let mut next = map.clone();
+    if matches!(edits, [MapEdit::Claim { token, .. }, ..] if map.claim == Some(*token)) {
+        return Ok(next);
+    }
     edits.iter().try_for_each(|edit| apply_one(&mut next, edit, reachable))?;
     if next == *map {
         return Ok(next);
@@ -139,9 +154,13 @@ fn apply_one(
                 abandon(map, *node, reachable, |map, id| !map.is_used(id))?;
             }
         }
-        MapEdit::Abandon(_) | MapEdit::SetSchema(_) if !map.has_flexible_tables() => {
+        MapEdit::Abandon(_) | MapEdit::SetSchema(_) | MapEdit::Claim { .. }
+            if !map.has_flexible_tables() =>
+        {
             return Err(format!("this needs a newer cluster version: {FINALIZE}"));
         }
+        MapEdit::Claim { previous, .. } if *previous != map.claim => return Err(OUTDATED.into()),
+        MapEdit::Claim { token, .. } => map.claim = Some(*token),
         // A reachable node can pass its replicas on.
         MapEdit::Abandon(node) if reachable.contains(node) => {}
         MapEdit::Abandon(node) => abandon(map, *node, reachable, |_, _| true)?,
@@ -185,8 +204,8 @@ fn member(map: &mut ClusterMap, node: NodeId) -> Result<&mut Member, String> {
 
 fn add(map: &mut ClusterMap, node: &Node) -> Result<(), String> {
     if map.removed.contains(&node.id) {
-        let used = map.members.keys().chain(&map.removed);
-        let next = used.map(|node| u32::from(node.0) + 1).max().unwrap_or(1);
+        let is_free = |id: &NodeId| !map.members.contains_key(id) && !map.removed.contains(id);
+        let next = (1..=u16::MAX).map(NodeId).find(is_free).unwrap_or(node.id);
         return Err(format!(
             "node {} has been removed, and ids are never reused: choose a new id, such as {next}",
             node.id

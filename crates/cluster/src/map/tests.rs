@@ -513,6 +513,18 @@ fn removal_needs_confirmation_if_it_would_stall_or_give_a_zone_a_quorum() {
 }
 
 #[test]
+fn claimed_edits_apply_once_and_only_after_the_expected_claim() {
+    let mut model = Model::of(3, 12, 3);
+    let claim = |previous, token| MapEdit::Claim { previous, token };
+    let first = [claim(None, 1), MapEdit::Join(node(4, None)), MapEdit::Decommission(NodeId(4))];
+    model.edit(&first).unwrap();
+    model.edit(&first).unwrap();
+    assert_eq!(model.edit(&[claim(None, 2), MapEdit::Pause(true)]).unwrap_err(), edit::OUTDATED);
+    assert!(model.map.revision == 2 && !model.map.moves.is_paused);
+    model.edit(&[claim(Some(1), 2), MapEdit::Pause(true)]).unwrap();
+}
+
+#[test]
 fn removed_id_is_never_reused() {
     let mut model = Model::of(4, 12, 3);
     model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();

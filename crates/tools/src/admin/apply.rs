@@ -2,7 +2,7 @@
 //!
 //! The eviction settings change first, in one step. The tables follow, and then the nodes and the replica
 //! counts. The cluster finishes a change of the tables by itself, so an interruption cannot leave a new
-//! table with the eviction policy of its predecessor.
+//! table with the eviction policy of its predecessor. A [`Claim`] keeps two runs from mixing their steps.
 
 use super::membership::{map_of, remaining_moves};
 use super::{Cluster, call, show, unexpected_reply};
@@ -12,12 +12,14 @@ use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_base::schema::{Schema, SchemaConflict, TableOptions};
 use quorate_cluster::barrier::FIXED_SETTINGS;
-use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::map::edit::{self, MapEdit};
+use quorate_cluster::map::tables::TablePhase;
 use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_config::{Config, Service};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,6 +52,9 @@ pub(super) fn run(
     config: &Config,
     options: &ApplyOptions,
 ) -> Result<(), String> {
+    if !options.dry_run {
+        await_earlier_change(&mut cluster)?;
+    }
     let map = map_to_compare(&cluster, config)?;
     let (partitions, own_count) = (map.partitions_per_class() as u16, config.partitions());
     let config = &config.clone().with_default_partitions(partitions);
@@ -129,19 +134,61 @@ pub(super) fn run(
     if options.dry_run {
         return show(&conclusion(planned, true).join("\n"));
     }
-    dropped.iter().try_for_each(|table| delete_keys(&mut link, *table))?;
-    set_together(&mut link, &settings.before)?;
+    let mut claim = Claim::of(&map);
+    for table in dropped {
+        claim.renew(&cluster)?;
+        delete_keys(&mut link, *table)?;
+    }
+    set_together(&cluster, &mut claim, &mut link, &settings.before)?;
     if !change.is_empty() {
-        change_tables(&mut cluster, &change).map_err(|problem| {
+        change_tables(&mut cluster, &mut claim, &change).map_err(|problem| {
             let deleted = (!dropped.is_empty()).then_some("the keys were deleted, but ");
             let changed =
                 (!settings.before.is_empty()).then_some("; the eviction settings were set");
             format!("{}{problem}{}", deleted.unwrap_or_default(), changed.unwrap_or_default())
         })?;
     }
-    set_together(&mut link, &settings.after)?;
-    let result = if edits.is_empty() { None } else { Some(cluster.edit(&edits, false)?) };
+    set_together(&cluster, &mut claim, &mut link, &settings.after)?;
+    let result = if edits.is_empty() { None } else { Some(claim.edit(&cluster, &edits)?) };
     show(&conclusion(result, false).join("\n"))
+}
+
+/// This run's right to change the cluster. It ends when another run takes a step.
+struct Claim {
+    is_supported: bool,
+    /// The token that the map had after this run's last step, or when the plan was made.
+    token: Option<u64>,
+}
+
+impl Claim {
+    fn of(map: &ClusterMap) -> Claim {
+        let has_log = map.schema.class_of(map.catalog).is_some_and(Class::is_logged);
+        Claim { is_supported: has_log && map.has_flexible_tables(), token: map.claim }
+    }
+
+    /// Sends edits that apply only while the claim holds, and returns the resulting map.
+    fn edit(&mut self, cluster: &Cluster, edits: &[MapEdit]) -> Result<ClusterMap, String> {
+        // `RandomState` is randomly seeded.
+        let claim = MapEdit::Claim { previous: self.token, token: RandomState::new().hash_one(()) };
+        let claim = self.is_supported.then_some(claim);
+        let map = cluster.edit(&[claim.as_slice(), edits].concat(), false)?;
+        self.token = map.claim;
+        Ok(map)
+    }
+
+    /// Checks the claim before a step that is not an edit of the map.
+    fn renew(&mut self, cluster: &Cluster) -> Result<(), String> {
+        if self.is_supported { self.edit(cluster, &[]).map(drop) } else { Ok(()) }
+    }
+}
+
+/// Waits until the statuses show the latest map, and its schema is no longer about to change.
+fn await_earlier_change(cluster: &mut Cluster) -> Result<(), String> {
+    // A cluster without a durable table refuses even this request, but its map cannot change.
+    let Ok(latest) = cluster.edit(&[], true) else { return Ok(()) };
+    cluster.wait(latest.revision, |_, map| {
+        Ok(map.table_change.as_ref().is_none_or(|change| change.phase == TablePhase::Opening))
+    })
 }
 
 /// Returns the latest map. Until the map defines the tables, each node reports the tables in its file,
@@ -159,9 +206,14 @@ fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, Stri
 }
 
 /// Starts a change of the tables, and waits for its end.
-fn change_tables(cluster: &mut Cluster, change: &[MapEdit]) -> Result<(), String> {
-    let revision = cluster.edit(change, false)?.revision;
+fn change_tables(
+    cluster: &mut Cluster,
+    claim: &mut Claim,
+    change: &[MapEdit],
+) -> Result<(), String> {
+    let revision = claim.edit(cluster, change)?.revision;
     cluster.wait(revision, |_, map| match &map.table_failure {
+        _ if map.claim != claim.token => Err(edit::OUTDATED.into()),
         Some(reason) => Err(format!("the tables were not changed: {reason}")),
         None => Ok(map.table_change.is_none()),
     })
@@ -370,10 +422,16 @@ fn memory_settings(link: &mut Link) -> Result<Settings, String> {
 }
 
 /// Changes settings in one step. Between separate steps, a lower budget could meet a policy that evicts.
-fn set_together(link: &mut Link, settings: &Settings) -> Result<(), String> {
+fn set_together(
+    cluster: &Cluster,
+    claim: &mut Claim,
+    link: &mut Link,
+    settings: &Settings,
+) -> Result<(), String> {
     if settings.is_empty() {
         return Ok(());
     }
+    claim.renew(cluster)?;
     let pairs = settings.iter().flat_map(|(name, value)| [name.as_str(), value]);
     expect_success(link, &["CONFIG", "SET"].into_iter().chain(pairs).collect::<Vec<_>>()).map(drop)
 }
