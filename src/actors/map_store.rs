@@ -292,7 +292,10 @@ impl MapStore {
         if !self.polling.insert(node) {
             return;
         }
-        let details = ReportDetails { is_drained: true, ..ReportDetails::default() };
+        let members = self.known.members.keys().copied();
+        let unreachable =
+            members.filter(|one| !self.controller.reachable().contains(one)).collect();
+        let details = ReportDetails { is_drained: true, unreachable, ..ReportDetails::default() };
         let details = self.known.has_flexible_tables().then_some(details);
         let mut report = PollReport { revision: self.published, details, ..PollReport::default() };
         let parts =

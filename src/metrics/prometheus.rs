@@ -69,6 +69,10 @@ pub(crate) struct ClusterGauges {
     pub under_replicated: u64,
     /// The number of times that a partition's leadership has moved to another node.
     pub leader_changes: u64,
+    /// The number of members in each state.
+    pub members: Vec<(&'static str, u64)>,
+    /// The number of replicas that are being moved, added or removed.
+    pub moves: u64,
 }
 
 /// One node's view of another.
@@ -124,6 +128,10 @@ impl Scrape {
             "Partitions led by this node with a replica that is down, far behind or being rebuilt.")?;
         page.one("quorate_leader_changes", counter(cluster.leader_changes),
             "Moves of any partition's leadership to another node, as seen by this node.")?;
+        page.by("quorate_members", "state", cluster.members.iter().map(|(state, count)| (*state, gauge(*count))),
+            "Members of the cluster. A dead member counts only as dead.")?;
+        page.one("quorate_moves_in_progress", gauge(cluster.moves),
+            "Replicas of the whole cluster that are being moved, added or removed.")?;
         page.by("quorate_replication_lag_entries", "peer", peers().map(|(id, peer)| (id, gauge(peer.lag))),
             "Log entries of the partitions led by this node that the peer has not acknowledged.")?;
         page.one("quorate_eventual_replication_lag_seconds", ConstGauge::new(snapshot.lag_ms as f64 / 1e3),

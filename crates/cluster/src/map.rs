@@ -99,12 +99,16 @@ pub struct Member {
     /// or unlimited.
     pub capacity: u64,
     /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
-    /// the next field for itself.
+    /// the following fields for itself.
     #[serde(skip)]
     pub newest_version: u32,
     /// Whether the node is unreachable now, so that the plan gives it no further replica.
     #[serde(skip)]
     pub is_unreachable: bool,
+    /// The reachable members to which this reachable node has no link. The plan gives it no replica of
+    /// their partitions.
+    #[serde(skip)]
+    pub unlinked: BTreeSet<NodeId>,
 }
 
 /// A node's stage of membership.
@@ -164,6 +168,7 @@ impl Member {
             capacity: 0,
             newest_version: 0,
             is_unreachable: false,
+            unlinked: BTreeSet::new(),
         }
     }
 

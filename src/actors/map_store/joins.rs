@@ -101,7 +101,7 @@ impl MapStore {
             if theirs != ours {
                 return Err(format!(
                     "cluster.yaml differs in {field}: '{}' on the new node, '{ours}' in the cluster; \
-                     use the cluster's file",
+                     use the cluster's file, or add the value if that file omits it",
                     printable(theirs)
                 ));
             }

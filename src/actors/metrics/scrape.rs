@@ -6,6 +6,7 @@ use crate::actors::messages::report::PartitionReport;
 use crate::metrics::{ClusterGauges, PeerGauges, Scrape, Snapshot};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Readiness;
+use quorate_cluster::map::{ClusterMap, Member, MemberState};
 use quorate_console::health::ReplicaObservation;
 use std::sync::atomic::Ordering;
 
@@ -57,8 +58,22 @@ impl Metrics {
             leaderless: all.filter(|id| !self.is_served(*id, details)).count() as u64,
             under_replicated: led().filter(lacks_replica).count() as u64,
             leader_changes: self.router.leader_changes.load(Ordering::Relaxed),
+            members: members_by_state(&self.router.map()),
+            moves: placement.iter().filter(|(_, one)| one.moving.is_some()).count() as u64,
         }
     }
+}
+
+fn members_by_state(map: &ClusterMap) -> Vec<(&'static str, u64)> {
+    let state = |member: &Member| match member.state {
+        _ if member.is_dead => "dead",
+        MemberState::Joining => "joining",
+        MemberState::Active => "active",
+        MemberState::Drained => "drained",
+        MemberState::Leaving => "leaving",
+    };
+    let count = |name| (name, map.members.values().filter(|one| state(one) == name).count() as u64);
+    ["joining", "active", "drained", "leaving", "dead"].map(count).into()
 }
 
 /// Returns whether node `own`, which leads a partition, reports it as under-replicated.

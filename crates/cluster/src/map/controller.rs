@@ -73,6 +73,9 @@ pub struct ReportDetails {
     /// The bytes that eviction can free in each partition that the node leads.
     #[serde(default)]
     pub evictable: Vec<(PartitionId, u64)>,
+    /// The members that the node does not reach.
+    #[serde(default)]
+    pub unreachable: Vec<NodeId>,
 }
 
 /// A leader's count of operations at one time, and their rate since the previous count.
@@ -169,12 +172,21 @@ impl Controller {
         self.settled_revision = 0;
     }
 
-    /// Copies the observed versions, sizes, loads and capacities into the map.
+    /// Copies the observed links, versions, sizes, loads and capacities into the map.
     pub fn measure(&self, map: &mut ClusterMap) {
         for (node, member) in &mut map.members {
             member.is_unreachable = !self.reachable.contains(node);
             let version = self.versions.get(node).filter(|_| !member.is_unreachable);
             member.newest_version = version.copied().unwrap_or(0);
+            member.unlinked.clear();
+        }
+        for (&node, report) in &self.reports {
+            let unreachable = report.details.iter().flat_map(|one| &one.unreachable);
+            for &other in unreachable.filter(|other| self.reachable.contains(other)) {
+                for (one, other) in [(node, other), (other, node)] {
+                    map.members.entry(one).and_modify(|member| _ = member.unlinked.insert(other));
+                }
+            }
         }
         for (id, assignment) in map.placement.partitions().zip(&mut map.placement.assignments) {
             let load = self.loads.get(&id).filter(|_| !assignment.replicas.is_empty());
@@ -225,8 +237,8 @@ impl Controller {
         if is_moving || awaits_voters || awaits_reports || next.table_change.is_some() {
             return ControllerAction::Poll;
         }
-        let is_complete =
-            self.unreachable_since.is_empty() && map.members.values().all(Member::may_hold);
+        let is_usable = |member: &Member| member.may_hold() && member.unlinked.is_empty();
+        let is_complete = self.unreachable_since.is_empty() && next.members.values().all(is_usable);
         if !is_complete || !plan.is_empty() {
             return ControllerAction::Watch;
         }
@@ -284,7 +296,8 @@ impl Controller {
         self.reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
     }
 
-    /// Takes each move whose phase is complete to the next one, and abandons blocked moves.
+    /// Takes each move whose phase is complete to the next one, and abandons blocked moves and copies
+    /// to a node that no longer has room.
     fn advance_moves(&mut self, map: &mut ClusterMap, now_ms: u64) {
         let mut led = BTreeSet::new();
         for (_, report) in self.leader_reports() {
@@ -294,15 +307,19 @@ impl Controller {
                 apply_result(assignment, id, result);
             }
         }
-        let earlier = std::mem::take(&mut self.blocked_since);
+        let (earlier, overfull) =
+            (std::mem::take(&mut self.blocked_since), planner::overfull_nodes(map));
         for (partition, assignment) in
             map.placement.partitions().zip(&mut map.placement.assignments)
         {
             let is_lost = self.is_lost(partition, assignment);
             let Some(moving) = &mut assignment.moving else { continue };
-            let is_wanted = moving.to.is_none_or(|to| map.members[&to].may_hold());
+            let is_wanted =
+                moving.to.is_none_or(|to| map.members[&to].may_hold() && !overfull.contains(&to));
             let is_copying = moving.phase == MovePhase::Copy;
-            let responds = moving.to.is_none_or(|to| self.reachable.contains(&to));
+            let is_linked =
+                |to| assignment.replicas.iter().all(|one| !map.members[&to].unlinked.contains(one));
+            let responds = moving.to.is_none_or(|to| self.reachable.contains(&to) && is_linked(to));
             if is_copying && is_wanted && responds && led.contains(&partition) {
                 continue;
             }
@@ -344,7 +361,7 @@ impl Controller {
         let joining = || map.members.keys().filter(is_joining);
         // A node that loses its disk must be able to learn of the new node from the other voters.
         let knows_all = |node: &NodeId| {
-            self.reports.get(node).is_some_and(|report| report.revision + 1 >= map.revision)
+            self.reports.get(node).is_some_and(|report| report.revision >= map.revision - 1)
         };
         let is_known = 2 * map.voters().filter(knows_all).count() > map.voters().count();
         let joined = joining().copied().find(is_current).filter(|_| is_known);
@@ -370,12 +387,13 @@ impl Controller {
 
     /// Starts the steps of the plan that are safe now. Returns whether a step waits for reports.
     fn start_moves(&self, map: &mut ClusterMap, plan: &[PlannedMove], revision: u64) -> bool {
-        // A plan without a node that is about to be activated would move some replicas twice.
+        // A plan without a node that is about to be activated would move some replicas twice. Only
+        // the replicas of dead nodes cannot wait.
         let is_joining =
             |node| map.members.get(node).is_some_and(|one| one.state == MemberState::Joining);
-        if self.reachable.iter().any(is_joining) {
-            return false;
-        }
+        let awaits_node = self.reachable.iter().any(is_joining);
+        let is_rebuild =
+            |step: &PlannedMove| step.from.is_some_and(|from| map.members[&from].is_dead);
         let leaders: BTreeMap<PartitionId, NodeId> =
             self.leader_reports().map(|(node, led)| (led.partition, node)).collect();
         let mut transfers: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -395,7 +413,8 @@ impl Controller {
                 || step.from.is_none() && tables.iter().any(|table| closed.contains(table))
         });
         first_steps.dedup_by_key(|step| map.schema.copies_of(step.partition).next());
-        first_steps.sort_by_key(|step| !step.from.is_some_and(|from| map.members[&from].is_dead));
+        first_steps.retain(|step| !awaits_node || is_rebuild(step));
+        first_steps.sort_by_key(|step| !is_rebuild(step));
         let mut is_waiting = false;
         for PlannedMove { partition, from, to } in first_steps {
             // The replicas of an eventual table move one at a time, so that they never share a node.

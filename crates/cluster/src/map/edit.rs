@@ -427,6 +427,7 @@ fn complete_with(map: &ClusterMap, is_running: impl Fn(NodeId) -> bool) -> Clust
     let mut future = map.clone();
     for (node, member) in &mut future.members {
         member.is_unreachable = member.state != MemberState::Joining && !is_running(*node);
+        member.unlinked.clear();
         if member.state == MemberState::Joining {
             member.state = MemberState::Active;
         }

@@ -139,6 +139,26 @@ pub fn is_complete(map: &ClusterMap) -> bool {
         .all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
 }
 
+/// Returns the nodes that the moves in progress would leave almost full, or that already are.
+pub fn overfull_nodes(map: &ClusterMap) -> BTreeSet<NodeId> {
+    PlanDraft::new(map)
+        .nodes
+        .iter()
+        .filter(|node| node.needs_relief())
+        .map(|node| node.id)
+        .collect()
+}
+
+/// Returns the nodes that have no room for another replica of the mean size.
+pub fn full_nodes(map: &ClusterMap) -> Vec<NodeId> {
+    let nodes = PlanDraft::new(map).nodes;
+    let bytes = nodes.iter().map(|node| node.pinned).fold(0, u64::saturating_add);
+    let mean = bytes / nodes.iter().map(|node| node.replicas as u64).sum::<u64>().max(1);
+    let is_full =
+        |node: &&NodeLoad| node.pinned.saturating_add(mean) > node.percent(FILL_PERCENT_MAX);
+    nodes.iter().filter(|node| node.may_hold).filter(is_full).map(|node| node.id).collect()
+}
+
 /// Returns whether moving `amount` from a node to another one that has `gap` less is worth it.
 ///
 /// The difference stems from the first node's `partitions`, so a useful exchange moves at least half of
@@ -155,6 +175,8 @@ struct NodeLoad {
     zone: usize,
     may_hold: bool,
     is_reachable: bool,
+    /// See [`Member::unlinked`].
+    unlinked: BTreeSet<NodeId>,
     capacity: u64,
     bytes: u64,
     /// The part of `bytes` that eviction cannot free.
@@ -169,6 +191,10 @@ impl NodeLoad {
     /// Returns a share of the node's capacity, in bytes.
     fn percent(&self, percent: u64) -> u64 {
         self.capacity / 100 * percent
+    }
+
+    fn needs_relief(&self) -> bool {
+        self.pinned > self.percent(RELIEF_PERCENT)
     }
 
     fn add(&mut self, replica: &Assignment) {
@@ -225,6 +251,7 @@ impl PlanDraft<'_> {
                 zone: first.unwrap_or(index),
                 may_hold: member.may_hold(),
                 is_reachable: !member.is_unreachable,
+                unlinked: member.unlinked.clone(),
                 capacity: member.bytes_max(),
                 bytes: 0,
                 pinned: 0,
@@ -314,7 +341,7 @@ impl PlanDraft<'_> {
     /// mean size stay, because they would free little space.
     fn relieve(&mut self, from: usize) {
         while let node = &self.nodes[from]
-            && node.pinned > node.percent(RELIEF_PERCENT)
+            && node.needs_relief()
         {
             let mean = node.pinned / node.replicas.max(1) as u64;
             let large = node.partitions.iter().copied().filter(|one| self.pinned(*one) >= mean);
@@ -439,8 +466,11 @@ impl PlanDraft<'_> {
     fn accepts(&self, partition: usize, from: Option<usize>, to: usize, replicas: usize) -> bool {
         let (node, planned) = (&self.nodes[to], &self.planned[partition]);
         let leaves_zone = from.is_some_and(|from| self.nodes[from].zone == node.zone);
+        let mut partners = planned.iter().chain(&self.current[partition]);
         node.may_hold
             && node.is_reachable
+            && (node.unlinked.is_empty()
+                || !partners.any(|one| node.unlinked.contains(&self.nodes[*one].id)))
             && !planned.contains(&to)
             && self.in_zone(planned, to) - usize::from(leaves_zone) < self.zone_max(replicas)
             && node.pinned.saturating_add(self.pinned(partition)) <= node.percent(FILL_PERCENT_MAX)
@@ -458,15 +488,20 @@ impl PlanDraft<'_> {
 
     /// Returns the partition that is cheapest to move between two nodes. Redirecting a planned copy
     /// costs nothing. Otherwise the partition with the fewest changes wins, so that moves can run
-    /// in parallel, and then the one that leaves both nodes with the most similar sizes.
+    /// in parallel, and then the one whose size evens out the class on both nodes along with the counts.
     fn best_partition(&self, from: usize, to: usize) -> Option<usize> {
-        let gap = self.nodes[from].bytes.saturating_sub(self.nodes[to].bytes);
+        let (source, destination) = (&self.nodes[from].partitions, &self.nodes[to].partitions);
+        let size = |held: &BTreeSet<usize>| {
+            held.iter().map(|one| self.bytes(*one)).fold(0, u64::saturating_add)
+        };
+        let surplus = source.len().saturating_sub(destination.len()).max(1);
+        let ideal = size(source).saturating_sub(size(destination)) / surplus as u64;
         let cost = |partition: &usize| {
             let (current, planned) = (&self.current[*partition], &self.planned[*partition]);
             let copies = usize::from(current.contains(&from)) + usize::from(!current.contains(&to));
             let changes = planned.iter().filter(|node| !current.contains(node)).count();
             let is_moving = self.map.placement.assignments[*partition].moving.is_some();
-            (copies, changes + usize::from(is_moving), self.bytes(*partition).abs_diff(gap / 2))
+            (copies, changes + usize::from(is_moving), self.bytes(*partition).abs_diff(ideal))
         };
         self.movable(from, to).min_by_key(cost)
     }

@@ -41,6 +41,8 @@ struct Model {
     /// The size of each partition, and its operations per ms.
     bytes: fn(PartitionId) -> u64,
     load: fn(PartitionId) -> u64,
+    /// Two running nodes, of which the first reports that it does not reach the second.
+    cut: Option<(NodeId, NodeId)>,
     /// Whether eviction can free all bytes.
     is_cache: bool,
     /// The table whose keys the leaders report.
@@ -70,6 +72,7 @@ impl Model {
             copies: 0,
             bytes: |_| PARTITION_BYTES,
             load: |_| 0,
+            cut: None,
             is_cache: false,
             occupied: None,
         }
@@ -116,8 +119,16 @@ impl Model {
             let evictable =
                 led.iter().map(|one| (one.partition, one.bytes * u64::from(self.is_cache)));
             let evictable = evictable.collect();
-            let details =
-                Some(ReportDetails { operations, is_drained: true, empty, occupied, evictable });
+            let unreachable =
+                self.cut.iter().filter(|(one, _)| *one == node).map(|(_, other)| *other).collect();
+            let details = Some(ReportDetails {
+                operations,
+                is_drained: true,
+                empty,
+                occupied,
+                evictable,
+                unreachable,
+            });
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
         }
@@ -334,6 +345,47 @@ fn node_that_outgrows_its_capacity_gives_up_replicas_once() {
     assert_eq!(resize(|_| PARTITION_BYTES * 135 / 100), (7, 2));
     // An eighth replica would fill 94% of the node.
     assert_eq!(resize(|_| PARTITION_BYTES * 129 / 100), (7, 2));
+}
+
+#[test]
+fn copy_to_a_node_whose_disk_has_filled_is_abandoned() {
+    let mut model = Model::of(3, 12, 3);
+    model.join(node(4, None));
+    model.step_until(MovePhase::Copy);
+    model.capacity.insert(NodeId(4), 1);
+    let report = PollReport { capacity: 1, ..PollReport::default() };
+    model.controller.on_report(NodeId(4), report);
+    model.step();
+    assert_eq!(
+        (model.moves(MovePhase::Copy), planner::full_nodes(&model.map)),
+        (0, vec![NodeId(4)])
+    );
+}
+
+#[test]
+fn new_node_receives_its_share_of_the_bytes_of_a_skewed_class() {
+    let mut model = Model::of(3, 60, 3);
+    model.bytes = |id| if id.0 % 4 == 0 { 4 * PARTITION_BYTES } else { PARTITION_BYTES / 4 };
+    model.join(node(4, None));
+    model.settle();
+    let bytes = model
+        .total_by_node(|id, one, node| (model.bytes)(id) * u64::from(one.replicas.contains(&node)));
+    assert!(bytes[3] <= bytes.iter().sum::<u64>() / 4 * 11 / 10, "{bytes:?}");
+}
+
+#[test]
+fn node_shares_no_partition_with_a_node_that_it_cannot_reach() {
+    let mut model = Model::of(4, 12, 3);
+    let (old, new) = (NodeId(2), NodeId(5));
+    model.cut = Some((old, new));
+    model.join(node(5, None));
+    model.settle_with(|map| {
+        assert!(map.placement.held_by(new).all(|id| !map.placement.holds(id, old)));
+    });
+    assert_eq!(model.counts()[4], 3);
+    model.cut = None;
+    (0..2).for_each(|_| model.settle());
+    assert_eq!(spread(&model.counts()), 1);
 }
 
 #[test]

@@ -357,6 +357,13 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
             numbered("node", stuck)
         ));
     }
+    let full: Vec<u16> = planner::full_nodes(map).iter().map(|node| node.0).collect();
+    if !full.is_empty() {
+        lines.push(format!(
+            "No further replica fits on {}: add memory, disk space or nodes.",
+            numbered("node", full)
+        ));
+    }
     if let Some(zone) = edit::zone_with_quorum(&planned) {
         lines.push(format!("Zone {zone} holds a quorum: add nodes in other zones."));
     } else if let Some(zone) = edit::zone_with_quorum(map) {
@@ -365,7 +372,10 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
     if map.moves.is_paused {
         lines.push("Moves are paused until `admin moves resume`.".into());
     }
-    let replicas = map.partitions_per_class() * usize::from(map.class_of(map.catalog).replicas);
+    let used = map.placement.partitions().filter(|id| map.is_used(*id));
+    let copies = |id| map.schema.copies_of(id).count().max(1) * map.placement.replicas(id).len();
+    let replicas =
+        map.partitions_per_class() * used.map(copies).filter(|count| *count > 0).min().unwrap_or(1);
     let nodes = map.members.values().filter(|member| member.may_hold()).count().max(1);
     if replicas < REPLICAS_PER_NODE_MIN * nodes && !replicas.is_multiple_of(nodes) && nodes > 3 {
         lines.push(format!(
