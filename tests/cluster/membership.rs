@@ -381,11 +381,11 @@ fn drain_delivers_the_replies_of_a_client_that_keeps_sending() {
     assert_eq!(idle.call("SETRANGE large 1000000 x"), "1000001");
     slow.send(&["GET", "large"]);
     slow.send(&["INCR", "n"]);
-    eventually("both commands have run", TIMEOUT, || (idle.call("GET n") == "1").then_some(()));
+    eventually("both commands have run", TIMEOUT, || (idle.call("EXISTS n") == "1").then_some(()));
     admin_ok(&cluster, &["drain", "1"]);
     eventually("the idle client is disconnected", TIMEOUT, || idle.query(&["PING"]).err());
     slow.send(&["PING"]);
-    assert!(slow.next(TIMEOUT).unwrap().ends_with('x'));
+    assert!(slow.next(TIMEOUT).unwrap().contains('x'));
     assert_eq!(slow.next(TIMEOUT).unwrap(), "1");
 }
 

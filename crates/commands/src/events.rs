@@ -202,8 +202,13 @@ pub(super) fn run_with_events(
         read.filter(|one| !one.existed).for_each(|one| events.record(one.table, &one.key, MISSED));
     }
     run(call);
+    let is_eventual = call.tables.rule(op.head.table).is_some();
     if let Some(events) = call.tables.observers.events_mut() {
         events.end();
+        // The store takes an overwritten tombstone for an expired key.
+        if is_eventual {
+            events.unname_expiries();
+        }
     }
     record_events(spec, op, default_event, call, &keys);
 }

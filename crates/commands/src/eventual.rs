@@ -442,10 +442,6 @@ fn with_copy<R>(
     let mut copy = call.tables.eventual.take().ok_or(STRONG)?;
     let result = run(call, &mut copy);
     call.tables.eventual = Some(copy);
-    // Without the replica's state, the store took each overwritten tombstone for an expired key.
-    if let Some(events) = call.tables.observers.events_mut() {
-        events.unname_expiries();
-    }
     result
 }
 
