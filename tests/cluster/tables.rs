@@ -178,7 +178,7 @@ fn apply_that_another_has_overtaken_changes_nothing() {
     while input.write(&[0; 4096]).is_ok() {}
     input.set_nonblocking(false).unwrap();
     let args = ["admin", "--config", file.to_str().unwrap(), "apply"];
-    let mut stale = Process::start_with_output(&args, OwnedFd::from(input).into());
+    let mut stale = Process::start_with_output(&args, OwnedFd::from(input));
     eventually("the tool has read the settings of the last node", TIMEOUT, || {
         cluster.connect(3).call("INFO commandstats").contains("config|get").then_some(())
     });

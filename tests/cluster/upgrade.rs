@@ -1,12 +1,13 @@
-//! A rolling upgrade from a build of the previous cluster version. `./test.sh upgrade` builds it, and
-//! passes its path in `QUORATE_PREVIOUS`.
+//! Upgrades from earlier versions. The rolling upgrade needs a build of the previous cluster version.
+//! `./test.sh upgrade` builds it, and passes its path in `QUORATE_PREVIOUS`.
 
-use crate::harness::{Cluster, StopOnDrop, TIMEOUT, binary, eventually};
+use crate::harness::{Cluster, PARTITIONS, StopOnDrop, TIMEOUT, binary, eventually};
 use crate::membership::{
-    assert_filled, fill, held, join, map, on_table, work_without_errors, yaml_of,
+    assert_filled, fill, held, join, map, on_table, wait_healthy, work_without_errors, yaml_of,
 };
 use crate::operations::{admin, admin_ok};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::AtomicBool;
 
 const TABLES: &str = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 2, read: 2 }]\n";
@@ -81,4 +82,53 @@ fn cluster_upgrades_and_rolls_back_until_the_upgrade_is_finalized() {
     std::fs::remove_dir_all(cluster.data(1)).unwrap();
     cluster.spawn_program(1, &old);
     cluster.wait_log(1, &["uses protocol version 26"]);
+}
+
+/// The archive holds the directories of three nodes of version 24, with data format 9. The nodes wrote
+/// the keys `snapshot:*`, took snapshots, wrote the keys `log:*`, and were killed.
+#[test]
+fn data_directories_from_before_the_cluster_map_upgrade_in_place() {
+    let mut cluster = Cluster::new(3);
+    let tables = "tables: [{ index: 1, replicas: 1 }, { index: 2, mode: eventual, replicas: 3, write: 3 }]\n";
+    cluster.write("cluster.yaml", &(cluster.yaml("version-24", PARTITIONS) + tables));
+    let data = cluster.data(1).parent().unwrap().to_owned();
+    std::fs::create_dir_all(&data).unwrap();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/version-24.tar.gz");
+    assert!(
+        Command::new("tar").args(["-xzf", archive, "-C"]).arg(data).status().unwrap().success()
+    );
+    cluster.start_all();
+    wait_healthy(&cluster);
+    admin_ok(&cluster, &["upgrade", "finalize"]);
+
+    let id = cluster.add_ports();
+    cluster.write("cluster.yaml", &(cluster.yaml("version-24", PARTITIONS) + tables));
+    let address = format!("127.0.0.1:{}", cluster.ports(1).peer);
+    cluster.spawn_customised(id, |command| _ = command.args(["--join", &address]));
+    cluster.wait_ready(id);
+    admin_ok(&cluster, &["moves", "wait"]);
+    admin_ok(&cluster, &["status", "--verify"]);
+
+    let mut client = cluster.connect(id);
+    for source in ["snapshot", "log"] {
+        for (command, reply) in [
+            ("LINDEX *:list 1", "\"b\""),
+            ("HGET *:hash f", "\"v\""),
+            ("ZRANK *:zset m", "0"),
+            ("SISMEMBER *:set m", "1"),
+            ("XLEN *:stream", "1"),
+            ("XACK *:stream g 1-1", "0"),
+            ("GET *:a", "\"2\""),
+            ("EXPIRETIME *:b", "32503680000"),
+        ] {
+            assert_eq!(client.call(&command.replace('*', source)), reply, "{command}");
+        }
+        for table in 0..=2 {
+            let keys: Vec<_> = (0..20).map(|key| format!("{source}:{key}")).collect();
+            let expected: Vec<_> = (0..20).map(|key| (key > 0).then(|| key.to_string())).collect();
+            assert_eq!(on_table(&cluster, id, table).mget(&keys).unwrap(), expected);
+        }
+    }
+    assert_eq!(client.call("FCALL one 0"), "1");
+    assert!(client.call("ACL USERS").contains("old"));
 }
