@@ -49,6 +49,10 @@ const MOVE_OVERHEAD_MS: u64 = 150;
 /// The maximum number of swaps that one plan makes per class. Later plans continue with the rest.
 const SWAPS_MAX: usize = 32;
 
+/// The maximum number of partitions that are compared for one move. Without a limit, the plan for a
+/// few nodes would take quadratic time.
+const CANDIDATES_MAX: usize = 256;
+
 /// A change of one replica that the plan needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
@@ -185,6 +189,8 @@ struct NodeLoad {
     replicas: usize,
     /// The node's partitions in the class that is being planned.
     partitions: BTreeSet<usize>,
+    /// The size of those partitions.
+    class_bytes: u64,
 }
 
 impl NodeLoad {
@@ -257,6 +263,7 @@ impl PlanDraft<'_> {
                 pinned: 0,
                 replicas: 0,
                 partitions: BTreeSet::new(),
+                class_bytes: 0,
             }
         };
         let mut nodes: Vec<NodeLoad> = members.iter().enumerate().map(holder).collect();
@@ -282,10 +289,15 @@ impl PlanDraft<'_> {
 
     /// Plans one class. `replicas` is `None` if their number is fixed.
     fn plan_class(&mut self, partitions: Range<usize>, replicas: Option<usize>) {
-        self.nodes.iter_mut().for_each(|node| node.partitions.clear());
+        for node in &mut self.nodes {
+            (node.partitions, node.class_bytes) = (BTreeSet::new(), 0);
+        }
         for partition in partitions.clone() {
+            let bytes = self.bytes(partition);
             for node in &self.planned[partition] {
-                self.nodes[*node].partitions.insert(partition);
+                let node = &mut self.nodes[*node];
+                node.partitions.insert(partition);
+                node.class_bytes = node.class_bytes.saturating_add(bytes);
             }
         }
         for partition in partitions {
@@ -490,12 +502,9 @@ impl PlanDraft<'_> {
     /// costs nothing. Otherwise the partition with the fewest changes wins, so that moves can run
     /// in parallel, and then the one whose size evens out the class on both nodes along with the counts.
     fn best_partition(&self, from: usize, to: usize) -> Option<usize> {
-        let (source, destination) = (&self.nodes[from].partitions, &self.nodes[to].partitions);
-        let size = |held: &BTreeSet<usize>| {
-            held.iter().map(|one| self.bytes(*one)).fold(0, u64::saturating_add)
-        };
-        let surplus = source.len().saturating_sub(destination.len()).max(1);
-        let ideal = size(source).saturating_sub(size(destination)) / surplus as u64;
+        let (source, destination) = (&self.nodes[from], &self.nodes[to]);
+        let surplus = source.partitions.len().saturating_sub(destination.partitions.len()).max(1);
+        let ideal = source.class_bytes.saturating_sub(destination.class_bytes) / surplus as u64;
         let cost = |partition: &usize| {
             let (current, planned) = (&self.current[*partition], &self.planned[*partition]);
             let copies = usize::from(current.contains(&from)) + usize::from(!current.contains(&to));
@@ -503,7 +512,7 @@ impl PlanDraft<'_> {
             let is_moving = self.map.placement.assignments[*partition].moving.is_some();
             (copies, changes + usize::from(is_moving), self.bytes(*partition).abs_diff(ideal))
         };
-        self.movable(from, to).min_by_key(cost)
+        self.movable(from, to).take(CANDIDATES_MAX).min_by_key(cost)
     }
 
     fn worst_replica(&self, partition: usize) -> Option<usize> {
@@ -522,10 +531,12 @@ impl PlanDraft<'_> {
         planned.splice(range, to);
         if let Some(node) = from.map(|from| &mut self.nodes[from]) {
             node.partitions.remove(&partition);
+            node.class_bytes = node.class_bytes.saturating_sub(assignment.bytes);
             node.remove(assignment);
         }
         if let Some(node) = to.map(|to| &mut self.nodes[to]) {
             node.partitions.insert(partition);
+            node.class_bytes = node.class_bytes.saturating_add(assignment.bytes);
             node.add(assignment);
         }
     }
