@@ -124,6 +124,12 @@ pub async fn serve(
     }
     forget_watched(&mut session.state, &session.worker);
     forget_topics(&mut session.state, &session.worker);
+    // A drain also ends the Session of a blocked client, whose earlier replies may be unsent. A Unix
+    // socket has no send queue to wait for.
+    if place.entry.signal.is_raised() && Box::pin(session.finish()).await.is_ok() && path.is_none()
+    {
+        Box::pin(session.linger()).await;
+    }
 }
 
 struct Session {
@@ -321,9 +327,7 @@ impl Session {
                 Box::pin(self.admit()).await;
             }
         }
-        self.finish().await?;
-        Box::pin(self.linger()).await;
-        Ok(())
+        self.finish().await
     }
 
     /// Reads from the socket. Returns false if the client has disconnected or the Session must

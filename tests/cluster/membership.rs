@@ -381,6 +381,7 @@ fn drain_delivers_the_replies_of_a_client_that_keeps_sending() {
     assert_eq!(idle.call("SETRANGE large 1000000 x"), "1000001");
     slow.send(&["GET", "large"]);
     slow.send(&["INCR", "n"]);
+    slow.send(&["BLPOP", "missing", "0"]);
     eventually("both commands have run", TIMEOUT, || (idle.call("EXISTS n") == "1").then_some(()));
     admin_ok(&cluster, &["drain", "1"]);
     eventually("the idle client is disconnected", TIMEOUT, || idle.query(&["PING"]).err());

@@ -309,6 +309,11 @@ impl Signal {
         self.raise();
     }
 
+    /// Returns whether the Session must close.
+    pub fn is_raised(&self) -> bool {
+        self.raised.get()
+    }
+
     /// Returns whether the Session must close immediately.
     #[inline]
     pub fn is_killed(&self) -> bool {
