@@ -90,6 +90,10 @@ pub(super) fn run(
     let last: BTreeMap<_, _> = settings.before.iter().chain(&settings.after).collect();
     lines.extend(last.iter().map(|(name, value)| format!("set {name} to {value}")));
     if lines.is_empty() {
+        // An interrupted run may have left tables that are still opening.
+        if !options.dry_run {
+            cluster.wait(map.revision, |_, map| Ok(map.table_change.is_none()))?;
+        }
         return show("the cluster matches the file");
     }
     show(&lines.join("\n"))?;
@@ -136,8 +140,7 @@ pub(super) fn run(
     }
     let mut claim = Claim::of(&map);
     for table in dropped {
-        claim.renew(&cluster)?;
-        delete_keys(&mut link, *table)?;
+        claim.guard(&cluster, || delete_keys(&mut link, *table))?;
     }
     set_together(&cluster, &mut claim, &mut link, &settings.before)?;
     if !change.is_empty() {
@@ -176,9 +179,19 @@ impl Claim {
         Ok(map)
     }
 
-    /// Checks the claim before a step that is not an edit of the map.
-    fn renew(&mut self, cluster: &Cluster) -> Result<(), String> {
-        if self.is_supported { self.edit(cluster, &[]).map(drop) } else { Ok(()) }
+    /// Takes a step that is not an edit of the map. The claim is renewed afterwards too, because another
+    /// run may have made its plan during the step.
+    fn guard(
+        &mut self,
+        cluster: &Cluster,
+        step: impl FnOnce() -> Result<(), String>,
+    ) -> Result<(), String> {
+        if !self.is_supported {
+            return step();
+        }
+        self.edit(cluster, &[])?;
+        step()?;
+        self.edit(cluster, &[]).map(drop)
     }
 }
 
@@ -431,9 +444,9 @@ fn set_together(
     if settings.is_empty() {
         return Ok(());
     }
-    claim.renew(cluster)?;
     let pairs = settings.iter().flat_map(|(name, value)| [name.as_str(), value]);
-    expect_success(link, &["CONFIG", "SET"].into_iter().chain(pairs).collect::<Vec<_>>()).map(drop)
+    let command: Vec<&str> = ["CONFIG", "SET"].into_iter().chain(pairs).collect();
+    claim.guard(cluster, || expect_success(link, &command).map(drop))
 }
 
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.
