@@ -98,6 +98,9 @@ pub struct Member {
     /// The size of the tables that the node's memory and disk can hold in bytes, or 0 if it is unknown
     /// or unlimited.
     pub capacity: u64,
+    /// Whether the disk limits the capacity, and not the memory.
+    #[serde(default)]
+    pub is_disk_bound: bool,
     /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
     /// the following fields for itself.
     #[serde(skip)]
@@ -166,6 +169,7 @@ impl Member {
             state,
             is_dead: false,
             capacity: 0,
+            is_disk_bound: false,
             newest_version: 0,
             is_unreachable: false,
             unlinked: BTreeSet::new(),
@@ -175,6 +179,12 @@ impl Member {
     /// Returns the node's capacity in bytes, which is unlimited if it is unknown.
     pub fn bytes_max(&self) -> u64 {
         if self.capacity == 0 { u64::MAX } else { self.capacity }
+    }
+
+    /// Returns the bytes of a replica that count towards the node's capacity. Eviction makes room in
+    /// memory, but not on the disk.
+    pub fn charge(&self, replica: &Assignment) -> u64 {
+        replica.bytes.saturating_sub(if self.is_disk_bound { 0 } else { replica.evictable })
     }
 
     /// Returns whether the node should keep and receive replicas.

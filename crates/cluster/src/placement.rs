@@ -87,11 +87,6 @@ pub enum MoveResult {
 }
 
 impl Assignment {
-    /// Returns the bytes of one replica that eviction cannot free.
-    pub fn pinned(&self) -> u64 {
-        self.bytes.saturating_sub(self.evictable)
-    }
-
     /// Returns the node that is receiving a replica, if any.
     pub fn incoming(&self) -> Option<NodeId> {
         self.moving?.to

@@ -52,10 +52,11 @@ impl PollReport {
         }
     }
 
-    /// Lowers the capacity to at most `bytes`.
+    /// Lowers the capacity to at most the `bytes` that the disk can hold.
     pub fn limit_capacity(&mut self, bytes: u64) {
         let unlimited = if self.capacity == 0 { u64::MAX } else { self.capacity };
         self.capacity = unlimited.min(bytes).max(1);
+        self.details.iter_mut().for_each(|details| details.is_disk_bound = bytes < unlimited);
     }
 }
 
@@ -76,6 +77,9 @@ pub struct ReportDetails {
     /// The members that the node does not reach.
     #[serde(default)]
     pub unreachable: Vec<NodeId>,
+    /// See [`Member::is_disk_bound`].
+    #[serde(default)]
+    pub is_disk_bound: bool,
 }
 
 /// A leader's count of operations at one time, and their rate since the previous count.
@@ -193,7 +197,10 @@ impl Controller {
             assignment.load = load.and_then(|one| one.per_second).unwrap_or(assignment.load);
         }
         for (node, report) in &self.reports {
-            map.members.entry(*node).and_modify(|member| member.capacity = report.capacity);
+            if let Some(member) = map.members.get_mut(node) {
+                member.capacity = report.capacity;
+                member.is_disk_bound = report.details.as_ref().is_some_and(|one| one.is_disk_bound);
+            }
             for led in &report.led {
                 let assignment = map.placement.assignments.get_mut(led.partition.index());
                 if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
@@ -299,28 +306,27 @@ impl Controller {
     /// Takes each move whose phase is complete to the next one, and abandons blocked moves and copies
     /// to a node that no longer has room.
     fn advance_moves(&mut self, map: &mut ClusterMap, now_ms: u64) {
-        let mut led = BTreeSet::new();
-        for (_, report) in self.leader_reports() {
-            led.insert(report.partition);
+        let mut leaders = BTreeMap::new();
+        for (leader, report) in self.leader_reports() {
+            leaders.insert(report.partition, leader);
             let assignment = map.placement.assignments.get_mut(report.partition.index());
             if let Some((assignment, (id, result))) = assignment.zip(report.result) {
                 apply_result(assignment, id, result);
             }
         }
-        let (earlier, overfull) =
-            (std::mem::take(&mut self.blocked_since), planner::overfull_nodes(map));
+        let (earlier, headroom) = (std::mem::take(&mut self.blocked_since), planner::headroom(map));
         for (partition, assignment) in
             map.placement.partitions().zip(&mut map.placement.assignments)
         {
             let is_lost = self.is_lost(partition, assignment);
             let Some(moving) = &mut assignment.moving else { continue };
             let is_wanted =
-                moving.to.is_none_or(|to| map.members[&to].may_hold() && !overfull.contains(&to));
+                moving.to.is_none_or(|to| map.members[&to].may_hold() && headroom[&to].is_some());
             let is_copying = moving.phase == MovePhase::Copy;
-            let is_linked =
-                |to| assignment.replicas.iter().all(|one| !map.members[&to].unlinked.contains(one));
+            let leader = leaders.get(&partition);
+            let is_linked = |to| leader.is_none_or(|one| !map.members[&to].unlinked.contains(one));
             let responds = moving.to.is_none_or(|to| self.reachable.contains(&to) && is_linked(to));
-            if is_copying && is_wanted && responds && led.contains(&partition) {
+            if is_copying && is_wanted && responds && leader.is_some() {
                 continue;
             }
             let known = earlier.get(&partition).filter(|(blocked, _)| blocked == moving);
@@ -403,7 +409,7 @@ impl Controller {
                 *transfers.entry(node).or_default() += 1;
             }
         }
-        let mut free = free_bytes(map);
+        let (mut free, mut headroom) = (free_bytes(map), planner::headroom(map));
         let mut first_steps = plan.to_vec();
         // A closed table opens only once its partitions have all replicas, so they are added despite a pause.
         let closed = map.closed_tables();
@@ -424,7 +430,15 @@ impl Controller {
             let assignment = &mut map.placement.assignments[partition.index()];
             let phase = if to.is_some() { MovePhase::Copy } else { MovePhase::Switch };
             let moving = Move { id: map.revision, from, to, phase, generation: 0 };
-            if is_busy || !self.is_safe(assignment, moving) {
+            // The plan may count on room that another move has yet to make.
+            let room = to.map(|to| {
+                (
+                    to,
+                    headroom[&to]
+                        .and_then(|bytes| bytes.checked_sub(map.members[&to].charge(assignment))),
+                )
+            });
+            if is_busy || matches!(room, Some((_, None))) || !self.is_safe(assignment, moving) {
                 continue;
             }
             is_waiting = true;
@@ -437,6 +451,7 @@ impl Controller {
             // A node evicts keys only after a copy has arrived, so a full one receives one at a time.
             let must_wait = |to| free[&to] < assignment.bytes && transfers.contains_key(&to);
             if nodes().all(is_ready) && !to.is_some_and(must_wait) {
+                headroom.extend(room);
                 if let Some(free) = to.and_then(|to| free.get_mut(&to)) {
                     *free = free.saturating_sub(assignment.bytes);
                 }

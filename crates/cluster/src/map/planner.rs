@@ -14,7 +14,8 @@
 //! The last two steps reduce the sum of the squared counts or, with equal counts, of the squared sizes,
 //! and no step fills a node so far that it needs relief. The plan therefore cannot oscillate. A replica without a valid destination stays where it is.
 //!
-//! A cache grows until its node is full, so only the bytes that eviction cannot free limit a node.
+//! A cache grows until its node is full, so the keys that it may evict do not count towards a node's
+//! memory.
 //!
 //! The replicas of an eventual table are separate partitions. The planner treats them as the replicas
 //! of the first one.
@@ -143,23 +144,19 @@ pub fn is_complete(map: &ClusterMap) -> bool {
         .all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
 }
 
-/// Returns the nodes that the moves in progress would leave almost full, or that already are.
-pub fn overfull_nodes(map: &ClusterMap) -> BTreeSet<NodeId> {
-    PlanDraft::new(map)
-        .nodes
-        .iter()
-        .filter(|node| node.needs_relief())
-        .map(|node| node.id)
-        .collect()
+/// Returns the bytes that each node can receive after the moves in progress before it needs relief, or
+/// `None` if it already does.
+pub fn headroom(map: &ClusterMap) -> BTreeMap<NodeId, Option<u64>> {
+    PlanDraft::new(map).nodes.iter().map(|node| (node.id, node.headroom())).collect()
 }
 
 /// Returns the nodes that have no room for another replica of the mean size.
 pub fn full_nodes(map: &ClusterMap) -> Vec<NodeId> {
     let nodes = PlanDraft::new(map).nodes;
-    let bytes = nodes.iter().map(|node| node.pinned).fold(0, u64::saturating_add);
+    let bytes = nodes.iter().map(|node| node.charged).fold(0, u64::saturating_add);
     let mean = bytes / nodes.iter().map(|node| node.replicas as u64).sum::<u64>().max(1);
     let is_full =
-        |node: &&NodeLoad| node.pinned.saturating_add(mean) > node.percent(FILL_PERCENT_MAX);
+        |node: &&NodeLoad| node.charged.saturating_add(mean) > node.percent(FILL_PERCENT_MAX);
     nodes.iter().filter(|node| node.may_hold).filter(is_full).map(|node| node.id).collect()
 }
 
@@ -173,18 +170,15 @@ fn narrows(gap: u64, amount: u64, partitions: usize) -> bool {
 }
 
 /// A node and its planned load. The planner identifies it by its index.
-struct NodeLoad {
+struct NodeLoad<'a> {
     id: NodeId,
+    member: &'a Member,
     /// The index of the node's zone. A node without a zone has one of its own.
     zone: usize,
     may_hold: bool,
-    is_reachable: bool,
-    /// See [`Member::unlinked`].
-    unlinked: BTreeSet<NodeId>,
-    capacity: u64,
     bytes: u64,
-    /// The part of `bytes` that eviction cannot free.
-    pinned: u64,
+    /// The part of `bytes` that [counts](Member::charge) towards the capacity.
+    charged: u64,
     /// The number of the node's replicas in all classes.
     replicas: usize,
     /// The node's partitions in the class that is being planned.
@@ -193,33 +187,38 @@ struct NodeLoad {
     class_bytes: u64,
 }
 
-impl NodeLoad {
+impl NodeLoad<'_> {
     /// Returns a share of the node's capacity, in bytes.
     fn percent(&self, percent: u64) -> u64 {
-        self.capacity / 100 * percent
+        self.member.bytes_max() / 100 * percent
     }
 
-    fn needs_relief(&self) -> bool {
-        self.pinned > self.percent(RELIEF_PERCENT)
+    fn headroom(&self) -> Option<u64> {
+        self.percent(RELIEF_PERCENT).checked_sub(self.charged)
+    }
+
+    /// Returns the capacity for each of the node's replicas in the class, if it had `more` of them.
+    fn capacity_per_replica(&self, more: usize) -> u64 {
+        self.member.bytes_max() / (self.partitions.len() + more).max(1) as u64
     }
 
     fn add(&mut self, replica: &Assignment) {
         self.replicas += 1;
         self.bytes = self.bytes.saturating_add(replica.bytes);
-        self.pinned = self.pinned.saturating_add(replica.pinned());
+        self.charged = self.charged.saturating_add(self.member.charge(replica));
     }
 
     fn remove(&mut self, replica: &Assignment) {
         self.replicas -= 1;
         self.bytes = self.bytes.saturating_sub(replica.bytes);
-        self.pinned = self.pinned.saturating_sub(replica.pinned());
+        self.charged = self.charged.saturating_sub(self.member.charge(replica));
     }
 }
 
 /// A placement that is being planned.
 struct PlanDraft<'a> {
     map: &'a ClusterMap,
-    nodes: Vec<NodeLoad>,
+    nodes: Vec<NodeLoad<'a>>,
     /// The number of zones. A dead node's zone counts, because the node may return.
     zones: usize,
     /// The nodes of each partition after the moves in progress, and in the plan.
@@ -249,24 +248,23 @@ impl PlanDraft<'_> {
 
     fn new(map: &ClusterMap) -> PlanDraft<'_> {
         let members: Vec<&Member> = map.members.values().collect();
-        let holder = |(index, member): (usize, &&Member)| {
+        let holder = |index: usize| {
+            let member = members[index];
             let zone = &member.node.zone;
             let first = members.iter().position(|other| zone.is_some() && other.node.zone == *zone);
             NodeLoad {
                 id: member.node.id,
+                member,
                 zone: first.unwrap_or(index),
                 may_hold: member.may_hold(),
-                is_reachable: !member.is_unreachable,
-                unlinked: member.unlinked.clone(),
-                capacity: member.bytes_max(),
                 bytes: 0,
-                pinned: 0,
+                charged: 0,
                 replicas: 0,
                 partitions: BTreeSet::new(),
                 class_bytes: 0,
             }
         };
-        let mut nodes: Vec<NodeLoad> = members.iter().enumerate().map(holder).collect();
+        let mut nodes: Vec<NodeLoad> = (0..members.len()).map(holder).collect();
         // A leaving node's replicas must wait for a joining node, instead of crowding the other zones.
         let is_replacing = map.nodes_in(MemberState::Leaving).next().is_some();
         let stays = |member: &Member| match member.state {
@@ -353,15 +351,16 @@ impl PlanDraft<'_> {
     /// mean size stay, because they would free little space.
     fn relieve(&mut self, from: usize) {
         while let node = &self.nodes[from]
-            && node.needs_relief()
+            && node.headroom().is_none()
         {
-            let mean = node.pinned / node.replicas.max(1) as u64;
-            let large = node.partitions.iter().copied().filter(|one| self.pinned(*one) >= mean);
+            let mean = node.charged / node.replicas.max(1) as u64;
+            let large =
+                node.partitions.iter().copied().filter(|one| self.charge(*one, from) >= mean);
             let moves = large.filter_map(|partition| {
                 let replicas = self.planned[partition].len();
                 Some((partition, self.best_destination(partition, Some(from), replicas)?))
             });
-            let Some((partition, to)) = moves.min_by_key(|(one, _)| self.pinned(*one)) else {
+            let Some((partition, to)) = moves.min_by_key(|(one, _)| self.charge(*one, from)) else {
                 return;
             };
             self.change(partition, Some(from), Some(to));
@@ -431,8 +430,8 @@ impl PlanDraft<'_> {
         self.map.placement.assignments[partition].bytes
     }
 
-    fn pinned(&self, partition: usize) -> u64 {
-        self.map.placement.assignments[partition].pinned()
+    fn charge(&self, partition: usize, node: usize) -> u64 {
+        self.nodes[node].member.charge(&self.map.placement.assignments[partition])
     }
 
     /// Returns whether a node can take a replica without evicting keys.
@@ -444,9 +443,8 @@ impl PlanDraft<'_> {
     /// Returns the partitions of the class that may move between two nodes for the sake of balance. The
     /// destination evicts keys for them only while it has fewer replicas in proportion to its capacity.
     fn movable(&self, from: usize, to: usize) -> impl Iterator<Item = usize> {
-        let (source, destination) = (&self.nodes[from], &self.nodes[to]);
-        let may_evict = destination.capacity / (destination.partitions.len() as u64 + 1)
-            >= source.capacity / source.partitions.len().max(1) as u64;
+        let may_evict =
+            self.nodes[to].capacity_per_replica(1) >= self.nodes[from].capacity_per_replica(0);
         let fits = move |partition: &usize| {
             self.accepts(*partition, Some(from), to, self.planned[*partition].len())
                 && (may_evict || self.has_room(*partition, to))
@@ -478,14 +476,25 @@ impl PlanDraft<'_> {
     fn accepts(&self, partition: usize, from: Option<usize>, to: usize, replicas: usize) -> bool {
         let (node, planned) = (&self.nodes[to], &self.planned[partition]);
         let leaves_zone = from.is_some_and(|from| self.nodes[from].zone == node.zone);
-        let mut partners = planned.iter().chain(&self.current[partition]);
         node.may_hold
-            && node.is_reachable
-            && (node.unlinked.is_empty()
-                || !partners.any(|one| node.unlinked.contains(&self.nodes[*one].id)))
+            && !node.member.is_unreachable
+            && self.is_linked(partition, from, to)
             && !planned.contains(&to)
             && self.in_zone(planned, to) - usize::from(leaves_zone) < self.zone_max(replicas)
-            && node.pinned.saturating_add(self.pinned(partition)) <= node.percent(FILL_PERCENT_MAX)
+            && node.charged.saturating_add(self.charge(partition, to))
+                <= node.percent(FILL_PERCENT_MAX)
+    }
+
+    /// Returns whether node `to` has links to the partition's leader, and to the replicas that stay.
+    fn is_linked(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
+        let unlinked = &self.nodes[to].member.unlinked;
+        let leader = match &self.map.placement.assignments[partition].replicas[..] {
+            [leader, _, ..] => Some(*leader),
+            _ => from.map(|from| self.nodes[from].id),
+        };
+        let staying = self.planned[partition].iter().filter(|node| Some(**node) != from);
+        let mut partners = staying.map(|node| self.nodes[*node].id).chain(leader);
+        unlinked.is_empty() || !partners.any(|node| unlinked.contains(&node))
     }
 
     fn best_destination(
@@ -495,7 +504,12 @@ impl PlanDraft<'_> {
         replicas: usize,
     ) -> Option<usize> {
         let nodes = (0..self.nodes.len()).filter(|to| self.accepts(partition, from, *to, replicas));
-        nodes.min_by_key(|node| (!self.has_room(partition, *node), self.load(*node)))
+        // If all nodes must evict keys, the one with the most capacity per replica loses the fewest.
+        let shortage = |node: usize| {
+            (!self.has_room(partition, node))
+                .then(|| Reverse(self.nodes[node].capacity_per_replica(1)))
+        };
+        nodes.min_by_key(|node| (shortage(*node), self.load(*node)))
     }
 
     /// Returns the partition that is cheapest to move between two nodes. Redirecting a planned copy

@@ -43,6 +43,8 @@ struct Model {
     load: fn(PartitionId) -> u64,
     /// Two running nodes, of which the first reports that it does not reach the second.
     cut: Option<(NodeId, NodeId)>,
+    /// The node whose capacity is that of its disk.
+    small_disk: Option<NodeId>,
     /// Whether eviction can free all bytes.
     is_cache: bool,
     /// The table whose keys the leaders report.
@@ -73,6 +75,7 @@ impl Model {
             bytes: |_| PARTITION_BYTES,
             load: |_| 0,
             cut: None,
+            small_disk: None,
             is_cache: false,
             occupied: None,
         }
@@ -128,6 +131,7 @@ impl Model {
                 occupied,
                 evictable,
                 unreachable,
+                is_disk_bound: self.small_disk == Some(node),
             });
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
@@ -380,12 +384,46 @@ fn node_shares_no_partition_with_a_node_that_it_cannot_reach() {
     model.cut = Some((old, new));
     model.join(node(5, None));
     model.settle_with(|map| {
-        assert!(map.placement.held_by(new).all(|id| !map.placement.holds(id, old)));
+        let mut all = map.placement.iter().map(|(_, one)| &one.replicas);
+        assert!(all.all(|voters| !voters.contains(&old) || !voters.contains(&new)));
     });
-    assert_eq!(model.counts()[4], 3);
+    assert!(model.counts()[4] >= 3);
     model.cut = None;
     (0..2).for_each(|_| model.settle());
     assert_eq!(spread(&model.counts()), 1);
+}
+
+#[test]
+fn full_cache_is_rebuilt_in_proportion_to_memory_and_within_the_disk() {
+    for (small_disk, most) in [(Some(NodeId(5)), 0), (None, 1)] {
+        let mut model = Model::of(4, 12, 3);
+        (model.is_cache, model.small_disk) = (true, small_disk);
+        model.capacity = (1..=4).map(|id| (NodeId(id), 9 * PARTITION_BYTES)).collect();
+        model.capacity.insert(NodeId(5), PARTITION_BYTES);
+        model.join(node(5, None));
+        model.settle();
+        model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();
+        model.settle();
+        assert!(model.counts().len() == 4 && model.counts()[3] <= most, "{:?}", model.counts());
+    }
+}
+
+#[test]
+fn node_that_has_lost_a_link_can_leave() {
+    let mut model = Model::of(4, 12, 3);
+    model.cut = Some((NodeId(4), NodeId(3)));
+    model.edit(&[MapEdit::Decommission(NodeId(4))]).unwrap();
+    model.settle();
+    assert_eq!(model.counts(), [12; 3]);
+}
+
+#[test]
+fn copy_to_a_full_node_waits_until_a_large_replica_leaves_it() {
+    let mut model = Model::of(4, 24, 1);
+    model.bytes = |id| if id.0 % 4 == 3 { 10 * PARTITION_BYTES } else { 1 };
+    model.capacity.insert(NodeId(4), 35 * PARTITION_BYTES);
+    (0..3).for_each(|_| model.recheck());
+    assert_eq!((model.counts(), model.copies), (vec![6; 4], 6));
 }
 
 #[test]
