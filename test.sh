@@ -194,6 +194,11 @@ case ${1:-rust} in
         ;;
     all)
         rust
+        # The next suites often wait, so the sanitizer uses their idle time.
+        log=$(mktemp)
+        trap 'kill "$sanitizer" 2>/dev/null || true; rm -f "$log"' EXIT
+        nice -n 19 ./test.sh memory >"$log" 2>&1 &
+        sanitizer=$!
         redis
         clients
         frameworks
@@ -201,7 +206,10 @@ case ${1:-rust} in
         kubernetes
         upgrade
         simulation
-        memory
+        status=0
+        wait "$sanitizer" || status=$?
+        cat "$log"
+        ((status == 0))
         ;;
     *)
         echo "usage: ./test.sh [all|redis|clients|frameworks|examples|kubernetes|upgrade|simulation|memory|prebuild]" >&2
