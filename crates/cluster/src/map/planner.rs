@@ -265,15 +265,12 @@ impl PlanDraft<'_> {
             }
         };
         let mut nodes: Vec<NodeLoad> = (0..members.len()).map(holder).collect();
-        // A leaving node's replicas must wait for a joining node, instead of crowding the other zones.
-        let is_replacing = map.nodes_in(MemberState::Leaving).next().is_some();
-        let stays = |member: &Member| match member.state {
-            MemberState::Active | MemberState::Drained => true,
-            MemberState::Joining => is_replacing,
-            MemberState::Leaving => false,
+        let zones_without = |state: MemberState| {
+            let counted = nodes.iter().filter(|node| node.member.state != state);
+            counted.map(|node| node.zone).collect::<BTreeSet<_>>().len()
         };
-        let staying = nodes.iter().zip(&members).filter(|(_, member)| stays(member));
-        let zones = staying.map(|(node, _)| node.zone).collect::<BTreeSet<_>>().len();
+        // A leaving zone counts while a joining one can replace it, so its replicas wait for that.
+        let zones = zones_without(MemberState::Joining).min(zones_without(MemberState::Leaving));
         let mut current = vec![Vec::new(); map.placement.len()];
         for (id, assignment) in map.placement.iter() {
             let index = |id| nodes.binary_search_by_key(&id, |node| node.id).ok();

@@ -455,6 +455,15 @@ fn leaving_node_waits_for_the_joining_node_that_provides_the_third_zone() {
 }
 
 #[test]
+fn joining_node_of_a_further_zone_does_not_delay_a_decommission() {
+    let nodes = (1..).zip(["a", "a", "b", "b"]).map(|(id, zone)| node(id, Some(zone)));
+    let mut model = Model::new(nodes, 12, 3);
+    model.edit(&[MapEdit::Join(node(5, Some("c"))), MapEdit::Decommission(NodeId(4))]).unwrap();
+    model.settle();
+    assert!(model.map.removed.contains(&NodeId(4)));
+}
+
+#[test]
 fn single_replica_grows_only_once_two_more_nodes_run() {
     let mut model = Model::of(1, 12, 1);
     let [two, three] = [2, 3].map(|id| MapEdit::Join(node(id, None)));

@@ -108,6 +108,18 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns two running nodes, of which the first reports that it does not reach the second.
+    fn missing_link(&self) -> Option<(u16, u16)> {
+        let running = self.running();
+        self.nodes.iter().find_map(|node| {
+            let status = node.status.as_ref()?;
+            let lists = ["unreachable", "never_connected"].map(|field| status[field].as_array());
+            let mut ids =
+                lists.into_iter().flatten().flatten().filter_map(|id| Some(id.as_u64()? as u16));
+            Some((node.id, ids.find(|id| running.contains(&NodeId(*id)))?))
+        })
+    }
+
     /// Returns the partition and the node of each replica that is being rebuilt.
     fn rebuilding(&self) -> BTreeSet<(PartitionId, NodeId)> {
         let mut all = BTreeSet::new();
@@ -341,7 +353,14 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
              replace it under its old id."
         ));
     }
-    lines.extend(remaining_moves(map));
+    let moves = remaining_moves(map);
+    let cut = cluster.missing_link().filter(|_| moves.is_some());
+    lines.extend(moves);
+    lines.extend(cut.map(|(one, other)| {
+        format!(
+            "Node {one} does not reach node {other}, which blocks some moves: check the network."
+        )
+    }));
     let closed: Vec<u16> = map.closed_tables().iter().map(|table| table.index() as u16).collect();
     if !closed.is_empty() {
         lines.push(format!("Changing the storage class of {}.", numbered("table", closed)));
@@ -353,7 +372,7 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
     let stuck: Vec<u16> = map.members.iter().filter(is_stuck).map(|(node, _)| node.0).collect();
     if !stuck.is_empty() {
         lines.push(format!(
-            "Some replicas of {} have nowhere to go: add or replace a node.",
+            "Some replicas of {} have nowhere to go: start, add or replace a node.",
             numbered("node", stuck)
         ));
     }
