@@ -315,13 +315,7 @@ impl MapStore {
             let Some(parts) = parts else { return };
             parts.into_iter().for_each(|part| report.merge(part));
             if let Some(disk) = *store.setup.disk_usage.borrow() {
-                // Preallocated segments and foreign files count as used, but make no room for a copy.
-                let all = store.known.placement.iter().map(|(_, one)| one);
-                let held =
-                    all.filter(|one| one.replicas.contains(&store.own())).map(|one| one.bytes);
-                let most = held.fold(disk.available, u64::saturating_add);
-                let share = disk.used.saturating_add(disk.available) / DISK_FACTOR;
-                report.limit_capacity(share.min(most));
+                report.limit_capacity(disk.used.saturating_add(disk.available) / DISK_FACTOR);
             }
             match node == store.own() {
                 true => store.controller.on_report(node, report),
