@@ -98,7 +98,7 @@ pub struct Member {
     /// The size of the tables that the node's memory and disk can hold in bytes, or 0 if it is unknown
     /// or unlimited.
     pub capacity: u64,
-    /// Whether the disk limits the capacity, and not the memory.
+    /// Whether the disk limits the capacity, and the cluster has a cache that uses the disk.
     #[serde(default)]
     pub is_disk_bound: bool,
     /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
@@ -112,6 +112,9 @@ pub struct Member {
     /// their partitions.
     #[serde(skip)]
     pub unlinked: BTreeSet<NodeId>,
+    /// Whether any member reports that it reaches this node.
+    #[serde(skip)]
+    pub is_reached_by_peer: bool,
 }
 
 /// A node's stage of membership.
@@ -173,6 +176,7 @@ impl Member {
             newest_version: 0,
             is_unreachable: false,
             unlinked: BTreeSet::new(),
+            is_reached_by_peer: false,
         }
     }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// The interval between two rounds while moves are in progress, and between two attempts to write.
 const BUSY_ROUND: Duration = Duration::from_millis(50);
 
-/// How long an edit that depends on the sizes of the partitions waits for the nodes' reports.
+/// How long an edit that depends on the partitions' sizes or the nodes' links waits for the nodes' reports.
 const POLL_TIME: Duration = Duration::from_millis(200);
 
 /// The time after which an edit is no longer retried.
@@ -190,7 +190,12 @@ impl Handler<Edit> for MapStore {
             return drop(request.reply.send(Err(error)));
         }
         let mut not_before = Instant::now();
-        if request.edits.iter().any(MapEdit::needs_plan) {
+        // A node that this one does not reach may still be running, and must not be replaced.
+        let replaces = |edit: &MapEdit| {
+            let MapEdit::Join(node) = edit else { return false };
+            self.known.members.get(&node.id).is_some_and(|old| !old.node.has_addresses_of(node))
+        };
+        if request.edits.iter().any(|edit| edit.needs_plan() || replaces(edit)) {
             self.poll(ctx);
             not_before += POLL_TIME;
         }

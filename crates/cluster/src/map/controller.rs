@@ -7,6 +7,7 @@
 use super::planner::{self, PlannedMove};
 use super::{ClusterMap, Member, MemberState, tables};
 use crate::placement::{Assignment, Move, MovePhase, MoveResult};
+use quorate_base::class::Class;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -183,6 +184,11 @@ impl Controller {
             let version = self.versions.get(node).filter(|_| !member.is_unreachable);
             member.newest_version = version.copied().unwrap_or(0);
             member.unlinked.clear();
+            // A node with an older map may not know this member.
+            let current = self.reports.values().filter(|one| one.revision >= map.voters_revision);
+            let mut details = current.filter_map(|report| report.details.as_ref());
+            member.is_reached_by_peer = member.state != MemberState::Joining
+                && details.any(|one| !one.unreachable.contains(node));
         }
         for (&node, report) in &self.reports {
             let unreachable = report.details.iter().flat_map(|one| &one.unreachable);
@@ -213,6 +219,10 @@ impl Controller {
                     assignment.evictable = bytes;
                 }
             }
+        }
+        let is_logged = |id| map.schema.class_of(id).is_some_and(Class::is_logged);
+        if !map.placement.iter().any(|(id, one)| one.evictable > 0 && is_logged(id)) {
+            map.members.values_mut().for_each(|member| member.is_disk_bound = false);
         }
     }
 

@@ -124,7 +124,9 @@ fn apply_one(
                 return Ok(());
             }
             let has_moved = (&old.host, old.peer) != (&node.host, node.peer);
-            if matches!(edit, MapEdit::Join(_)) && has_moved && reachable.contains(&node.id) {
+            let is_running =
+                reachable.contains(&node.id) || member(map, node.id)?.is_reached_by_peer;
+            if matches!(edit, MapEdit::Join(_)) && has_moved && is_running {
                 let (id, address) = (node.id, old.address(Service::Peer));
                 return Err(format!("node {id} is running at {address}: choose another id"));
             }

@@ -43,6 +43,8 @@ struct Model {
     load: fn(PartitionId) -> u64,
     /// Two running nodes, of which the first reports that it does not reach the second.
     cut: Option<(NodeId, NodeId)>,
+    /// A node, and another that only this node reaches.
+    seen_by: Option<(NodeId, NodeId)>,
     /// The node whose capacity is that of its disk.
     small_disk: Option<NodeId>,
     /// Whether eviction can free all bytes.
@@ -75,6 +77,7 @@ impl Model {
             bytes: |_| PARTITION_BYTES,
             load: |_| 0,
             cut: None,
+            seen_by: None,
             small_disk: None,
             is_cache: false,
             occupied: None,
@@ -122,8 +125,11 @@ impl Model {
             let evictable =
                 led.iter().map(|one| (one.partition, one.bytes * u64::from(self.is_cache)));
             let evictable = evictable.collect();
-            let unreachable =
-                self.cut.iter().filter(|(one, _)| *one == node).map(|(_, other)| *other).collect();
+            let is_cut = |other: &NodeId| {
+                let is_down = !self.controller.reachable().contains(other);
+                self.cut == Some((node, *other)) || is_down && self.seen_by != Some((node, *other))
+            };
+            let unreachable = self.map.members.keys().copied().filter(is_cut).collect();
             let details = Some(ReportDetails {
                 operations,
                 is_drained: true,
@@ -621,6 +627,17 @@ fn claimed_edits_apply_once_and_only_after_the_expected_claim() {
     assert_eq!(model.edit(&[claim(None, 2), MapEdit::Pause(true)]).unwrap_err(), edit::OUTDATED);
     assert!(model.map.revision == 2 && !model.map.moves.is_paused);
     model.edit(&[claim(Some(1), 2), MapEdit::Pause(true)]).unwrap();
+}
+
+#[test]
+fn node_is_not_replaced_while_any_member_reaches_it() {
+    let mut model = Model::of(3, 12, 3);
+    let replacement = [MapEdit::Join(Node { host: "other".into(), ..node(3, None) })];
+    model.controller.set_reachable(NodeId(3), false);
+    model.seen_by = Some((NodeId(2), NodeId(3)));
+    assert!(model.edit(&replacement).unwrap_err().starts_with("node 3 is running"));
+    model.seen_by = None;
+    model.edit(&replacement).unwrap();
 }
 
 #[test]
