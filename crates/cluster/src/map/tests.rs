@@ -313,6 +313,8 @@ fn dead_node_is_rebuilt_after_the_timeout_and_refilled_when_it_returns() {
     model.settle();
     assert_eq!(model.counts(), [12, 0, 12, 12]);
     model.controller.set_reachable(NodeId(2), true);
+    // The other nodes report their new links in the next poll.
+    model.poll();
     model.settle();
     assert_eq!((model.counts(), model.leader_counts()), (vec![9; 4], vec![3; 4]));
 }
