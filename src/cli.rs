@@ -5,7 +5,6 @@
 //! experiments.
 
 mod descriptors;
-mod failpoint;
 mod local;
 mod node;
 mod protection;

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 
 // Cargo merges the features of all packages in one build, so a test could enable this one by
 // accident.
-const _: () = assert!(
-    !quorate_base::TESTING,
-    "the `testing` feature can break protocol rules: use it only with `cargo test --lib`"
+#[cfg(feature = "simulation")]
+compile_error!(
+    "the `simulation` feature replaces sockets and files: use it only with `cargo simulate`"
 );
 
 #[global_allocator]

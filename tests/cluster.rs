@@ -55,9 +55,6 @@ mod expiry;
 mod export;
 #[path = "cluster/failover.rs"]
 mod failover;
-#[cfg(feature = "failpoints")]
-#[path = "cluster/failpoints.rs"]
-mod failpoints;
 #[path = "cluster/faults.rs"]
 mod faults;
 #[path = "cluster/follow.rs"]
@@ -134,9 +131,3 @@ mod upgrade;
 mod wire;
 #[path = "cluster/workload.rs"]
 mod workload;
-
-/// Placeholder that reports the failpoint tests as ignored when they are not compiled in.
-#[cfg(not(feature = "failpoints"))]
-#[test]
-#[ignore = "compiled with --features failpoints only"]
-fn failpoints() {}

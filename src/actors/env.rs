@@ -27,6 +27,6 @@ pub struct NodeEnv {
     /// The newest cluster version that the node supports. The simulator lowers it to run an older
     /// release.
     pub newest_version: u32,
-    /// The point at which a test crashes the node.
+    /// The simulator's observer of protocol steps.
     pub failpoint: Failpoint,
 }

@@ -1,26 +1,24 @@
-//! Failpoints: named protocol steps at which a test crashes a node.
+//! Failpoints: named protocol steps at which a scenario of the simulator stops or crashes a node.
 //!
-//! They are compiled only with the `failpoints` feature. Without it, a [`Failpoint`] is zero-sized,
+//! They are compiled only with the `simulation` feature. Without it, a [`Failpoint`] is zero-sized,
 //! its methods are empty and no message is inspected.
 //!
 //! The cores contain no failpoints. Every step enters or leaves a core as a message or an effect,
 //! so the actors recognise the points. The suffix of a name gives the position:
 //!
-//! - `.pending`: a core has produced the message, which has not been sent;
-//! - `.sent`: the message has been written to another node's socket;
-//! - `.received`: the message has arrived, and the core has not processed it;
-//! - `.logged`, `.applied`: the result is durable on a majority, and no node has been notified.
-//!
-//! Each actor has its own copy of the failpoint and counts its own hits, so threads share no state.
+//! - `Pending`: a core has produced the message, which has not been sent;
+//! - `Sent`: the message has been written to another node's socket;
+//! - `Received`: the message has arrived, and the core has not processed it;
+//! - `Logged`, `Applied`: the result is durable on a majority, and no node has been notified.
 
 use quorate_partition as partition;
 use quorate_txn::coordinator;
 use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition};
 use quorate_wire::Packet;
 
-/// Declares the points and the names that tests use for them.
+/// Declares the points, and the list of all of them.
 macro_rules! points {
-    ($($(#[$doc:meta])* $point:ident = $name:literal,)*) => {
+    ($($(#[$doc:meta])* $point:ident,)*) => {
         /// A position just before or just after a protocol step.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Point {
@@ -30,93 +28,86 @@ macro_rules! points {
         impl Point {
             /// All points.
             pub const ALL: &[Point] = &[$(Point::$point,)*];
-
-            /// Returns the name that tests use.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Point::$point => $name,)*
-                }
-            }
         }
     };
 }
 
 points! {
     /// The Coordinator is about to send a prepare.
-    PreparePending = "prepare.pending",
+    PreparePending,
     /// A prepare was sent to another node.
-    PrepareSent = "prepare.sent",
+    PrepareSent,
     /// A participant has received a prepare and has not logged it.
-    PrepareReceived = "prepare.received",
+    PrepareReceived,
     /// A participant's intent is durable, or applied after direct votes, and the Coordinator has
     /// not received the replies.
-    PrepareLogged = "prepare.logged",
+    PrepareLogged,
     /// A vote was sent to the Coordinator on another node.
-    VoteSent = "vote.sent",
+    VoteSent,
     /// The Coordinator has received a vote and has not counted it.
-    VoteReceived = "vote.received",
+    VoteReceived,
     /// An intent with direct votes is durable, and the vote has not been sent to the other leaders.
-    DirectVotePending = "direct_vote.pending",
+    DirectVotePending,
     /// A vote was sent to a leader on another node.
-    DirectVoteSent = "direct_vote.sent",
+    DirectVoteSent,
     /// Another leader's vote has arrived and has not been counted.
-    DirectVoteReceived = "direct_vote.received",
+    DirectVoteReceived,
     /// The Coordinator knows that the transaction committed, and has notified neither client nor
     /// participants.
-    CommitDecided = "commit.decided",
+    CommitDecided,
     /// The client has its reply, and the outcome has not been sent to any participant.
-    CommitReplied = "commit.replied",
+    CommitReplied,
     /// A primary with an in-doubt transaction is about to poll the other voters.
-    PollPending = "poll.pending",
+    PollPending,
     /// The primary has sent a poll to a voter on another node.
-    PollSent = "poll.sent",
+    PollSent,
     /// A voter has received the primary's poll and has not logged a refusal.
-    PollReceived = "poll.received",
+    PollReceived,
     /// A polled voter's prepare or refusal is durable, and the voter has not replied.
-    PollLogged = "poll.logged",
+    PollLogged,
     /// All votes of an attempt without voters have arrived, and the request to decide has not been
     /// sent to the primary.
-    DecidePending = "decide.pending",
+    DecidePending,
     /// The request to decide was sent to the primary on another node.
-    DecideSent = "decide.sent",
+    DecideSent,
     /// The primary has received the request to decide and has not logged it.
-    DecideReceived = "decide.received",
+    DecideReceived,
     /// The primary's decision is durable, and no other partition has received it.
-    DecideLogged = "decide.logged",
+    DecideLogged,
     /// The decision was sent to the Coordinator on another node.
-    DecidedSent = "decided.sent",
+    DecidedSent,
     /// The Coordinator has received the decision, and has notified neither client nor participants.
-    DecidedReceived = "decided.received",
+    DecidedReceived,
     /// The primary is about to send the outcome to a participant that has queried it or has not
     /// acknowledged it.
-    OutcomePending = "outcome.pending",
+    OutcomePending,
     /// The outcome was sent to a participant on another node.
-    OutcomeSent = "outcome.sent",
+    OutcomeSent,
     /// A participant has received the commit and has not logged it.
-    OutcomeReceived = "outcome.received",
+    OutcomeReceived,
     /// A participant has logged the commit and has not acknowledged it.
-    OutcomeApplied = "outcome.applied",
+    OutcomeApplied,
     /// A participant has sent its acknowledgement to the primary on another node.
-    AppliedSent = "applied.sent",
+    AppliedSent,
     /// The primary has received a participant's acknowledgement and has not logged it.
-    AppliedReceived = "applied.received",
+    AppliedReceived,
     /// A WAL batch is written but not synced.
-    LogWritten = "log.written",
+    LogWritten,
     /// A WAL batch is synced, and no Bucket has been notified.
-    LogSynced = "log.synced",
+    LogSynced,
     /// A snapshot is complete and synced, but not yet renamed to its final name.
-    SnapshotWritten = "snapshot.written",
+    SnapshotWritten,
     /// A snapshot has its final name, and the log that it covers has not been truncated.
-    SnapshotRenamed = "snapshot.renamed",
+    SnapshotRenamed,
     /// The data directory records that the node is ready for cluster formation, and no peer has
     /// been notified.
-    ReadyPersisted = "ready.persisted",
+    ReadyPersisted,
     /// The ready message was sent to another node.
-    ReadySent = "ready.sent",
+    ReadySent,
     /// All nodes are ready, and the data directory does not yet record that the cluster is formed.
-    FormPending = "form.pending",
+    FormPending,
     /// The data directory records that the cluster is formed, and the node is not serving yet.
-    FormPersisted = "form.persisted",
+    FormPersisted,
 }
 
 impl Point {
@@ -229,25 +220,28 @@ impl Point {
     }
 }
 
-/// One actor's copy of the point, if any, at which the node must crash.
+/// One actor's connection to the simulator, which observes the points that the actor reaches.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Failpoint {
-    #[cfg(feature = "failpoints")]
-    armed: Option<Armed>,
+    #[cfg(feature = "simulation")]
+    observer: Option<Observer>,
+    /// Whether the next [`Failpoint::strike`] crashes.
+    #[cfg(feature = "simulation")]
+    is_reached: bool,
 }
 
-#[cfg(feature = "failpoints")]
+/// The simulator's side of a [`Failpoint`].
+#[cfg(feature = "simulation")]
 #[derive(Clone, Copy, Debug)]
-struct Armed {
-    point: Point,
-    /// The number of hits to skip before crashing.
-    passes: u64,
-    /// Whether the point was reached, so that the next [`Failpoint::strike`] crashes.
-    reached: bool,
-    die: fn() -> !,
+pub struct Observer {
+    /// Records that the running node has reached a point. Returns whether the node must crash there.
+    pub reach: fn(Point) -> bool,
+    /// Crashes the running node. The call returns, but the node can no longer write to its sockets
+    /// or its disk.
+    pub crash: fn(),
 }
 
-#[cfg(not(feature = "failpoints"))]
+#[cfg(not(feature = "simulation"))]
 impl Failpoint {
     /// Records a hit of a point, if any, and crashes if it is the armed one.
     #[inline(always)]
@@ -272,39 +266,19 @@ impl Failpoint {
     }
 }
 
-#[cfg(feature = "failpoints")]
+#[cfg(feature = "simulation")]
 impl Failpoint {
-    /// Arms a failpoint that calls `die`. `text` is a name such as `prepare.logged`, or
-    /// `prepare.logged:3` for the third hit in one actor.
-    ///
-    /// # Errors
-    /// A message that lists the valid names, if `text` is invalid.
-    pub fn armed(text: &str, die: fn() -> !) -> Result<Failpoint, String> {
-        let (name, turn) = text.split_once(':').unwrap_or((text, "1"));
-        let point = Point::ALL.iter().copied().find(|point| point.name() == name);
-        let turn = turn.parse::<u64>().ok().filter(|turn| *turn > 0);
-        let (Some(point), Some(turn)) = (point, turn) else {
-            let known: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
-            let known = known.join(", ");
-            return Err(format!(
-                "unknown failpoint '{text}': expected NAME or NAME:TIMES, where \
-             NAME is one of {known}"
-            ));
-        };
-        Ok(Failpoint { armed: Some(Armed { point, passes: turn - 1, reached: false, die }) })
+    /// Returns a failpoint that reports to `observer`.
+    pub fn observed(observer: Observer) -> Failpoint {
+        Failpoint { observer: Some(observer), is_reached: false }
     }
 
     /// Records a hit of a point, if any, and crashes if it is the armed one.
     pub fn pass(&mut self, point: impl FnOnce() -> Option<Point>) {
-        if !self.is_reached() {
+        if !self.is_reached {
             self.mark(point);
             self.strike();
         }
-    }
-
-    /// Returns whether a deferred crash is pending.
-    pub fn is_reached(&self) -> bool {
-        self.armed.is_some_and(|armed| armed.reached)
     }
 
     /// Records a hit of the point of each item.
@@ -314,39 +288,25 @@ impl Failpoint {
 
     /// Records a hit, but defers the crash to the next [`Failpoint::strike`].
     pub fn mark(&mut self, point: impl FnOnce() -> Option<Point>) {
-        if let Some(armed) = &mut self.armed
-            && point() == Some(armed.point)
+        if let Some(observer) = self.observer
+            && let Some(point) = point()
         {
-            armed.reached |= armed.passes == 0;
-            armed.passes = armed.passes.saturating_sub(1);
+            self.is_reached |= (observer.reach)(point);
         }
     }
 
     /// Crashes if a deferred crash is pending.
     pub fn strike(&self) {
-        if let Some(armed) = self.armed
-            && armed.reached
-        {
-            (armed.die)();
+        if let Some(observer) = self.observer.filter(|_| self.is_reached) {
+            (observer.crash)();
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn point_names_are_unique() {
-        let mut names: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
-        names.sort_unstable();
-        names.dedup();
-        assert_eq!(names.len(), Point::ALL.len());
-    }
-
-    #[cfg(not(feature = "failpoints"))]
-    #[test]
-    fn failpoint_is_zero_sized_without_feature() {
-        assert_eq!(size_of::<Failpoint>(), 0);
+    /// Returns whether a deferred crash is pending.
+    pub fn is_reached(&self) -> bool {
+        self.is_reached
     }
 }
+
+#[cfg(not(feature = "simulation"))]
+const _: () = assert!(size_of::<Failpoint>() == 0);

@@ -2,7 +2,7 @@
 //! created here.
 
 use super::reload::{Reloads, Reread};
-use super::{VERSION, descriptors, failpoint, protection, supervisor};
+use super::{VERSION, descriptors, protection, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::actors::thread::{Executor, Thread};
 use crate::actors::users::UserStore;
@@ -300,7 +300,7 @@ async fn launch(
         boot: boot_id,
         stop: exit_fatally,
         newest_version: quorate_cluster::version::NEWEST,
-        failpoint: failpoint::armed()?,
+        failpoint: Default::default(),
     };
     let (started_sender, begun) = oneshot::channel();
     let (stop, stop_signal) = oneshot::channel();

@@ -5,7 +5,6 @@
 //! deadline passes ([`eventually`]).
 
 use redis::{RedisResult, Value};
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -318,8 +317,6 @@ pub struct Cluster {
     ports: Vec<Ports>,
     processes: Vec<Option<Process>>,
     network: Option<Network>,
-    /// The failpoint for each node's next start. An entry is removed when the node starts.
-    armed: BTreeMap<u16, String>,
     /// The path of the preloaded library that shifts the nodes' clocks. Set by
     /// [`Cluster::start_with_clocks`].
     clocks: Option<PathBuf>,
@@ -478,7 +475,6 @@ impl Cluster {
             processes: ports.iter().map(|_| None).collect(),
             ports,
             network: None,
-            armed: BTreeMap::new(),
             clocks: None,
         };
         let text = cluster.yaml(&cluster.name, PARTITIONS);
@@ -610,11 +606,8 @@ impl Cluster {
         let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
         let log = self.dir.path().join(format!("node-{id}.log"));
-        let (failpoint, clock) = (self.armed.remove(&id), self.clock_file(id));
+        let clock = self.clock_file(id);
         let mut environment = Vec::new();
-        if let Some(point) = &failpoint {
-            environment.push(("QUORATE_FAILPOINT", OsStr::new(point)));
-        }
         if let Some(library) = &self.clocks {
             environment.push(("LD_PRELOAD", library.as_os_str()));
             environment.push(("QUORATE_TEST_CLOCK", clock.as_os_str()));
@@ -632,12 +625,6 @@ impl Cluster {
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
         let log = self.dir.path().join(format!("node-{id}.log"));
         *slot = Some(Process::start_customised(&args, &log, prepare));
-    }
-
-    /// Sets a failpoint that will kill the node during its next run.
-    #[cfg(feature = "failpoints")]
-    pub fn arm(&mut self, id: u16, point: &str) {
-        self.armed.insert(id, point.to_owned());
     }
 
     /// Returns the process of a running node.

@@ -5,9 +5,10 @@
 //! - `documented error`: an error is one that a fault explains, and does not precede the first fault.
 //! - `progress`: once the faults are repaired, every client completes a write on its own node.
 
+use crate::connection::Connection;
 use crate::faults::FaultKind;
+use crate::plan::{CLIENT_PORT, HTTP_PORT, host};
 use crate::run::{Context, Violation};
-use crate::scenario::{CLIENT_PORT, HTTP_PORT, host};
 use crate::trace;
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
@@ -42,7 +43,7 @@ const BURST_PERIOD_MS: u64 = 3_000;
 const BUSY_MS: u64 = 40_000;
 
 /// The errors after which a command has certainly not been executed.
-const REFUSALS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "BUSY"];
+pub const REFUSALS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "BUSY"];
 
 /// The result of a check.
 pub type Checked<T = ()> = Result<T, Violation>;
@@ -201,6 +202,8 @@ pub struct Client {
     /// The requests that start each connection.
     setup: Vec<Request>,
     connection: Option<Connection>,
+    /// The logical time at which the current connection was set up.
+    established: u64,
     created: Instant,
     /// The remaining requests of the current burst.
     burst: u32,
@@ -219,6 +222,7 @@ impl Client {
             context: context.clone(),
             setup: Vec::new(),
             connection: None,
+            established: 0,
             created: Instant::now(),
             burst: 0,
         }
@@ -247,7 +251,7 @@ impl Client {
 
     /// Returns the logical time at which the current connection was set up.
     pub fn connected(&self) -> Option<u64> {
-        self.connection.as_ref().map(|connection| connection.established)
+        self.connection.as_ref().map(|_| self.established)
     }
 
     /// Closes the connection. The next request goes to a random node.
@@ -317,16 +321,12 @@ impl Client {
     }
 
     async fn connect(&mut self) -> Checked<bool> {
-        let address = host(self.node);
-        let connecting = TcpStream::connect((address.as_str(), self.port));
-        if let Ok(Ok(stream)) = timeout(Duration::from_secs(1), connecting).await {
-            self.connection = Some(Connection { stream, input: Vec::new(), established: 0 });
+        if let Ok(connection) = Connection::open(self.node, self.port).await {
+            self.connection = Some(connection);
             self.pushes.clear();
             let calls = self.exchange(&self.setup.clone()).await?;
-            if let Some(connection) = &mut self.connection
-                && calls.iter().all(|call| call.reply().is_some())
-            {
-                connection.established = tick();
+            if self.connection.is_some() && calls.iter().all(|call| call.reply().is_some()) {
+                self.established = tick();
                 return Ok(true);
             }
         }
@@ -384,7 +384,7 @@ impl Client {
     }
 
     fn reply_timeout(&self) -> Duration {
-        match self.context.scenario.has_fault(FaultKind::HungDisk) {
+        match self.context.plan.has_fault(FaultKind::HungDisk) {
             true => REPLY_TIMEOUT + DISK_TIMEOUT,
             false => REPLY_TIMEOUT,
         }
@@ -409,9 +409,7 @@ impl Client {
         };
         let exchange = async {
             let connection = self.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-            if !output.is_empty() {
-                connection.stream.write_all(output).await?;
-            }
+            connection.write(output).await?;
             let mut replies = Vec::new();
             for _ in &request.commands {
                 replies.push(connection.receive(&mut self.pushes).await?);
@@ -452,34 +450,6 @@ impl Client {
             })?;
         }
         Ok(last)
-    }
-}
-
-struct Connection {
-    stream: TcpStream,
-    input: Vec<u8>,
-    established: u64,
-}
-
-impl Connection {
-    /// Returns the next reply, and appends the pushes before it to `pushes`.
-    async fn receive(&mut self, pushes: &mut Vec<Value>) -> io::Result<Value> {
-        loop {
-            let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, format!("{error:?}"));
-            let Some((value, length)) = Value::parse(&self.input).map_err(invalid)? else {
-                self.input.reserve(4_096);
-                if self.stream.read_buf(&mut self.input).await? == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                continue;
-            };
-            self.input.drain(..length);
-            match &value {
-                // RESP3 confirms a subscription with a push.
-                Value::Push(parts) if !text(&parts[0]).ends_with("subscribe") => pushes.push(value),
-                _ => return Ok(value),
-            }
-        }
     }
 }
 
@@ -583,7 +553,7 @@ pub fn show(value: &Value) -> String {
     }
 }
 
-fn abbreviate(bytes: &[u8]) -> String {
+pub fn abbreviate(bytes: &[u8]) -> String {
     match bytes.len() {
         ..=150 => bytes.escape_ascii().to_string(),
         // The checksum lets a comparison of two traces detect any difference.

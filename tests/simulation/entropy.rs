@@ -7,10 +7,13 @@
 //! tokio measures a runtime's busy time with the real clock, and nodes report that time.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 thread_local! {
     static STATE: Cell<u64> = const { Cell::new(0) };
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
+    /// The reading of the system's clocks. It is 0 except in the code of a scenario and its tools.
+    pub static SYSTEM_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// Seeds this thread's random numbers and stops its clocks. Must precede its first use of
@@ -42,7 +45,11 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
         if !IS_SIMULATED.get() {
             return libc::syscall(libc::SYS_clock_gettime, clock, time) as i32;
         }
-        time.write(libc::timespec { tv_sec: 1_000_000, tv_nsec: 0 });
+        let now = SYSTEM_TIME.get() + Duration::from_secs(1_000_000);
+        time.write(libc::timespec {
+            tv_sec: now.as_secs().cast_signed(),
+            tv_nsec: now.subsec_nanos().into(),
+        });
     }
     0
 }

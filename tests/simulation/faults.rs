@@ -1,7 +1,7 @@
 //! The kinds of faults, a seed's schedule of them, and their injection. Faults may overlap.
 
 use crate::machine::{Condition, Exit, Machine};
-use crate::scenario::{PEER_PORT, Shape, pick};
+use crate::plan::{PEER_PORT, Shape, pick};
 use clap::ValueEnum;
 use fastrand::Rng;
 use quorate_transport::socket::network::{self, EndId};
@@ -248,7 +248,7 @@ fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<
         trace!("fault", "the path from node {} to node {} {verb}", from.id, to.id);
         let (from, to) = (from.address, to.address);
         if is_rejecting {
-            reset_connections(from, to);
+            reset_connections(&[from, to], Some(from));
         }
         network::with(|network| network.set_cut(from, to, true));
         Box::new(move || network::with(|network| network.set_cut(from, to, false)))
@@ -256,14 +256,14 @@ fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<
     paths.into_iter().map(cut).collect()
 }
 
-/// Resets the ends at `host` of its peer connections with `other`.
-fn reset_connections(host: IpAddr, other: IpAddr) {
+/// Resets the peer connections between two hosts, at both ends or only at those of one host.
+pub fn reset_connections(hosts: &[IpAddr; 2], only_at: Option<IpAddr>) {
     network::with(|network| {
         for (accepted, dialler, listener) in network.connections_to(PEER_PORT) {
-            if (listener.ip(), dialler.ip()) == (host, other) {
-                network.reset(accepted);
-            } else if (dialler.ip(), listener.ip()) == (host, other) {
-                network.reset(accepted.other());
+            let ends = [(accepted, listener.ip()), (accepted.other(), dialler.ip())];
+            if ends.iter().all(|(_, host)| hosts.contains(host)) {
+                let chosen = ends.iter().filter(|(_, host)| only_at.is_none_or(|at| at == *host));
+                chosen.for_each(|(end, _)| network.reset(*end));
             }
         }
     });

@@ -13,9 +13,10 @@ thread_local! {
     static OWNER: Cell<u8> = const { Cell::new(0) };
 }
 
-/// Charges this thread's further allocations to a node, or to no node if `node` is 0.
-pub fn charge_to(node: u16) {
-    OWNER.set(node as u8);
+/// Charges this thread's further allocations to a node, or to no node if `node` is 0. Returns the
+/// node that was charged before.
+pub fn charge_to(node: u16) -> u16 {
+    OWNER.replace(node as u8).into()
 }
 
 /// Returns the number of bytes that a node has allocated and that are not freed yet.

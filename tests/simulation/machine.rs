@@ -1,10 +1,11 @@
 //! A node's machine: its disk and clocks, and a supervisor that restarts its process.
 
+use crate::plan::{PEER_PORT, Timing, host};
 use crate::run::fail;
-use crate::scenario::{PEER_PORT, Timing, host};
 use crate::threads::Threads;
 use crate::{heap, trace};
 use fastrand::Rng;
+use quorate::actors::failpoint::{Failpoint, Observer, Point};
 use quorate::actors::maps;
 use quorate::actors::node::{self, NodeEnv, NodeSecurity, ThreadLayout};
 use quorate_base::ids::{Millis, NodeId, Now};
@@ -37,6 +38,9 @@ const STOP_MAX: Duration = Duration::from_secs(15);
 
 /// Parts of the messages with which a new node exits, because it needs other tables or another release.
 const RESTART_REASONS: [&str; 2] = ["has changed its tables", "has been finalized"];
+
+/// The exit reason of a node that shuts down in order because it has been decommissioned.
+pub const DECOMMISSIONED: &str = "decommissioned";
 
 /// The number of times that a removed node is started.
 const REFUSALS_MAX: u32 = 3;
@@ -74,7 +78,9 @@ pub struct Machine {
     pub timing: Timing,
     /// Wakes the machine's task after a fault, a repair or the wake-up of a thread.
     pub changed: Arc<Notify>,
-    config: Arc<Config>,
+    /// The state that only a scenario's machine has.
+    pub script: Option<Script>,
+    config: RefCell<Arc<Config>>,
     rng: RefCell<Rng>,
     disk: RefCell<FaultyDisk>,
     clock: Clock,
@@ -106,6 +112,26 @@ pub struct Machine {
     may_exit: Cell<bool>,
     /// The last time at which the node could not be expected to answer its clients.
     disturbed: Cell<Duration>,
+}
+
+/// The state of a machine that a scenario controls. Its process starts only on request, and always has
+/// the configured number of workers.
+#[derive(Default)]
+pub struct Script {
+    pub is_running: Cell<bool>,
+    /// The reason for which the process has exited by itself, until the scenario has examined it.
+    pub exit_reason: RefCell<Option<String>>,
+    pub trap: Cell<Option<Trap>>,
+}
+
+/// A protocol step at which a node stops.
+#[derive(Clone, Copy)]
+pub struct Trap {
+    pub point: Point,
+    /// The number of times that the node may still pass the step.
+    pub passes: u32,
+    /// Whether the node crashes at the step. Otherwise it pauses at the end of its thread's turn.
+    pub is_fatal: bool,
 }
 
 struct Clock {
@@ -183,7 +209,8 @@ impl Machine {
             address,
             timing,
             changed: Arc::default(),
-            config,
+            script: None,
+            config: RefCell::new(config),
             disk: RefCell::new(FaultyDisk::new(rng.u64(..))),
             rng: RefCell::new(rng),
             clock,
@@ -204,6 +231,40 @@ impl Machine {
             may_exit: Cell::new(false),
             disturbed: Cell::default(),
         }
+    }
+
+    /// Hands the machine to a scenario. The process stays down until [`Condition::Down`] is lifted.
+    pub fn scripted(self) -> Machine {
+        self.set(Condition::Down, true);
+        Machine { script: Some(Script::default()), ..self }
+    }
+
+    /// Replaces the configuration of later processes.
+    pub fn configure(&self, config: Config) {
+        self.config.replace(Arc::new(config));
+    }
+
+    pub fn disk(&self) -> FaultyDisk {
+        self.disk.borrow().clone()
+    }
+
+    pub fn replace_disk(&self, disk: FaultyDisk) {
+        self.disk.replace(disk);
+    }
+
+    /// Returns the readings of the machine's clocks.
+    pub fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// Lifts all conditions except [`Condition::Down`], and the loss of power that it may include.
+    pub fn repair(&self) {
+        let is_down = self.is(Condition::Down);
+        let is_kept =
+            |one: &Condition| is_down && [Condition::Down, Condition::Offline].contains(one);
+        let conditions = self.conditions.borrow().clone();
+        conditions.into_iter().filter(|one| !is_kept(one)).for_each(|one| self.set(one, false));
+        self.cancel_sync_failure();
     }
 
     pub fn is(&self, condition: Condition) -> bool {
@@ -330,6 +391,18 @@ impl Machine {
         self.kill_by(exit, trace::now());
     }
 
+    /// Kills the process in the middle of a turn. The rest of the turn has no effect on other hosts or
+    /// on the disk.
+    fn crash(&self) {
+        network::with(|network| network.limit_writes(self.address, Some(0)));
+        self.disk.borrow().fail_after(0);
+        self.kill(Exit::Crash);
+    }
+
+    fn record_exit(&self, reason: &str) {
+        self.script.iter().for_each(|script| drop(script.exit_reason.replace(Some(reason.into()))));
+    }
+
     pub fn kill_after_disk_operations(&self, exit: Exit, operations: u64) {
         self.disk.borrow().fail_after(operations);
         self.kill_by(exit, trace::now() + KILL_DELAY_MAX);
@@ -376,13 +449,21 @@ impl Machine {
 
     /// Runs the node, and restarts it after each exit.
     pub async fn supervise(self: Rc<Self>) {
-        self.clock.origin.set(Some(Instant::now()));
+        // A scenario can add a machine at any time.
+        self.clock.origin.set(Some(Instant::now() - trace::now()));
+        while self.script.is_some() && self.is(Condition::Down) {
+            self.changed.notified().await;
+        }
         while !self.is_founder && (!self.is_installed() || self.join.get().is_none()) {
             sleep(Duration::from_millis(20)).await;
         }
         while self.refusals.get() < REFUSALS_MAX {
             let mut threads = self.launch();
+            self.script.iter().for_each(|script| script.is_running.set(true));
             threads.run().await;
+            if self.script.is_some() {
+                self.set(Condition::Down, true);
+            }
             self.is_serving.set(false);
             self.is_joining.set(false);
             // A killed process runs no destructors, so the destructors here must have no effect.
@@ -391,6 +472,7 @@ impl Machine {
             drop(threads);
             // A reference cycle can keep a socket alive.
             network::with(|network| network.close_all(self.address));
+            self.script.iter().for_each(|script| script.is_running.set(false));
             sleep(if self.is(Condition::Down) { Duration::from_millis(2) } else { RESTART_DELAY })
                 .await;
             // A machine whose process is down can still lose its power or its disk.
@@ -415,7 +497,7 @@ impl Machine {
             self.disk.borrow().kill();
         } else {
             self.disk.borrow().cut_power();
-            if exit == Exit::LostDisk && !self.receives_sole_replica() {
+            if exit == Exit::LostDisk && (self.script.is_some() || !self.receives_sole_replica()) {
                 self.disk.replace(FaultyDisk::new(self.rng.borrow_mut().u64(..)));
             }
             network::with(|network| network.cut_power(self.address));
@@ -431,7 +513,7 @@ impl Machine {
     fn receives_sole_replica(&self) -> bool {
         self.disk.borrow().clear_failures();
         MountedDisk::mount(self.disk.borrow().clone());
-        let (node, map) = (NodeId(self.id), maps::read(&self.config, NodeId(self.id)));
+        let (node, map) = (NodeId(self.id), maps::read(&self.config.borrow(), NodeId(self.id)));
         let mut assignments = map.iter().flatten().flat_map(|map| map.placement.iter());
         assignments.any(|(_, one)| one.replicas.len() == 1 && one.incoming() == Some(node))
     }
@@ -443,10 +525,10 @@ impl Machine {
         self.running_release.set(self.release.get());
         self.apply_disk_conditions();
         let mut threads = Threads::new(self.clone(), self.rng.borrow_mut().fork());
+        let mut config = Config::clone(&self.config.borrow());
         // The number of workers may differ between nodes, and change at a restart.
-        let is_changed = self.rng.borrow_mut().u8(..4) == 0;
-        let workers =
-            if is_changed { self.rng.borrow_mut().usize(1..=4) } else { self.config.threads };
+        let is_changed = self.script.is_none() && self.rng.borrow_mut().u8(..4) == 0;
+        let workers = if is_changed { self.rng.borrow_mut().usize(1..=4) } else { config.threads };
         trace!(format!("node {}", self.id), "the process has {workers} worker threads");
         let layout = ThreadLayout {
             workers: (0..workers).map(|_| threads.spawn(false)).collect(),
@@ -454,8 +536,7 @@ impl Machine {
             files: threads.spawn(true),
             control: threads.spawn(false),
         };
-        let mut config = Config::clone(&self.config);
-        config.join = self.join.get().map(|node| (host(node), PEER_PORT)).into_iter().collect();
+        config.join.extend(self.join.get().map(|node| (host(node), PEER_PORT)));
         self.is_joining.set(true);
         let (config, id, stopping) = (Arc::new(config), self.id, self.is_stopping.subscribe());
         threads.spawn(false).spawn(move || serve(config, NodeId(id), layout, stopping));
@@ -480,7 +561,7 @@ async fn serve(
         boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),
         stop: exit_fatally,
         newest_version: with_running(|machine| machine.running_release.get()),
-        failpoint: Default::default(),
+        failpoint: Failpoint::observed(Observer { reach, crash: || with_running(Machine::crash) }),
     };
     let (_reloader, credentials) = watch::channel(Arc::default());
     let security = NodeSecurity { declared: config.security.users().unwrap(), credentials };
@@ -507,7 +588,9 @@ async fn serve(
         biased;
         _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         Some(_) = requests.recv() => {
-            if !with_running(|machine| machine.may_be_removed.get()) {
+            if with_running(|machine| machine.script.is_some()) {
+                with_running(|machine| machine.record_exit(DECOMMISSIONED));
+            } else if !with_running(|machine| machine.may_be_removed.get()) {
                 fail("only a decommissioned node shuts itself down", &format!("node {id}"));
             }
         }
@@ -515,6 +598,23 @@ async fn serve(
     with_running(Machine::shut_down);
     let _ = timeout(STOP_MAX, node.stop(true)).await;
     with_running(|machine| machine.kill(Exit::Crash));
+}
+
+/// Records that the running node has reached a protocol step. Returns whether it must crash there.
+fn reach(point: Point) -> bool {
+    with_running(|machine| {
+        let Some(script) = &machine.script else { return false };
+        let Some(trap) = script.trap.get().filter(|trap| trap.point == point) else { return false };
+        script.trap.set(trap.passes.checked_sub(1).map(|passes| Trap { passes, ..trap }));
+        if trap.passes > 0 {
+            return false;
+        }
+        trace!("fault", "node {} reaches {point:?}", machine.id);
+        if !trap.is_fatal {
+            machine.set(Condition::Paused, true);
+        }
+        trap.is_fatal
+    })
 }
 
 /// Ends the running process. A node may exit by itself only after a disk failure, its removal, or
@@ -525,13 +625,14 @@ fn exit_fatally(reason: &str) {
             return;
         }
         trace!(format!("node {}", machine.id), "exits: {reason}");
-        if machine.may_be_removed.get() && reason.contains("removed") {
+        if machine.script.is_some() {
+            machine.record_exit(reason);
+        } else if machine.may_be_removed.get() && reason.contains("removed") {
             machine.refusals.update(|count| count + 1);
         } else if !machine.may_exit.get() && !RESTART_REASONS.iter().any(|one| reason.contains(one))
         {
             fail("a node exits only if its disk fails", &format!("node {}: {reason}", machine.id));
         }
-        network::with(|network| network.limit_writes(machine.address, Some(0)));
-        machine.kill(Exit::Crash);
+        machine.crash();
     });
 }

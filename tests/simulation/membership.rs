@@ -6,8 +6,8 @@
 
 use crate::client::{Checked, Client, Request, ensure, status};
 use crate::machine::Machine;
+use crate::plan::{Shape, pick};
 use crate::run::Context;
-use crate::scenario::{Shape, pick};
 use fastrand::Rng;
 use quorate_base::ids::NodeId;
 use quorate_cluster::map::edit::MapEdit;
@@ -69,7 +69,7 @@ impl Membership {
 
 /// Changes the cluster until `faults_ended` returns true, and then brings it into its final shape.
 pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Checked {
-    if !context.scenario.membership.is_resized {
+    if !context.plan.membership.is_resized {
         return Ok(());
     }
     let mut operator =
@@ -81,7 +81,7 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
         let machine = operator.random_machine();
         if !machine.is_installed() {
             machine.install();
-        } else if context.scenario.membership.release < NEWEST && operator.rng.bool() {
+        } else if context.plan.membership.release < NEWEST && operator.rng.bool() {
             operator.upgrade(machine).await?;
         } else {
             let edit = operator.random_edit(machine);
@@ -112,10 +112,10 @@ impl<'a> Operator<'a> {
     }
 
     fn random_edit(&mut self, machine: &Machine) -> MapEdit {
-        let may_set_replicas = self.context.scenario.may_set_replicas();
+        let may_set_replicas = self.context.plan.may_set_replicas();
         let (rng, node) = (&mut self.rng, NodeId(machine.id));
         match rng.u8(..12) {
-            0..=4 if machine.id > self.context.scenario.shape.nodes => MapEdit::Decommission(node),
+            0..=4 if machine.id > self.context.plan.shape.nodes => MapEdit::Decommission(node),
             0 | 5 => MapEdit::Drain { node, force: rng.bool() },
             1 | 6 => MapEdit::Undrain(node),
             2 | 7 if may_set_replicas => MapEdit::SetReplicas(0, pick(rng, &[1, 3, 3, 5])),
@@ -169,7 +169,7 @@ impl<'a> Operator<'a> {
     }
 
     async fn settle(&mut self) -> Checked {
-        let (shape, begun) = (self.context.scenario.shape, Instant::now());
+        let (shape, begun) = (self.context.plan.shape, Instant::now());
         self.context.machines().iter().for_each(|machine| machine.install());
         let mut map = Json::Null;
         loop {
@@ -182,8 +182,7 @@ impl<'a> Operator<'a> {
             let Some(node) = self.random_serving_node() else { continue };
             let Ok(mut status) = status(node).await else { continue };
             map = status["map"].take();
-            let mut edits =
-                remaining_edits(&map, &shape, self.context.scenario.membership.machines);
+            let mut edits = remaining_edits(&map, &shape, self.context.plan.membership.machines);
             if map["version"] != NEWEST && self.context.has_had_faults() {
                 edits.push(MapEdit::Finalize(NEWEST));
             }

@@ -1,4 +1,4 @@
-//! One run of a scenario under turmoil.
+//! One run of a plan under turmoil.
 //!
 //! 1. The machines start, and the faults follow their schedule.
 //! 2. Once every node has served, the workloads start.
@@ -10,14 +10,13 @@
 use crate::client::{ANSWERED, SENT, status};
 use crate::faults::{Fault, FaultKind};
 use crate::machine::{EPOCH_MS, Machine};
-use crate::scenario::{Scenario, host};
-use crate::{entropy, membership, trace, workloads};
+use crate::plan::{Plan, Timing, host};
+use crate::{entropy, machine, membership, trace, workloads};
 use fastrand::Rng;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use quorate_transport::socket::network;
 use std::cell::{Cell, RefCell};
-use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,7 +26,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The time within which all nodes must serve after the last repair.
-const RECOVERY_MAX: Duration = Duration::from_secs(60);
+pub const RECOVERY_MAX: Duration = Duration::from_secs(60);
 
 /// The time within which the workloads must finish after all nodes serve.
 const CHECKS_MAX: Duration = Duration::from_secs(600);
@@ -54,7 +53,7 @@ pub struct Violation {
 /// A workload's view of the run.
 #[derive(Clone)]
 pub struct Context {
-    pub scenario: Rc<Scenario>,
+    pub plan: Rc<Plan>,
     machines: Rc<[Rc<Machine>]>,
     begun: Instant,
     is_healed: watch::Receiver<bool>,
@@ -64,7 +63,7 @@ pub struct Context {
 impl Context {
     /// Returns whether faults may still occur. Clients keep working until then.
     pub fn is_running(&self) -> bool {
-        self.begun.elapsed() < self.scenario.duration
+        self.begun.elapsed() < self.plan.duration
     }
 
     /// Returns whether the first fault has been injected.
@@ -74,7 +73,7 @@ impl Context {
 
     /// Returns whether the first fault is more than `margin` away.
     pub fn is_calm_for(&self, margin: Duration) -> bool {
-        self.scenario.faults.iter().all(|fault| fault.start > self.begun.elapsed() + margin)
+        self.plan.faults.iter().all(|fault| fault.start > self.begun.elapsed() + margin)
     }
 
     /// Waits until all faults are repaired and all nodes have restarted.
@@ -99,7 +98,7 @@ impl Context {
 
     /// Returns the machines of the nodes that are members at the end of the run.
     fn final_machines(&self) -> &[Rc<Machine>] {
-        &self.machines[..self.scenario.shape.nodes.into()]
+        &self.machines[..self.plan.shape.nodes.into()]
     }
 
     /// Returns the number of nodes that a client may connect to.
@@ -121,57 +120,73 @@ impl Context {
 
 /// Prints the outcome of a failed run, and exits. [`crate::search`] parses the line.
 pub fn fail(property: &str, detail: &str) -> ! {
+    trace::print_history();
     println!("violated after {:.3} s: {property}\n{detail}", trace::now().as_secs_f64());
     std::process::exit(1)
 }
 
-/// Runs a scenario, prints its outcome and exits.
-pub fn run(scenario: Scenario) -> ExitCode {
-    let mut rng = Rng::with_seed(!scenario.seed);
+/// Prepares this thread for a run, and returns a simulation without hosts.
+pub fn simulation(timing: &Timing, rng: &mut Rng) -> turmoil::Sim<'static> {
     entropy::seed(rng.u64(..));
     // tokio would catch the panic of a task, whereas the binary aborts.
     std::panic::set_hook(Box::new(|panic| {
-        fail("no code panics", &format!("{panic}\n{}", std::backtrace::Backtrace::capture()))
+        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let detail = format!("{}\nat {place}", panic.payload_as_str().unwrap_or_default());
+        match machine::running_node() {
+            Some(node) => {
+                let backtrace = std::backtrace::Backtrace::capture();
+                fail("no code panics", &format!("node {node}: {detail}\n{backtrace}"))
+            }
+            None => fail("the test's assertions hold", &detail),
+        }
     }));
     // SAFETY: the call only reads its argument.
     unsafe { libc::setrlimit(libc::RLIMIT_CPU, &CPU_LIMIT) };
-    // The threads for long scripts need a System, although no workload uses them.
-    let _system = actix_rt::System::new();
-    scenario.describe();
-    network::with(|network| network.buffer_bytes = scenario.timing.socket_bytes);
-    let mut sim = turmoil::Builder::new()
+    // The threads for long scripts need a System, although no simulated client uses them.
+    std::mem::forget(actix_rt::System::new());
+    network::with(|network| network.buffer_bytes = timing.socket_bytes);
+    turmoil::Builder::new()
         .rng_seed(rng.u64(..))
         .epoch(UNIX_EPOCH + Duration::from_millis(EPOCH_MS))
         .simulation_duration(Duration::MAX)
-        .max_message_latency(scenario.timing.latency)
+        .max_message_latency(timing.latency)
         .ephemeral_ports(10_000..=u16::MAX)
         // The sockets count bytes instead of segments.
         .tcp_capacity(1 << 24)
         .enable_random_order()
-        .build();
+        .build()
+}
+
+/// Adds a machine's host to a simulation.
+pub fn add_host(sim: &mut turmoil::Sim<'static>, machine: Rc<Machine>) {
+    sim.host(host(machine.id), move || {
+        let machine = machine.clone();
+        async move {
+            machine.supervise().await;
+            Ok(())
+        }
+    });
+}
+
+/// Runs a plan, prints its outcome and exits.
+pub fn run(plan: Plan) -> ! {
+    let mut rng = Rng::with_seed(!plan.seed);
+    let mut sim = simulation(&plan.timing, &mut rng);
+    if plan.has_small_limits {
+        quorate_base::rules::use_small_limits();
+    }
+    plan.describe();
     let mut machines = Vec::new();
-    for id in 1..=scenario.membership.machines {
-        let (address, config) = (sim.lookup(host(id)), Arc::new(scenario.config(id)));
-        let is_founder = scenario.membership.founders.contains(&id);
-        let machine = Rc::new(Machine::new(
-            id,
-            address,
-            config,
-            (is_founder, scenario.membership.release),
-            scenario.timing,
-            rng.fork(),
-        ));
-        machines.push(machine.clone());
-        sim.host(host(id), move || {
-            let machine = machine.clone();
-            async move {
-                machine.supervise().await;
-                Ok(())
-            }
-        });
+    for id in 1..=plan.membership.machines {
+        let (address, config) = (sim.lookup(host(id)), Arc::new(plan.config(id)));
+        let is_founder = plan.membership.founders.contains(&id);
+        let origin = (is_founder, plan.membership.release);
+        let machine = Rc::new(Machine::new(id, address, config, origin, plan.timing, rng.fork()));
+        add_host(&mut sim, machine.clone());
+        machines.push(machine);
     }
     sim.client("clients", async move {
-        if let Err(Violation { property, detail }) = direct(scenario, machines.into(), rng).await {
+        if let Err(Violation { property, detail }) = direct(plan, machines.into(), rng).await {
             fail(property, &detail);
         }
         Ok(())
@@ -187,20 +202,16 @@ pub fn run(scenario: Scenario) -> ExitCode {
 }
 
 /// Injects the faults and runs the workloads.
-async fn direct(
-    scenario: Scenario,
-    machines: Rc<[Rc<Machine>]>,
-    rng: Rng,
-) -> Result<(), Violation> {
+async fn direct(plan: Plan, machines: Rc<[Rc<Machine>]>, rng: Rng) -> Result<(), Violation> {
     let (begun, (healed, is_healed)) = (Instant::now(), watch::channel(false));
-    let (scenario, rng) = (Rc::new(scenario), Rc::new(RefCell::new(rng)));
-    let context = Context { scenario: scenario.clone(), machines, begun, is_healed, rng };
+    let (plan, rng) = (Rc::new(plan), Rc::new(RefCell::new(rng)));
+    let context = Context { plan: plan.clone(), machines, begun, is_healed, rng };
     let inject = |fault| spawn_local(Fault::run(fault, context.machines.clone(), begun));
-    let faults: Vec<_> = scenario.faults.iter().cloned().map(inject).collect();
+    let faults: Vec<_> = plan.faults.iter().cloned().map(inject).collect();
     let have_faults_ended = Cell::new(false);
     let repair = async {
         join_all(faults).await;
-        sleep_until(begun + scenario.duration).await;
+        sleep_until(begun + plan.duration).await;
         // A sync that has not failed yet must not fail during the checks.
         context.machines.iter().for_each(|machine| machine.cancel_sync_failure());
         have_faults_ended.set(true);
@@ -224,22 +235,22 @@ async fn direct(
         Violation { property: "clients make progress after the faults end", detail }
     };
     let work = async {
-        let founders = scenario.membership.founders.iter();
+        let founders = plan.membership.founders.iter();
         while !founders.clone().all(|id| context.machines[usize::from(*id) - 1].has_served()) {
             sleep(Duration::from_millis(20)).await;
         }
         let start = |workload| {
             spawn_local(workloads::run(workload, context.clone())).map(|result| result.unwrap())
         };
-        try_join_all(scenario.workloads.iter().copied().map(start)).await?;
+        try_join_all(plan.workloads.iter().copied().map(start)).await?;
         context.healed().await;
-        workloads::check_cluster(context.clone()).await
+        workloads::check_cluster(&(1..=plan.shape.nodes).collect::<Vec<_>>()).await
     };
     tokio::select! {
         biased;
         result = work => result,
         violation = supervise => Err(violation),
-        violation = check_usage(&context.machines) => Err(violation),
+        violation = watch_usage(&context.machines) => Err(violation),
         Err(violation) = check_failovers(&context) => Err(violation),
     }
 }
@@ -248,8 +259,8 @@ async fn direct(
 /// another fault interferes. The check sends no commands, so idle groups stay quiescent.
 async fn check_failovers(context: &Context) -> Result<(), Violation> {
     // During a move, a replica that does not vote may keep following a stopped node.
-    let faults = &context.scenario.faults;
-    for fault in faults.iter().filter(|_| !context.scenario.membership.is_resized) {
+    let faults = &context.plan.faults;
+    for fault in faults.iter().filter(|_| !context.plan.membership.is_resized) {
         let (checked_at, end) = (fault.start + FAILOVER_MAX, fault.start + fault.length);
         let interferes = |other: &Fault| {
             other.number != fault.number
@@ -275,25 +286,30 @@ async fn check_failovers(context: &Context) -> Result<(), Violation> {
                 None => Ok(()),
             }
         };
-        let others = (1..=context.scenario.shape.nodes).filter(|node| *node != fault.node);
+        let others = (1..=context.plan.shape.nodes).filter(|node| *node != fault.node);
         try_join_all(others.map(check)).await?;
     }
     Ok(())
 }
 
 /// Samples the nodes' memory and disk space, and returns once either exceeds its bound.
-async fn check_usage(machines: &[Rc<Machine>]) -> Violation {
+async fn watch_usage(machines: &[Rc<Machine>]) -> Violation {
     loop {
         sleep(Duration::from_millis(500)).await;
-        for machine in machines {
-            // The exact memory differs between runs of one seed, so it stays out of the trace.
-            let ((memory, disk), id) = (machine.usage(), machine.id);
-            if memory > MEMORY_MAX || disk > DISK_MAX {
-                let (memory, disk) = (memory >> 20, disk >> 20);
-                let detail =
-                    format!("node {id} uses {memory} MiB of memory and {disk} MiB of files");
-                return Violation { property: "memory and disk space are bounded", detail };
-            }
+        if let Err(violation) = machines.iter().try_for_each(|machine| check_usage(machine)) {
+            return violation;
         }
     }
+}
+
+/// Checks a node's memory and disk space.
+pub fn check_usage(machine: &Machine) -> Result<(), Violation> {
+    // The exact memory differs between runs of one seed, so it stays out of the trace.
+    let ((memory, disk), id) = (machine.usage(), machine.id);
+    if memory <= MEMORY_MAX && disk <= DISK_MAX {
+        return Ok(());
+    }
+    let (memory, disk) = (memory >> 20, disk >> 20);
+    let detail = format!("node {id} uses {memory} MiB of memory and {disk} MiB of files");
+    Err(Violation { property: "memory and disk space are bounded", detail })
 }

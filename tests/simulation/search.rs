@@ -1,8 +1,8 @@
 //! Runs of many seeds, each in a child process, and the reduction of a failing seed's faults.
 
 use crate::Overrides;
+use crate::plan::Plan;
 use crate::run::CPU_LIMIT;
-use crate::scenario::Scenario;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::os::unix::process::ExitStatusExt;
@@ -170,7 +170,7 @@ impl Search {
 
     /// Prints a failure with a set of its faults from which no single fault can be removed.
     fn report(&self, seed: u64, outcome: &Outcome) {
-        let mut faults = Scenario::new(seed, &self.overrides).faults;
+        let mut faults = Plan::new(seed, &self.overrides).faults;
         let (total, mut output) = (faults.len(), outcome.output.clone());
         let arguments = |faults: &[crate::faults::Fault]| {
             let numbers: Vec<String> =

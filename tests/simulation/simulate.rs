@@ -4,30 +4,39 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | [`scenario`] | The configuration, workloads and faults that a seed selects |
+//! | `scenarios` | Handwritten tests, each the story of one behaviour or bug |
+//! | `scripted` | The interface that those tests use |
+//! | [`plan`] | The configuration, workloads and faults that a seed selects |
 //! | [`faults`] | The kinds of faults, and their injection |
 //! | [`machine`], [`threads`] | A node's host, disk, clocks and process, and the process's threads |
 //! | [`membership`] | The operator who adds and removes nodes, with `--resize` |
 //! | [`workloads`], [`client`] | The clients and their checks |
-//! | [`run`] | One run of a scenario under turmoil |
+//! | [`run`] | One run of a plan under turmoil |
 //! | [`search`] | Runs of many seeds, and the reduction of a failing seed's faults |
 //! | [`trace`] | The readable trace |
 //! | [`entropy`], [`heap`] | The seeding of libraries, and the memory of each node |
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_macros)]
 #![allow(unreachable_pub, missing_docs)]
+// The program and its tests each use a part of the shared modules.
+#![allow(dead_code)]
 
 #[macro_use]
 mod trace;
 
 mod client;
+mod connection;
 mod entropy;
 mod faults;
 mod heap;
 mod machine;
 mod membership;
+mod plan;
 mod run;
-mod scenario;
+#[cfg(test)]
+mod scenarios;
+#[cfg(test)]
+mod scripted;
 mod search;
 mod threads;
 mod workloads;
@@ -35,7 +44,7 @@ mod workloads;
 use clap::{Args, Parser};
 use faults::FaultKind;
 use log::LevelFilter;
-use scenario::Scenario;
+use plan::Plan;
 use std::process::ExitCode;
 use workloads::Workload;
 
@@ -112,19 +121,19 @@ fn main() -> ExitCode {
     match Command::parse() {
         Command::Replay(replay) => {
             replay.overrides.check();
-            let mut scenario = Scenario::new(replay.seed, &replay.overrides);
+            let mut plan = Plan::new(replay.seed, &replay.overrides);
             if let Some(only) = &replay.only {
                 if let Some(number) = only
                     .iter()
-                    .find(|number| scenario.faults.iter().all(|fault| fault.number != **number))
+                    .find(|number| plan.faults.iter().all(|fault| fault.number != **number))
                 {
                     usage_error(&format!("the seed has no fault {number}"));
                 }
-                scenario.faults.retain(|fault| only.contains(&fault.number));
+                plan.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
             let mutant: &'static str = replay.overrides.mutant.unwrap_or_default().leak();
-            quorate_base::rules::broken(mutant, || run::run(scenario))
+            quorate_base::rules::broken(mutant, || run::run(plan))
         }
         Command::Search(search) => search.run(),
         Command::Verify { first } => search::verify(first),

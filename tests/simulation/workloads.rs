@@ -38,8 +38,8 @@ pub mod history {
 pub use cluster::check_cluster;
 
 use crate::client::Checked;
+use crate::plan::Shape;
 use crate::run::Context;
-use crate::scenario::Shape;
 use clap::ValueEnum;
 
 /// The table with an eviction policy.

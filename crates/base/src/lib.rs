@@ -49,10 +49,3 @@ pub mod node;
 pub mod rules;
 pub mod schema;
 pub mod size;
-
-/// Whether the `testing` feature is enabled.
-///
-/// The feature lets a test break a protocol rule (see [`rules`]). It also shrinks some size limits,
-/// so that small inputs reach code that otherwise runs only for large values. The `quorate` binary
-/// does not compile with it.
-pub const TESTING: bool = cfg!(feature = "testing");

@@ -3,8 +3,8 @@
 //! Each rule prevents a failure that a simpler protocol would have. The simulator breaks every rule
 //! in turn and must find a violation, which shows that the tests cover the rule.
 //!
-//! The switch exists only with the `testing` feature. Without it, [`enabled`] is the constant
-//! `true`.
+//! The switch exists only in builds with debug assertions. In a release build, [`enabled`] is the
+//! constant `true`, and the compiler removes the faulty branch.
 
 /// A protocol rule that a test can disable, to show that the simulator detects the resulting
 /// failure.
@@ -196,32 +196,43 @@ impl Rule {
     ];
 }
 
-/// Returns `true`: no rule can be broken in this build.
-#[cfg(not(feature = "testing"))]
-#[inline(always)]
-pub const fn enabled<R: Copy>(_rule: R) -> bool {
-    true
+#[cfg(debug_assertions)]
+pub use switches::{broken, enabled, limit, use_small_limits};
+
+#[cfg(not(debug_assertions))]
+pub use constants::{broken, enabled, limit, use_small_limits};
+
+#[cfg(not(debug_assertions))]
+mod constants {
+    /// Returns `true`, because a release build cannot break a rule.
+    #[inline(always)]
+    pub const fn enabled<R: Copy>(_rule: R) -> bool {
+        true
+    }
+
+    /// Runs `test` with the rule intact. Tests that need a broken rule are ignored in this build.
+    pub fn broken<R, T>(_rule: R, test: impl FnOnce() -> T) -> T {
+        test()
+    }
+
+    /// Returns `shipped`.
+    #[inline(always)]
+    pub const fn limit(shipped: usize, _small: usize) -> usize {
+        shipped
+    }
+
+    /// Does nothing, because a release build has only the shipped limits.
+    pub fn use_small_limits() {}
 }
 
-/// Runs `test` with the rule intact, because no rule can be broken in this build.
-///
-/// Tests that call this function are ignored without the `testing` feature, and fail if forced to
-/// run.
-#[cfg(not(feature = "testing"))]
-pub fn broken<R, T>(_rule: R, test: impl FnOnce() -> T) -> T {
-    test()
-}
-
-#[cfg(feature = "testing")]
-pub use sabotage::{broken, enabled};
-
-#[cfg(feature = "testing")]
-mod sabotage {
+#[cfg(debug_assertions)]
+mod switches {
     use std::any::Any;
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
 
     thread_local! {
         static BROKEN: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) };
+        static HAS_SMALL_LIMITS: Cell<bool> = const { Cell::new(false) };
     }
 
     /// A guard that restores all rules on drop, so that a panicking test does not affect the next
@@ -247,5 +258,16 @@ mod sabotage {
         BROKEN.set(Some(Box::new(rule)));
         let _restore = RestoreRules;
         test()
+    }
+
+    /// Returns the `shipped` value of a size limit, or `small` after [`use_small_limits`].
+    pub fn limit(shipped: usize, small: usize) -> usize {
+        if HAS_SMALL_LIMITS.get() { small } else { shipped }
+    }
+
+    /// Shrinks the limits on this thread, so that a simulation's small values reach code that
+    /// otherwise runs only for large ones.
+    pub fn use_small_limits() {
+        HAS_SMALL_LIMITS.set(true);
     }
 }

@@ -206,8 +206,7 @@ pub const TXN_COST_MAX: usize = 128 << 20;
 /// The maximum total number of elements in the collections that a partition sends to another node
 /// in one transaction. The receiver inserts all elements without yielding, and every replica
 /// repeats that work.
-pub const TXN_ELEMENTS_MAX: usize =
-    if cfg!(test) || quorate_base::TESTING { 1 << 10 } else { 1 << 24 };
+pub const TXN_ELEMENTS_MAX: usize = 1 << 24;
 
 /// The accumulated cost of operations that run together, in value bytes processed and created. It
 /// is checked against `TXN_COST_MAX`.

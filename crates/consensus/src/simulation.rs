@@ -1003,7 +1003,7 @@ fn invariants_hold_under_faults() {
 /// The remaining rules guard against cases too rare for random simulation, and have dedicated
 /// tests.
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn simulation_detects_broken_rules() {
     let rules = [
         GroupRule::AcknowledgeAfterSync,

@@ -472,7 +472,7 @@ fn lease_starts_when_request_is_sent() {
 /// the corrected wall clock reveals it. An ordinary step of the wall clock costs only the current
 /// lease.
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn lease_ends_when_clocks_drift_apart() {
     let paused = |ahead: i64| {
         let mut cluster = Cluster::with_leader(3);
@@ -496,7 +496,7 @@ fn lease_ends_when_clocks_drift_apart() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn read_waits_for_a_later_read_index_request() {
     let later = || {
         let mut lease = Lease::new(100, 10);
@@ -585,7 +585,7 @@ fn lease_resumes_if_transfer_aborts_before_timeout_now() {
 /// Replica 2 must honour its follower lease even after a stray message with a higher term makes it
 /// forget the leader.
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn follower_lease_survives_term_change() {
     let keeps = || {
         let mut cluster = Cluster::with_leader(3);
@@ -605,7 +605,7 @@ fn follower_lease_survives_term_change() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn follower_lease_survives_restart() {
     let keeps = || {
         let mut cluster = Cluster::with_leader(3);
@@ -751,7 +751,7 @@ fn old_snapshot_is_used_if_disk_log_continues_it() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn entries_replaced_by_snapshot_are_never_sent() {
     let applies_remains = || {
         let mut cluster = Cluster::with_leader(5);
@@ -921,7 +921,7 @@ fn survives_repeated_disk_loss(replicas: u16, steps: usize) -> bool {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn group_survives_disk_loss_at_every_replacement_step() {
     for replicas in [3, 5, 7] {
         let all = 4 * usize::from(replicas / 2) + 1;
@@ -974,7 +974,7 @@ fn any_leader_leaves_joint_configuration() {
 /// The remaining replicas restart after a replacement. They must not count the removed voter, or
 /// one more lost disk would cost them their quorum.
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn removed_voters_do_not_count_after_restart() {
     let serves = || {
         let mut cluster = Cluster::with_leader(3);
@@ -1279,7 +1279,7 @@ fn recovery_follows_the_entry_chain() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn recovery_drops_stale_entries_after_snapshot() {
     let remains = || recover(Some((2, 5)), &[on_disk(1, 1, 0), on_disk(2, 6, 1), on_disk(3, 6, 6)]);
     assert_eq!(remains(), (vec![], 2));

@@ -42,9 +42,9 @@
 // The generator runs outside the nodes and measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_types)]
 
+use quorate_transport::socket::blocking::TcpStream;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;

@@ -16,6 +16,8 @@ use std::{mem, thread};
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token, Waker};
+use quorate_transport::socket::blocking;
+use std::os::fd::OwnedFd;
 
 use super::exchange::{Exchange, Step};
 use super::operations::{CONFLICTS_MAX, Operations};
@@ -88,11 +90,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(target: usize, channel: Channel<std::net::TcpStream>) -> io::Result<Self> {
+    pub(super) fn new(target: usize, channel: Channel<blocking::TcpStream>) -> io::Result<Self> {
         channel.socket.set_nonblocking(true)?;
         Ok(Self {
             target,
-            channel: Some(channel.map(TcpStream::from_std)),
+            channel: Some(channel.map(|socket| OwnedFd::from(socket).into())),
             replies: Replies::default(),
             flight: None,
             unsent: Vec::new(),

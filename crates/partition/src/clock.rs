@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+    #[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
     fn wall_clock_jump_changes_the_rate_by_a_tenth() {
         for ahead in [30_000, YEAR as i64] {
             let fast = advanced(&mut HybridClock::default(), 10_000, ahead);
@@ -238,7 +238,7 @@ mod tests {
     /// The previous leader was 30 s ahead. Its timestamps remain valid, and the clock continues
     /// from them.
     #[test]
-    #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+    #[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
     fn clock_keeps_running_after_a_fast_previous_leader() {
         let after = || {
             let (mut timestamps, fast) = (HybridClock::default(), START + 30_000);

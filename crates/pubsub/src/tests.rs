@@ -99,7 +99,7 @@ fn full_sync_repairs_lost_updates() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn every_broken_rule_is_detected() {
     for rule in MessageRule::ALL {
         let test = match rule {

@@ -37,7 +37,7 @@
 //! any crash. `eventual` is a separate simulation of eventual tables.
 //!
 //! To show that the checks can fail, `mutants` breaks each protocol rule in turn and expects a
-//! violation. Run all of the tests with `cargo test -p quorate-sim --features testing`.
+//! violation. Run all of the tests with `cargo test -p quorate-sim`.
 
 #![forbid(unsafe_code)]
 #![cfg(test)]

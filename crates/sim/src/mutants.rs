@@ -131,7 +131,7 @@ fn is_detected<R: std::fmt::Debug + Copy + std::panic::RefUnwindSafe + 'static>(
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn every_broken_rule_is_detected() {
     let undetected: Vec<Rule> =
         Rule::ALL.into_iter().filter(|rule| !is_detected(*rule, &caught_by(*rule))).collect();
@@ -139,7 +139,7 @@ fn every_broken_rule_is_detected() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn broken_consensus_rules_are_detected() {
     let mutants = group_mutants();
     let undetected = mutants.iter().filter(|(rule, catcher)| !is_detected(*rule, catcher));

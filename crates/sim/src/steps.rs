@@ -603,7 +603,7 @@ fn write_is_not_executed_after_watched_key_changes() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn broken_fault_tolerance_rules_are_detected() {
     let guards = [
         (Rule::LocksAreAuthoritative, READING),

@@ -86,4 +86,4 @@ pub mod watches;
 
 /// Whether large collections use tiny blocks and nodes, so that tests reach splits and merges
 /// early.
-const SMALL_BLOCKS: bool = cfg!(test) || quorate_base::TESTING;
+const SMALL_BLOCKS: bool = cfg!(test);

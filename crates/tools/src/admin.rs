@@ -44,6 +44,7 @@ use quorate_config::{Config, Secret};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
+use quorate_transport::socket::blocking;
 use restore::{ExistingKeys, OptionalParts};
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
@@ -455,36 +456,27 @@ impl Cluster {
     fn follow_map(&mut self) {
         let (Some(map), Some(connect)) = (self.map(), &self.connect) else { return };
         let mut listed = std::mem::take(&mut self.nodes);
-        std::thread::scope(|scope| {
-            let mut start = |member: &quorate_config::Node| {
-                let known = listed.extract_if(.., |node| node.id == member.id.0).next();
-                let mut node = connect(member);
-                // A foreign process was excluded by clearing its ports.
-                let is_final = |known: &Node| {
-                    known.status.is_some()
-                        || known.http == 0
-                        || (&known.host, known.http) == (&node.host, node.http)
-                };
-                let known = known.filter(is_final);
-                scope.spawn(move || {
-                    known.unwrap_or_else(|| {
-                        node.refresh_status();
-                        node
-                    })
-                })
+        let entry = |member: &quorate_config::Node| {
+            let known = listed.extract_if(.., |node| node.id == member.id.0).next();
+            let node = connect(member);
+            // A foreign process was excluded by clearing its ports.
+            let is_final = |known: &Node| {
+                known.status.is_some()
+                    || known.http == 0
+                    || (&known.host, known.http) == (&node.host, node.http)
             };
-            let threads: Vec<_> = map.members.values().map(|member| start(&member.node)).collect();
-            self.nodes = threads.into_iter().filter_map(|thread| thread.join().ok()).collect();
-        });
+            known.filter(is_final).map_or((node, true), |known| (known, false))
+        };
+        let mut nodes: Vec<_> =
+            map.members.values().map(|member| &member.node).map(entry).collect();
+        let unqueried = nodes.iter_mut().filter_map(|(node, is_new)| is_new.then_some(node));
+        blocking::for_each_at_once(unqueried, Node::refresh_status);
+        self.nodes = nodes.into_iter().map(|(node, _)| node).collect();
     }
 
     /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
     fn refresh_statuses(&mut self) {
-        std::thread::scope(|scope| {
-            for node in &mut self.nodes {
-                scope.spawn(move || node.refresh_status());
-            }
-        });
+        blocking::for_each_at_once(&mut self.nodes, Node::refresh_status);
     }
 
     /// Finds a cluster, or a standalone server whose client port is `--port`. The status of such a
@@ -684,7 +676,7 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
             let text = format!("node {node} leads partition {partition}{was}");
             return show(&text);
         }
-        std::thread::sleep(TRANSFER_POLL_INTERVAL);
+        blocking::sleep(TRANSFER_POLL_INTERVAL);
     }
     Err(format!("node {node} does not lead partition {partition} yet: check `admin status`"))
 }

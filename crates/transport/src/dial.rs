@@ -1,11 +1,11 @@
 //! Blocking client connections for tools: TCP connect, TLS handshake and login.
 
+use super::socket::blocking::{self, TcpStream};
 use super::tls::TlsClient;
 use quorate_resp::encode_request;
 use rustls::ClientConnection;
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 /// The maximum length of the reply to `AUTH`, in bytes.
@@ -39,16 +39,7 @@ impl Dialler {
         port: u16,
         timeout: Duration,
     ) -> io::Result<Channel<TcpStream>> {
-        let mut socket = Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the host name resolves to \
-                     no address",
-        ));
-        for address in (host, port).to_socket_addrs()? {
-            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, timeout));
-        }
-        let mut socket = socket?;
-        socket.set_nodelay(true)?;
+        let mut socket = blocking::connect(host, port, timeout)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
         let mut tls = self.tls.as_ref().map(|tls| tls.begin(host).map(Box::new)).transpose()?;

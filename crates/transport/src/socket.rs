@@ -3,6 +3,8 @@
 //! Both sets of types have the same names and methods, so the code above this module is the same in
 //! the binary and in the simulator.
 
+#[cfg_attr(feature = "simulation", path = "socket/blocking/simulated.rs")]
+pub mod blocking;
 #[cfg(feature = "simulation")]
 pub mod network;
 #[cfg(feature = "simulation")]

@@ -36,7 +36,7 @@ pub async fn run(context: &Context) -> Checked {
         Ok(())
     };
     // A node without a majority serves single-replica tables with the users that it last knew.
-    let is_enforced = context.scenario.shape.replicas > 1 || context.scenario.faults.is_empty();
+    let is_enforced = context.plan.shape.replicas > 1 || context.plan.faults.is_empty();
     let readers = Client::several(context, "reader", 3).map(async |mut client| {
         let mut logged_in = None;
         while client.proceed().await? {
@@ -56,7 +56,7 @@ pub async fn run(context: &Context) -> Checked {
 
     // The change is repeated, because an earlier one may still be in flight.
     let last = latest.get() + 1;
-    for node in 1..=context.scenario.shape.nodes {
+    for node in 1..=context.plan.shape.nodes {
         eventually("granted permission", async || {
             admin.insist(change(last)).await?;
             let mut client = Client::new(context, "reader").at(node);

@@ -1,7 +1,8 @@
 //! The checks of a repaired cluster, after all workloads have finished.
 
-use crate::client::{Checked, Client, Request, ensure, eventually, status, tick};
-use crate::run::Context;
+use crate::client::{Checked, ensure, eventually, status, tick};
+use crate::connection::Connection;
+use crate::plan::CLIENT_PORT;
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +14,43 @@ type Digests = BTreeMap<u64, BTreeMap<u64, Option<String>>>;
 
 /// Checks that every node serves every partition, that replicas are equal, and that no transaction,
 /// lock or key is left behind.
-pub async fn check_cluster(context: Context) -> Checked {
-    let nodes = context.scenario.shape.nodes;
-    for node in 1..=nodes {
+pub async fn check_cluster(nodes: &[u16]) -> Checked {
+    for node in nodes {
         let pairs: Vec<String> = (0..32).map(|key| format!("probe{key} {node}")).collect();
-        let mut client = Client::new(&context, "final").at(node);
-        client.insist(Request::new(format!("MSET {}", pairs.join(" ")))).await?;
+        insist(*node, &[format!("MSET {}", pairs.join(" "))]).await?;
     }
     wait_until_idle(nodes).await?;
-    let mut client = Client::new(&context, "final");
-    compare_replicas(&mut client, nodes).await?;
+    compare_replicas(nodes).await?;
     // `FLUSHALL` needs every lock of every partition.
-    client.insist(Request::new("FLUSHALL")).await?;
+    insist(nodes[0], &["FLUSHALL".into()]).await?;
     wait_until_idle(nodes).await
 }
 
-async fn statuses(nodes: u16) -> Result<Vec<Json>, String> {
-    futures::future::try_join_all((1..=nodes).map(status)).await
+/// Repeats a pipeline of commands on a node until none of them fails.
+async fn insist(node: u16, lines: &[String]) -> Checked {
+    let attempt = async || {
+        let mut connection = Connection::open(node, CLIENT_PORT).await?;
+        lines.iter().for_each(|line| connection.queue(&line.split(' ').collect::<Vec<_>>()));
+        for line in lines {
+            if let quorate_resp::Value::Error(error) = connection.reply().await? {
+                return Err(std::io::Error::other(format!("{line} returns -{error}")));
+            }
+        }
+        Ok(())
+    };
+    let describe = |error| format!("node {node}: {error}");
+    eventually("progress", async || Ok(attempt().await.map_err(describe))).await
+}
+
+async fn statuses(nodes: &[u16]) -> Result<Vec<Json>, String> {
+    futures::future::try_join_all(nodes.iter().copied().map(status)).await
 }
 
 fn replicas(status: &Json) -> impl Iterator<Item = &Json> {
     status["replicas"].as_array().into_iter().flatten()
 }
 
-async fn wait_until_idle(nodes: u16) -> Checked {
+async fn wait_until_idle(nodes: &[u16]) -> Checked {
     eventually("the cluster becomes idle", async || {
         Ok(statuses(nodes).await.and_then(|all| all.iter().try_for_each(check_idle)))
     })
@@ -58,14 +72,13 @@ fn check_idle(status: &Json) -> Result<(), String> {
 }
 
 /// Makes all replicas compute a digest at the same log index, as `admin status --verify` does.
-async fn compare_replicas(client: &mut Client, nodes: u16) -> Checked {
+async fn compare_replicas(nodes: &[u16]) -> Checked {
     eventually("replicas catch up", async || {
         // A replica that receives a snapshot skips the request, so each attempt sends a new one.
         let token = format!("{:016x}", tick());
         let Ok(before) = statuses(nodes).await else { return Ok(Err("no status".into())) };
-        for partition in digests(&before, &token).keys() {
-            client.insist(Request::new(format!("CLUSTER VERIFY {partition} {token}"))).await?;
-        }
+        let verify = |partition| format!("CLUSTER VERIFY {partition} {token}");
+        insist(nodes[0], &digests(&before, &token).keys().map(verify).collect::<Vec<_>>()).await?;
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         match statuses(nodes).await {
             Ok(after) => check_digests(&digests(&after, &token)),

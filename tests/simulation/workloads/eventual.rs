@@ -7,8 +7,8 @@ use super::{MERGE_TABLE, SIBLINGS_TABLE};
 use crate::client::{Call, Checked, Client, Outcome, Request};
 use crate::client::{elements, ensure, eventually, ids, number, status, text, tick};
 use crate::faults::FaultKind;
+use crate::plan::Shape;
 use crate::run::Context;
-use crate::scenario::Shape;
 use futures::future::{try_join, try_join_all};
 use quorate_resp::Value;
 use std::cell::RefCell;
@@ -58,7 +58,7 @@ pub async fn is_durable(context: &Context) -> Checked<bool> {
     let status = eventually("progress", async || Ok(status(1).await)).await?;
     let mut classes = status["tables"].as_array().into_iter().flatten();
     let is_synced = classes.any(|it| it["mode"] == "eventual" && it["durability"] == "sync");
-    let has = |kind| context.scenario.has_fault(kind);
+    let has = |kind| context.plan.has_fault(kind);
     let loses_cache = has(FaultKind::PowerLoss) || has(FaultKind::SyncError);
     Ok(!has(FaultKind::LostDisk) && (is_synced || !loses_cache))
 }
@@ -66,7 +66,7 @@ pub async fn is_durable(context: &Context) -> Checked<bool> {
 pub async fn run(context: &Context) -> Checked {
     let (siblings, sets) = (RefCell::default(), RefCell::default());
     let (counters, quorum_reads) = (RefCell::default(), RefCell::default());
-    let shape = &context.scenario.shape;
+    let shape = &context.plan.shape;
     let writers = Client::several(context, "siblings", 3).map(|client| {
         let client = client.with(format!("SELECT {SIBLINGS_TABLE}"));
         write_siblings(client, shape, &siblings, &quorum_reads)
@@ -190,7 +190,7 @@ pub async fn converged(context: &Context, table: u8, reads: &[String]) -> Checke
     let requests: Vec<Request> = reads.iter().map(Request::new).collect();
     eventually("convergence", async || {
         let mut first = Vec::new();
-        for node in 1..=context.scenario.shape.nodes {
+        for node in 1..=context.plan.shape.nodes {
             let mut client =
                 Client::new(context, "eventual").at(node).with(format!("SELECT {table}"));
             for (at, call) in client.pipeline(&requests).await?.iter().enumerate() {

@@ -24,7 +24,7 @@ pub async fn run(context: &Context) -> Checked {
     });
     try_join(try_join_all(clients), keep_keys(Client::new(context, "keeper"))).await?;
 
-    for node in 1..=context.scenario.shape.nodes {
+    for node in 1..=context.plan.shape.nodes {
         eventually("the cache fits its budget", async || {
             Ok(status(node).await.and_then(|status| {
                 match status["metrics"]["tables"][usize::from(CACHE_TABLE)][0].as_u64() {

@@ -2,8 +2,8 @@
 
 use crate::client::{Checked, Client, Request, elements, ensure, tick};
 use crate::faults::FaultKind;
+use crate::plan::Plan;
 use crate::run::Context;
-use crate::scenario::Scenario;
 use futures::future::try_join_all;
 use quorate_resp::Value;
 use std::cell::RefCell;
@@ -31,7 +31,7 @@ struct Read {
 }
 
 pub async fn run(context: &Context) -> Checked {
-    let are_clocks_accurate = are_clocks_accurate(&context.scenario);
+    let are_clocks_accurate = are_clocks_accurate(&context.plan);
     let pairs = RefCell::new(Vec::new());
     let clients = Client::several(context, "expiry", 4).map(async |mut client| {
         while client.proceed().await? {
@@ -60,11 +60,11 @@ pub async fn run(context: &Context) -> Checked {
 
 /// Returns whether the clocks of all partitions stay close to the true time. A suspension can stop
 /// a monotonic clock, and a new leader's clock lags if its predecessor's last messages were late.
-fn are_clocks_accurate(scenario: &Scenario) -> bool {
-    let has_any = |kinds: &[FaultKind]| kinds.iter().any(|kind| scenario.has_fault(*kind));
+fn are_clocks_accurate(plan: &Plan) -> bool {
+    let has_any = |kinds: &[FaultKind]| kinds.iter().any(|kind| plan.has_fault(*kind));
     let delays_messages = has_any(&[FaultKind::Pause, FaultKind::Stall, FaultKind::Partition]);
     let has_wrong_clock = has_any(&[FaultKind::ClockJump, FaultKind::Suspend]);
-    !(scenario.timing.has_skew || has_wrong_clock || delays_messages && scenario.shape.replicas > 1)
+    !(plan.timing.has_skew || has_wrong_clock || delays_messages && plan.shape.replicas > 1)
 }
 
 async fn write(client: &mut Client, are_clocks_accurate: bool) -> Checked<Option<Pair>> {

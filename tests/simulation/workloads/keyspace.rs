@@ -14,7 +14,7 @@ pub async fn run(context: &Context) -> Checked {
     let clients = Client::several(context, "keyspace", 3).map(async |client| {
         let mut client = client.with(format!("SELECT {KEYSPACE_TABLE}"));
         while client.proceed().await? {
-            let (id, node) = (tick(), context.rng().u16(1..=context.scenario.shape.nodes));
+            let (id, node) = (tick(), context.rng().u16(1..=context.plan.shape.nodes));
             match client.rng.below(8) {
                 0 | 1 => {
                     keys.borrow_mut().begin(id);

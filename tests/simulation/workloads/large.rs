@@ -4,8 +4,8 @@
 
 use crate::client::{Call, Checked, Client, Outcome, Request};
 use crate::client::{elements, ensure, number, show, tick};
+use crate::plan::Timing;
 use crate::run::Context;
-use crate::scenario::Timing;
 use futures::future::try_join_all;
 use quorate_resp::Value;
 use std::cell::RefCell;
@@ -25,7 +25,7 @@ type Writes = [BTreeMap<u64, (u64, u64)>; 2];
 
 pub async fn run(context: &Context) -> Checked {
     // A connection carries one socket buffer per round trip. A value may take 200 ms to send.
-    let Timing { socket_bytes, latency, .. } = context.scenario.timing;
+    let Timing { socket_bytes, latency, .. } = context.plan.timing;
     let longest = (socket_bytes * 100 / latency.as_millis() as usize).min(1 << 20);
     let clients = Client::several(context, "large", 2);
     let writes = RefCell::new(Writes::default());

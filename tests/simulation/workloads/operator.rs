@@ -3,8 +3,8 @@
 
 use super::MIGRATION_TABLES;
 use crate::client::{Checked, Client, Request, ensure, eventually, http, tick};
+use crate::plan::{CLIENT_PORT, CLUSTER_PORT, SENTINEL_PORT, host};
 use crate::run::Context;
-use crate::scenario::{CLIENT_PORT, CLUSTER_PORT, SENTINEL_PORT, host};
 use quorate_resp::Value;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub async fn run(context: &Context) -> Checked {
 
 /// Runs administrative commands. The other workloads and the final checks find any harm.
 async fn administer(context: &Context) -> Checked {
-    let (shape, mut client) = (context.scenario.shape, Client::new(context, "operator"));
+    let (shape, mut client) = (context.plan.shape, Client::new(context, "operator"));
     while client.proceed().await? {
         let node = 1 + client.rng.below(shape.nodes.into()) as u16;
         match client.rng.below(4) {
@@ -69,7 +69,7 @@ async fn migrate(context: &Context) -> Checked {
         if source.query(format!("SET {key} v")).await?.is_none() {
             continue;
         }
-        let node = host(1 + source.rng.below(context.scenario.shape.nodes.into()) as u16);
+        let node = host(1 + source.rng.below(context.plan.shape.nodes.into()) as u16);
         let line =
             format!("MIGRATE {node} {CLIENT_PORT} {key} {} 1000 REPLACE", MIGRATION_TABLES[1]);
         source
@@ -102,7 +102,7 @@ async fn discover(context: &Context) -> Checked {
     }
     eventually("clients find a node after the faults end", async || {
         let (mut masters, mut reads) = (Vec::new(), Vec::new());
-        for node in 1..=context.scenario.shape.nodes {
+        for node in 1..=context.plan.shape.nodes {
             masters.push(sentinel().at(node).call(master()).await?.reply().cloned());
             reads.push(cluster().at(node).call(read()).await?.reply().cloned());
         }

@@ -32,8 +32,8 @@ pub async fn run(context: &Context) -> Checked {
                 _ => format!("BLPOP {high} low 0"),
             };
             // Without a timeout, a pop may wait for a leader until all faults have ended.
-            let may_outlast = line.ends_with(" 0") && !context.scenario.faults.is_empty();
-            let outage = if may_outlast { context.scenario.duration } else { Duration::ZERO };
+            let may_outlast = line.ends_with(" 0") && !context.plan.faults.is_empty();
+            let outage = if may_outlast { context.plan.duration } else { Duration::ZERO };
             let request = Request::new(&line).blocking(Duration::from_secs(3) + outage);
             let call = client.call(request).await?;
             if let Some(reply) = call.reply() {

@@ -63,7 +63,7 @@ async fn publish_until_delivered(context: &Context, history: &RefCell<History>) 
     });
     try_join_all(publishers).await?;
     // The subscriptions that lived through the faults must be known to every node again.
-    for node in 1..=context.scenario.shape.nodes {
+    for node in 1..=context.plan.shape.nodes {
         let mut client = Client::new(context, "publisher").at(node);
         eventually("subscribers receive messages", async || {
             let id = publish(context, &mut client, history).await?;

@@ -21,7 +21,7 @@ const ERRORS: &[&str] = &["TRYAGAIN the table is changing", "NOREPLICAS"];
 const SCRIPT: &str = "return redis.call('SET', KEYS[1], redis.call('EXISTS', KEYS[2]))";
 
 pub async fn run(context: &Context) -> Checked {
-    let is_durable = !context.scenario.has_fault(FaultKind::LostDisk) && context.rng().bool();
+    let is_durable = !context.plan.has_fault(FaultKind::LostDisk) && context.rng().bool();
     let writers = Client::several(context, "writer", 2).map(async |client| {
         let (mut client, mut keys) = (client.with(format!("SELECT {CHANGING_TABLE}")), Vec::new());
         while client.proceed().await? {
@@ -62,7 +62,7 @@ async fn change_classes(context: &Context, is_durable: bool) -> Checked {
         };
         let mut tables: Vec<_> =
             TableIndex::all().map(|table| map.schema.definition(table)).collect();
-        let (shared, replicas) = (tables[0].0, context.scenario.shape.nodes.min(2) as u8);
+        let (shared, replicas) = (tables[0].0, context.plan.shape.nodes.min(2) as u8);
         let eventual =
             |durability| Class { mode: TableMode::Eventual { copy: 0 }, replicas, durability };
         let class = client.rng.pick(&match is_durable {

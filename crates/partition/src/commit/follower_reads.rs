@@ -18,7 +18,7 @@ use quorate_txn::protocol::{
 
 /// The total value size in bytes up to which the leader sends the values itself. That is cheaper
 /// than waiting for a follower.
-const SENT_BYTES_MAX: usize = if cfg!(test) || quorate_base::TESTING { 8 } else { 2 << 10 };
+const SENT_BYTES_MAX: usize = if cfg!(test) { 8 } else { 2 << 10 };
 
 /// The time in ms that a follower waits to catch up before it requests that the leader send the
 /// values.
@@ -99,7 +99,7 @@ pub(super) fn delegated_index<M: StateMachine>(
         LockKey::Key(table, key) => tables.keyspace.value_bytes_of(*table, key),
         LockKey::Whole => 0,
     });
-    let is_large = bytes.sum::<usize>() > SENT_BYTES_MAX;
+    let is_large = bytes.sum::<usize>() > quorate_base::rules::limit(SENT_BYTES_MAX, 8);
     let group = local.pipeline.as_mut()?.group_mut();
     (is_large && group.send_commit_index(lock.txn.node)).then(|| group.applied_index())
 }

@@ -238,6 +238,6 @@ fn exceeds_collect_limit(tables: &Tables, lock_requests: &[LockRequest], are_sha
         }
         elements += more;
         cost.add(tables.keyspace.value_bytes(table, hash, key)).is_err()
-            || elements > TXN_ELEMENTS_MAX
+            || elements > quorate_base::rules::limit(TXN_ELEMENTS_MAX, 1 << 10)
     })
 }

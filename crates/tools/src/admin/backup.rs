@@ -19,6 +19,7 @@ use quorate_commands::dump::export::ImageHandle;
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
+use quorate_transport::socket::blocking;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -166,7 +167,7 @@ pub(super) fn read_moment<T>(
         match fix_moment(client, &job).and_then(|moment| read(client, moment)) {
             Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
                 output::eprint_line(&format!("{reason}; restarting the backup"));
-                std::thread::sleep(RESTART_DELAY * attempts);
+                blocking::sleep(RESTART_DELAY * attempts);
                 attempts += 1;
             }
             Err(Failure::SnapshotLost(reason)) => {

@@ -23,6 +23,7 @@ use crate::output;
 use clap::Args;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::slots::slot_of;
+use quorate_transport::socket::blocking;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -358,7 +359,7 @@ impl Comparison<'_> {
         }
         let progress = Progress::new("became equal", Unit::Keys, Some(total));
         while self.suspect_count() > 0 && start.elapsed() < period {
-            std::thread::sleep(delay);
+            blocking::sleep(delay);
             delay = (delay * 2).min(RECHECK_DELAY_MAX);
             self.recheck()?;
             progress.set_position(total - self.suspect_count());

@@ -13,6 +13,7 @@ use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::{ClusterMap, MemberState, planner};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
+use quorate_transport::socket::blocking;
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -195,7 +196,7 @@ impl Cluster {
                 show(&progress)?;
                 (printed, printed_at) = (progress, Some(Instant::now()));
             }
-            std::thread::sleep(POLL_INTERVAL);
+            blocking::sleep(POLL_INTERVAL);
             self.refresh_statuses();
         }
     }

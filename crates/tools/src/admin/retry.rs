@@ -7,6 +7,7 @@ use super::Cluster;
 use crate::client::link::{Link, LinkError};
 use crate::output;
 use quorate_resp::{Value, encode_request};
+use quorate_transport::socket::blocking;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -228,7 +229,7 @@ impl RetryingClient<'_> {
             ));
             reason.clone_into(&mut self.reported);
         }
-        std::thread::sleep(self.backoff);
+        blocking::sleep(self.backoff);
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         Ok(())
     }

@@ -8,6 +8,7 @@ use quorate_commands::stats::{format_partition_count, runs};
 use quorate_console::health::{
     ClusterHealth, HealthLevel, NodeCondition, NodeObservation, ReplicaPlace, TableLayout, assess,
 };
+use quorate_transport::socket::blocking;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,7 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         {
             break;
         }
-        std::thread::sleep(RETRY_DELAY);
+        blocking::sleep(RETRY_DELAY);
         cluster.refresh_statuses();
         health = judge(&cluster.nodes);
     }

@@ -7,6 +7,7 @@
 use super::progress::{Progress, Unit};
 use super::{Cluster, Node, availability, call, show, unexpected_reply};
 use quorate_resp::Value;
+use quorate_transport::socket::blocking;
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -41,7 +42,7 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     let replicas = wanted.values().map(BTreeSet::len).sum();
     let progress = Progress::new("verifying", Unit::Replicas, Some(replicas as u64));
     while idle < IDLE_POLLS_MAX && count(&found) < replicas {
-        std::thread::sleep(POLL_INTERVAL);
+        blocking::sleep(POLL_INTERVAL);
         cluster.nodes.iter_mut().for_each(Node::refresh_status);
         let seen = digests(&cluster, &token);
         idle = if count(&seen) > count(&found) { 0 } else { idle + 1 };

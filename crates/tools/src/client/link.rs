@@ -2,9 +2,9 @@
 
 use quorate_resp::{ReplyError, ReplyReader, Value, encode_request};
 use quorate_transport::dial::{Channel, Dialler};
+use quorate_transport::socket::blocking::TcpStream;
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 /// The timeout for establishing a connection.

@@ -70,6 +70,8 @@ struct End {
     state: EndState,
     /// The number of bytes that the other end has written and this end has not read.
     unread: usize,
+    /// The bytes of this end's first write, from which a scenario learns the connection's purpose.
+    greeting: Vec<u8>,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -149,6 +151,11 @@ impl Network {
         });
         open.map(|(id, [from, to])| (EndId { connection: *id, side: 1 }, from.address, to.address))
             .collect()
+    }
+
+    /// Returns the bytes of an end's first write.
+    pub fn greeting(&mut self, id: EndId) -> &[u8] {
+        &self.ends(id).0.greeting
     }
 
     /// Returns whether packets can travel in both directions between two hosts.
@@ -250,6 +257,9 @@ impl Network {
         };
         let (own, other) = self.ends(id);
         let written = own.stream.as_ref().map(|stream| stream.try_write(&bytes[..length]));
+        if own.greeting.is_empty() {
+            own.greeting = bytes[..length].to_vec();
+        }
         other.unread += length;
         if other.state == EndState::Vanished {
             own.reader.take().into_iter().for_each(Waker::wake);
@@ -308,7 +318,15 @@ impl Faults {
 
 impl End {
     fn new(address: SocketAddr, stream: Option<turmoil::net::TcpStream>) -> End {
-        End { address, stream, state: EndState::Open, unread: 0, reader: None, writer: None }
+        End {
+            address,
+            stream,
+            state: EndState::Open,
+            unread: 0,
+            greeting: Vec::new(),
+            reader: None,
+            writer: None,
+        }
     }
 
     fn close(&mut self) {

@@ -54,7 +54,7 @@ pub struct Timing {
 
 /// Everything that determines a run.
 #[derive(Debug)]
-pub struct Scenario {
+pub struct Plan {
     pub seed: u64,
     pub shape: Shape,
     pub membership: Membership,
@@ -69,10 +69,12 @@ pub struct Scenario {
     segment_bytes: u64,
     /// The memory of a node in bytes, from which it derives its budgets. 0 is unlimited.
     memory_bytes: u64,
+    /// Whether size limits shrink, so that small values take the paths of large ones.
+    pub has_small_limits: bool,
 }
 
-impl Scenario {
-    pub fn new(seed: u64, overrides: &Overrides) -> Scenario {
+impl Plan {
+    pub fn new(seed: u64, overrides: &Overrides) -> Plan {
         // Each choice has its own generator, so that a change to one leaves the others as they are.
         let mut root = Rng::with_seed(seed);
         let [mut shapes, mut loads, mut schedule, mut members] = [(); 4].map(|()| root.fork());
@@ -115,7 +117,7 @@ impl Scenario {
         if rng.u8(..10) == 0 {
             faults.retain(|fault| fault.start > QUIET_START);
         }
-        Scenario {
+        Plan {
             seed,
             shape,
             membership,
@@ -126,6 +128,7 @@ impl Scenario {
             yaml,
             segment_bytes,
             memory_bytes,
+            has_small_limits: rng.u8(..4) > 0,
         }
     }
 
@@ -154,13 +157,13 @@ impl Scenario {
         config
     }
 
-    /// Adds a description of the scenario to the trace.
+    /// Adds a description of the plan to the trace.
     pub fn describe(&self) {
-        let Scenario { seed, shape, timing, workloads, segment_bytes, .. } = self;
-        trace!("scenario", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
-        trace!("scenario", "{shape:?}, log segments of {segment_bytes} bytes");
-        trace!("scenario", "{timing:?}, memory limit of {} bytes (0 is none)", self.memory_bytes);
-        trace!("scenario", "{:?}", self.membership);
+        let Plan { seed, shape, timing, workloads, segment_bytes, .. } = self;
+        trace!("plan", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
+        trace!("plan", "{shape:?}, log segments of {segment_bytes} bytes");
+        trace!("plan", "{timing:?}, memory limit of {} bytes (0 is none)", self.memory_bytes);
+        trace!("plan", "{:?}", self.membership);
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
     }

@@ -1,0 +1,147 @@
+//! The faults that a scenario injects into links, clocks and disks, and stops at protocol steps.
+
+use super::{Cluster, Condition, Point};
+use crate::faults::reset_connections;
+use crate::machine::Trap;
+use crate::plan::PEER_PORT;
+use quorate::net::frame;
+use quorate_transport::socket::network::{self, EndId};
+use quorate_wal::faulty::FaultyDisk;
+use quorate_wire::Packet;
+
+/// The kinds of connection between two nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkKind {
+    /// The connections between the worker threads.
+    Data,
+    /// The link's connection that the node with the smaller id dials.
+    Snapshot,
+    /// The link's connection that the other node dials.
+    Control,
+}
+
+impl Cluster {
+    /// Imposes a condition on a machine, such as a hung disk, until [`Cluster::lift`].
+    pub fn impose(&self, id: u16, condition: Condition) {
+        trace!("fault", "node {id}: {condition:?} begins");
+        self.machine(id).set(condition, true);
+    }
+
+    /// Ends a condition, if the machine is in it.
+    pub fn lift(&self, id: u16, condition: Condition) {
+        if self.machine(id).is(condition) {
+            trace!("fault", "node {id}: {condition:?} ends");
+            self.machine(id).set(condition, false);
+        }
+    }
+
+    /// Stops a process, as `SIGSTOP` does. Its sockets stay open and its clocks run.
+    pub fn pause(&self, id: u16) {
+        self.impose(id, Condition::Paused);
+    }
+
+    pub fn resume(&self, id: u16) {
+        self.lift(id, Condition::Paused);
+    }
+
+    /// Moves a machine's wall clock by `ms`. The node may be running or down.
+    pub fn shift_clock(&self, id: u16, ms: i64) {
+        self.machine(id).step_wall_clock(ms);
+    }
+
+    /// Returns a machine's disk. A node's files are in `/data/node-ID`.
+    pub fn disk(&self, id: u16) -> FaultyDisk {
+        self.machine(id).disk()
+    }
+
+    /// Holds back all packets from one node to another. They arrive after [`Cluster::heal`].
+    pub fn cut_one_way(&self, from: u16, to: u16) {
+        trace!("fault", "the path from node {from} to node {to} is cut");
+        let (from, to) = (self.machine(from).address, self.machine(to).address);
+        network::with(|network| network.set_cut(from, to, true));
+        let repair = move || network::with(|network| network.set_cut(from, to, false));
+        self.repairs.borrow_mut().push(Box::new(repair));
+    }
+
+    /// Cuts both directions between two nodes.
+    pub fn cut(&self, one: u16, other: u16) {
+        self.cut_one_way(one, other);
+        self.cut_one_way(other, one);
+    }
+
+    /// Cuts a group of nodes off from all other nodes. Clients still reach every node.
+    pub fn isolate(&self, group: &[u16]) {
+        for outside in self.ids().into_iter().filter(|id| !group.contains(id)) {
+            group.iter().for_each(|inside| self.cut(*inside, outside));
+        }
+    }
+
+    /// Holds back the bytes from one node to another on their open connections of one kind. New
+    /// connections work.
+    #[track_caller]
+    pub fn stall(&self, from: u16, to: u16, kind: LinkKind) {
+        trace!("fault", "the {kind:?} connections from node {from} to node {to} stall");
+        let ends = self.receiving_ends(from, to, kind);
+        assert!(!ends.is_empty(), "nodes {from} and {to} have no {kind:?} connection");
+        for end in ends {
+            network::with(|network| network.set_stalled(end, true));
+            let repair = move || network::with(|network| network.set_stalled(end, false));
+            self.repairs.borrow_mut().push(Box::new(repair));
+        }
+    }
+
+    fn receiving_ends(&self, from: u16, to: u16, kind: LinkKind) -> Vec<EndId> {
+        let (sender, receiver) = (self.machine(from).address, self.machine(to).address);
+        let select = |(accepted, dialler, listener): (EndId, _, _)| {
+            let addresses = [dialler, listener].map(|address: std::net::SocketAddr| address.ip());
+            let (end, is_dialled_by_smaller) = match addresses {
+                _ if addresses == [sender, receiver] => (accepted, from < to),
+                _ if addresses == [receiver, sender] => (accepted.other(), to < from),
+                _ => return None,
+            };
+            let mut greeting = network::with(|network| network.greeting(accepted.other()).to_vec());
+            let found = match frame::first(&mut greeting).ok()?? {
+                Packet::Attach(_) => LinkKind::Data,
+                _ if is_dialled_by_smaller => LinkKind::Snapshot,
+                _ => LinkKind::Control,
+            };
+            (found == kind).then_some(end)
+        };
+        let connections = network::with(|network| network.connections_to(PEER_PORT));
+        connections.into_iter().filter_map(select).collect()
+    }
+
+    /// Resets all connections between two nodes, at both ends. Bytes that are held back are lost.
+    pub fn reset(&self, one: u16, other: u16) {
+        trace!("fault", "the connections between nodes {one} and {other} are reset");
+        reset_connections(&[self.machine(one).address, self.machine(other).address], None);
+    }
+
+    /// Ends all cuts and stalls.
+    pub fn heal(&self) {
+        if !self.repairs.borrow().is_empty() {
+            trace!("fault", "the network is repaired");
+        }
+        self.repairs.take().into_iter().for_each(|repair| repair());
+    }
+
+    /// Makes a node crash when it next reaches a protocol step, after `passes` further passes. Does not
+    /// wait: [`Cluster::wait_stopped`] does.
+    pub fn kill_at(&self, id: u16, point: Point, passes: u32) {
+        self.with_script(id, |script| {
+            script.trap.set(Some(Trap { point, passes, is_fatal: true }))
+        });
+    }
+
+    /// Runs the cluster until a node reaches a protocol step, and returns with that node paused.
+    ///
+    /// The thread that reaches the step finishes its turn, so its messages may be on the wire. A cut
+    /// that follows this call still holds them back.
+    #[track_caller]
+    pub fn pause_at(&self, id: u16, point: Point) {
+        let trap = Trap { point, passes: 0, is_fatal: false };
+        self.with_script(id, |script| script.trap.set(Some(trap)));
+        let is_reached = || self.with_script(id, |script| script.trap.get().is_none());
+        self.step_until(&format!("node {id} reaches {point:?}"), is_reached);
+    }
+}
