@@ -4,7 +4,7 @@
 run *args:
     cargo run --release -- {{args}}
 
-# Runs the Rust tests; `just test all` adds the other suites
+# Runs the tests that need only Rust; `just test scenarios` runs one step
 test *args:
     ./test.sh {{args}}
 
@@ -12,14 +12,18 @@ test *args:
 quick crate="":
     cargo fmt --all --check
     cargo clippy --locked --package {{ if crate == "" { "quorate" } else { "quorate-" + crate } }} --all-targets -- -D warnings
-    cargo test --locked --package {{ if crate == "" { "quorate" } else { "quorate-" + crate } }} --profile dev --lib -- --skip simulation
+    cargo test --locked --package {{ if crate == "" { "quorate" } else { "quorate-" + crate } }} --lib -- --skip simulation
     # Through cargo, this test would build the binary, although it only reads the sources.
     CARGO_MANIFEST_DIR="$PWD" rustc --edition 2024 --test -o "${CARGO_TARGET_DIR:-target}/tidy" tests/tidy.rs
     "${CARGO_TARGET_DIR:-target}/tidy" --quiet
 
 # Runs all checks that must pass before a merge
-ci:
-    .ci/run
+ci *args:
+    .ci/run {{args}}
+
+# Runs the slow checks and new seeds
+extended *args:
+    .ci/extended {{args}}
 
 # Formats and lints
 lint:

@@ -1,4 +1,4 @@
-# Installs the required programs and runs .ci/run, which defines all checks.
+# Installs the required programs and runs .ci/run, the gate for every change.
 name: ci
 
 on:
@@ -17,13 +17,11 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-          # The upgrade test builds an earlier commit.
-          fetch-depth: 0
       - uses: actions/cache@v5
         with:
           path: |
@@ -39,5 +37,4 @@ jobs:
           init-shell: none
       # The runner's rustup uses the minimal profile, which omits these components.
       - run: rustup toolchain install && rustup component add clippy rustfmt
-      - run: .ci/install
       - run: .ci/run

@@ -54,6 +54,12 @@ jobs:
           name: notes
           path: notes.md
 
+  extended:
+    needs: check
+    permissions:
+      contents: read
+    uses: ./.github/workflows/extended.yml
+
   build:
     needs: check
     strategy:
@@ -108,7 +114,7 @@ jobs:
           retention-days: 7
 
   publish:
-    needs: [check, build]
+    needs: [check, extended, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:

@@ -10,7 +10,6 @@ import random
 import re
 import signal
 import socket
-import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -23,14 +22,6 @@ PORT_PREFIX = re.compile(r"\b7([0-4])0(?=[1-4]\b|\$)")
 # The ports of real Redis servers, each with the last digit of its replacement.
 REDIS_PORTS = {"6379": 4, "6380": 5}
 REDIS_PORT = re.compile(rf"\b({'|'.join(REDIS_PORTS)})\b")
-# An overloaded machine causes elections and timeouts, for which these errors are correct replies.
-# They restart the page on a new cluster. Any other mismatch fails the test at once.
-TRANSIENT = re.compile(r"\b(CLUSTERDOWN|TRYAGAIN|UNKNOWN|NOREPLICAS)\b")
-ATTEMPTS = 5
-
-
-class TransientFailure(AssertionError):
-    """A failure that the load on the machine can explain."""
 
 
 def free_port_prefix():
@@ -70,8 +61,7 @@ def run_page(name, root):
                 continue
             logs = "".join(f"\n{log.name}:\n{log.read_text(errors='replace')[-2000:]}"
                            for log in sorted(root.glob("*/*.log")))
-            is_transient = TRANSIENT.search(output) or "already in use" in logs
-            raise (TransientFailure if is_transient else AssertionError)("\n".join([
+            raise AssertionError("\n".join([
                 f"{name}:{example.line}: $ {example.command}",
                 "timed out" if status is None else f"exit status {status}",
                 "expected:", *example.expected, "actual:", output, logs]))
@@ -79,19 +69,13 @@ def run_page(name, root):
 
 class PageTest(unittest.TestCase):
     def setUp(self):
-        self.assertIn("QUORATE_BINARY", os.environ.keys(), "run ./test.sh examples")
+        self.assertIn("QUORATE_BINARY", os.environ.keys(), "run .ci/run examples")
         # Unwind on SIGTERM as on Ctrl-C, so that no node outlives the test.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     def check(self, name):
-        for attempt in range(1, ATTEMPTS + 1):
-            with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
-                try:
-                    return run_page(name, Path(root))
-                except TransientFailure as failure:
-                    if attempt == ATTEMPTS:
-                        raise
-                    print(f"\nattempt {attempt} failed, restarting: {failure}", file=sys.stderr)
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
+            run_page(name, Path(root))
 
     def test_readme(self):
         self.check("README.md")

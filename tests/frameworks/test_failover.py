@@ -20,9 +20,9 @@ from protected import eventually
 from trial import APPS, need, supervised
 
 WORKERS = {"failover_bullmq.js", "failover_celery.py", "failover_rq.py"}
-# Clients normally resume within 4 s. The margin allows for a slow machine, but not for a client
-# that notices the failure only through a long default timeout.
-RESUME_SECONDS_MAX = 25
+# The cluster recovers in about a second, which the simulator's scenarios assert. The rest is the
+# clients' own timeouts. The slowest is Celery's worker, with three socket timeouts in a row.
+RESUME_SECONDS_MAX = 10
 PAGE = pathlib.Path(__file__).parents[2] / "docs/using/failover.md"
 
 
