@@ -61,7 +61,7 @@ def find(results, suite, section, case):
     """Returns the throughput row of a case, which must compare Quorate with Redis or Valkey."""
     for row in results[suite]:
         if ((row["section"], row["case"], row["metric"]) == (section, case, "throughput")
-                and row["binary"].startswith("quorate") and row.get("cores")
+                and row["binary"].startswith("quorate") and row.get("partitions")
                 and row["peer"].startswith(("redis", "valkey"))):
             return row
     raise Failure(f"{suite}.csv has no result against Redis for {section}, {case}: "
@@ -74,10 +74,10 @@ def draw(results):
                               for case, label in cases.items()})
               for title, suite, section, cases in GROUPS]
     rows = [row for _, _, bars in groups for row in bars.values()]
-    conditions = {(row["binary"], row["peer"], row["cores"]) for row in rows}
+    conditions = {(row["binary"], row["peer"], row["cores"], row["partitions"]) for row in rows}
     if len(conditions) > 1:
         raise Failure(f"the results mix builds or machines: {sorted(conditions)}; measure again")
-    (binary, peer, cores), = conditions
+    (binary, peer, cores, partitions), = conditions
     peer_name = peer.split()[0].capitalize()
 
     # On a logarithmic axis, half and double the throughput have bars of equal length.
@@ -115,7 +115,7 @@ def draw(results):
     settings = {suite: row["settings"] for _, suite, bars in groups for row in bars.values()}
     y += 8
     for line in ["Bars show the median of alternating rounds; whiskers show the minimum and maximum.",
-                 f"{binary}, one worker thread per node, against {peer}.",
+                 f"{binary}, {partitions} partitions, one worker thread per node, against {peer}.",
                  f"All servers and the load generator share one machine with {cores} cores.",
                  *(f"bench/run {suite}: {values}" for suite, values in settings.items())]:
         y += 17

@@ -235,6 +235,7 @@ def run(options, build):
             measurements.failover(cluster, fault, number)
     places = ", ".join(host for _, host, _ in nodes)
     measurements.save(options.output, {"Quorate": f"{quorate.version}; nodes on {places}"},
+                      f"as in {options.config.name}",
                       " ".join([f"The load generator runs on {load_host}.", *machines]))
     results.write(options.output)
     return 0

@@ -19,7 +19,8 @@ from .workloads import Measurements, Subject
 
 SYSTEMS = {"quorate": "Quorate", "redis": "Redis", "valkey": "Valkey", "etcd": "etcd"}
 SET_UPS = {
-    "quorate": "three nodes with one worker thread each; a write is synced on two",
+    "quorate": f"three nodes with {SYNCED.partitions} partitions and one worker thread each; "
+               "a write is synced on two",
     "redis": "one server; a write is synced on it (`appendfsync always`)",
     "valkey": "one server; a write is synced on it (`appendfsync always`)",
     "etcd": "three members; a write is synced on two; reads are linearisable",
@@ -97,5 +98,5 @@ def measure(options, build):
                 fleet.stop_all()
                 measurements.failover(start(fleet, program, True), fault, number)
     systems = {SYSTEMS[one.name]: f"{one.version}; {SET_UPS[one.name]}" for one in chosen}
-    measurements.save(options.output, systems,
+    measurements.save(options.output, systems, f"3 nodes, {SYNCED.partitions} partitions",
                       f"All servers and the load generator share one machine: {machine}.")

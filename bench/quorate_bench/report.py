@@ -5,8 +5,10 @@ import os
 import statistics
 from dataclasses import dataclass
 
+from .servers import PARTITIONS
+
 COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "outcome", "ours", "theirs",
-           "unit", "binary", "peer", "cores", "settings"]
+           "unit", "binary", "peer", "cores", "partitions", "settings"]
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,8 @@ class Report:
 
     def __init__(self, path, settings=""):
         self.path = path
-        self.conditions = {"cores": len(os.sched_getaffinity(0)), "settings": settings}
+        self.conditions = {"cores": len(os.sched_getaffinity(0)), "partitions": PARTITIONS,
+                           "settings": settings}
         self.rows = []
         self.labels = {}
         self.checks_goals = True

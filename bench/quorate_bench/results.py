@@ -43,6 +43,10 @@ def _read(path):
     return groups
 
 
+def _title(quantity, conditions):
+    return f"{quantity}. Quorate: {conditions['configuration']}"
+
+
 def _table(header, rows):
     rows = [header, ["---"] * len(header), *rows]
     return [*(f"| {' | '.join(row)} |" for row in rows), ""]
@@ -70,7 +74,8 @@ def _throughput(cases, _seconds, conditions):
 
     note = (f"Closed loop with {conditions['clients']} clients. Median and range of "
             f"{conditions['rounds']} rounds of {conditions['seconds']:g} s.")
-    picture = plots.bars("Operations per second (more is better)", note, {
+    title = _title("Operations per second (more is better)", conditions)
+    picture = plots.bars(title, note, {
         WORKLOADS[case]: {system: _rates(runs) for system, runs in systems.items()}
         for case, systems in cases.items()})
     header = ["Workload", *conditions["systems"]]
@@ -97,7 +102,8 @@ def _latency(cases, _seconds, conditions):
 
     note = (f"YCSB A at a fixed arrival rate, timed from the intended start. Median of "
             f"{conditions['rounds']} rounds of {conditions['seconds']:g} s.")
-    picture = plots.latencies("Latency (less is better)", note, {
+    title = _title("Latency (less is better)", conditions)
+    picture = plots.latencies(title, note, {
         f"{int(rate):,} operations per second": {
             system: [_median(runs, "p50_us"), _median(runs, "p99_us")]
             if is_sustained(rate, runs) else None for system, runs in systems.items()}
@@ -128,7 +134,8 @@ def _failover(cases, seconds, conditions):
     panels = {f"Node {fault} ({FAULTS[fault].name})": {
         system: timeline(runs, seconds[fault][system]) for system, runs in systems.items()}
         for fault, systems in cases.items()}
-    picture = plots.timelines("Successful operations in each second", note, panels, rate, FAULT_AFTER)
+    title = _title("Successful operations in each second", conditions)
+    picture = plots.timelines(title, note, panels, rate, FAULT_AFTER)
     rows = ([fault, system, *cells(runs)]
             for fault, systems in cases.items() for system, runs in systems.items())
     header = ["Node", "System", "Longest wait", "Errors", "Unknown outcomes", "Unsent"]

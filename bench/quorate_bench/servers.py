@@ -15,6 +15,7 @@ from pathlib import Path
 from . import resp
 from .system import Failure, output_of, wait_until
 
+PARTITIONS = 60  # the default of cluster.yaml
 START_TIMEOUT = 180  # seconds; enough for valgrind on a busy machine
 STOP_TIMEOUT = 5  # seconds from SIGTERM to SIGKILL
 
@@ -34,7 +35,7 @@ class Topology:
     nodes: int = 3
     replicas: int = 3
     durability: str = "sync"
-    partitions: int = 12
+    partitions: int = PARTITIONS
     mode: str = "strong"
     workers: int = 1  # threads per node
     tls: bool = False  # adds a TLS port to each node

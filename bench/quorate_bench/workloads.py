@@ -153,8 +153,11 @@ class Measurements:
               f"{summary['ok'] / summary['seconds']:>9,.0f} op/s, p99 {summary['p99_us']:>9,} us"
               + (f", {failed} failed: {summary['first_error']}" if failed else ""), flush=True)
 
-    def save(self, directory, systems, machines):
-        """Writes the CSV files, and conditions.json with the descriptions of the set-up."""
+    def save(self, directory, systems, configuration, machines):
+        """Writes the CSV files, and conditions.json with the descriptions of the set-up.
+
+        `configuration` describes Quorate's in a few words, for the titles of the charts.
+        """
         directory.mkdir(parents=True, exist_ok=True)
         for name, columns, rows in [("runs.csv", RUN_COLUMNS, self.runs),
                                     ("seconds.csv", SECOND_COLUMNS, self.seconds)]:
@@ -163,6 +166,6 @@ class Measurements:
                 writer.writeheader()
                 writer.writerows(rows)
         settings = ["rounds", "seconds", "clients", "keys", "failover_rate", "failover_seconds"]
-        conditions = {"systems": systems, "machines": machines,
+        conditions = {"systems": systems, "configuration": configuration, "machines": machines,
                       **{name: getattr(self.options, name) for name in settings}}
         (directory / "conditions.json").write_text(json.dumps(conditions, indent=2) + "\n")

@@ -1,6 +1,6 @@
 """A three-node cluster of Quorate processes, for the client and framework tests.
 
-QUORATE_BINARY is the path of the binary; test.sh sets it.
+QUORATE_BINARY is the path of the binary; .ci/extended sets it.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ import time
 import redis
 
 NODES = 3
-PARTITIONS = 12
+PARTITIONS = 60  # the default
 TIMEOUT = 20.0
 PORTS = range(10_000, 65_000)
 PORT_BLOCK = 50
@@ -100,7 +100,6 @@ class Cluster:
                 f"  - {{ id: {n + 1}, host: 127.0.0.1, "
                 f"client: {client[n]}, peer: {peer[n]}, http: {web[n]}{more} }}"
             )
-        lines.append(f"partitions: {PARTITIONS}")
         kept = f"replicas: {replicas}, durability: {durability}"
         lines.append(f"defaults: {{ mode: strong, {kept} }}")
         lines.append(f'data: "{directory / "data"}"')

@@ -10,7 +10,7 @@ import threading
 import pytest
 import redis
 from browser import DESKTOP, IS_INSTALLED, PHONE, Browser
-from nodes import running
+from nodes import PARTITIONS, running
 from protected import ADMIN, PASSWORD, SECRET
 from selenium.webdriver.common.keys import Keys
 
@@ -118,7 +118,7 @@ def test_remaining_moves_are_shown():
                 client.execute_command("CLUSTER", "RECONFIGURE", json.dumps(edits))
 
             reconfigure({"pause": True}, {"set_replicas": [0, 3]})
-            page.expect("#moves", "24 moves left")
+            page.expect("#moves", f"{2 * PARTITIONS} moves left")
             page.expect("#moves", "paused")
             reconfigure({"pause": False})
             page.wait("the moves have finished", lambda: not page.texts("#moves"))

@@ -190,13 +190,14 @@ def test_scan_misses_no_key_while_leaders_move(cluster):
     def moves(partitions, node):
         return lambda: [eventually(lambda: move(one, node)) for one in partitions]
 
+    of_node_3 = range(PARTITIONS * 2 // 3, PARTITIONS)
     try:
         # Node 1 is finished when it takes over a partition of node 3.
-        assert sorted(scan(1) + scan(2, moves([11], 1)) + scan(3)) == KEYS
+        assert sorted(scan(1) + scan(2, moves(of_node_3[-1:], 1)) + scan(3)) == KEYS
         # Node 3 stops being a master, so a client would skip it.
-        assert set(scan(1) + scan(2, moves([8, 9, 10], 2))) == set(KEYS)
+        assert set(scan(1) + scan(2, moves(of_node_3[:-1], 2))) == set(KEYS)
     finally:
-        moves(range(8, 12), 3)()
+        moves(of_node_3, 3)()
 
 
 def test_only_single_slot_commands_outside_transactions_are_redirected(cluster):

@@ -1,8 +1,6 @@
 """Checks the instructions per operation against the budgets in bench/budgets.ini.
 
-The exit status is 1 if a count exceeds its budget by more than the tolerance plus the margin, in
-three attempts out of three. The margin is the measurement error due to timers. It is small on an
-idle machine and grows when the machine is overloaded, but never exceeds the tolerance.
+The exit status is 1 if the median of three counts exceeds its budget by more than the tolerance.
 """
 
 import configparser
@@ -40,13 +38,9 @@ class Budget:
         """Returns the difference between `count` and the budget, in percent of the budget."""
         return (count.net - self.instructions) * 100 / self.instructions
 
-    def margin(self, count):
-        """Returns the measurement error of `count`, in percent of the budget."""
-        return min(count.timers * TIMER_ERROR * 100 / self.instructions, self.tolerance)
-
     def outcome(self, count):
-        """Returns "over" or "under" if `count` is outside tolerance plus margin, else "ok"."""
-        if abs(self.change(count)) <= self.tolerance + self.margin(count):
+        """Returns "over" or "under" if `count` is outside the tolerance, else "ok"."""
+        if abs(self.change(count)) <= self.tolerance:
             return "ok"
         return "over" if count.net > self.instructions else "under"
 
@@ -78,15 +72,14 @@ def rewrite(text, section, option, value):
 
 
 def checked_count(budget, measure):
-    """Calls `measure` until its count is not over budget, at most ATTEMPTS times.
+    """Returns a count with the same outcome as the median of three.
 
-    Returns the count that passed, or else the lowest, and the number of attempts.
+    The third measurement is skipped if the first two agree, because it cannot change the outcome.
     """
-    counts = [measure()]
-    while len(counts) < ATTEMPTS and budget.outcome(counts[-1]) == "over":
+    counts = [measure(), measure()]
+    if budget.outcome(counts[0]) != budget.outcome(counts[1]):
         counts.append(measure())
-    passed = budget.outcome(counts[-1]) != "over"
-    return counts[-1] if passed else min(counts), len(counts)
+    return statistics.median_high(counts)
 
 
 def new_count(budget, measure):
@@ -118,22 +111,20 @@ def run(options, build):
     print(f"Instructions per operation of {quorate}, pipeline depth {PIPELINE}, all nodes summed")
     if here != recorded_on:
         print(f"note: the budgets were recorded on {recorded_on}; this machine is {here}")
-    print(f"{'workload':<16}{'budget':>9}{'measured':>10}{'change':>9}{'tolerance':>11}"
-          f"{'margin':>8}  outcome")
+    print(f"{'workload':<16}{'budget':>9}{'measured':>10}{'change':>9}{'tolerance':>11}  outcome")
     for name in options.only or budgets:
         def measure():
             return callgrind.count(quorate, name, [PIPELINE], EFFORT)[PIPELINE, "all"]
 
         budget = budgets[name]
         if options.update:
-            count, attempts = new_count(budget, measure), 1
+            count = new_count(budget, measure)
             text = rewrite(text, name, "instructions", round(count.net))
         else:
-            count, attempts = checked_count(budget, measure)
+            count = checked_count(budget, measure)
         outcomes.append(budget.outcome(count))
         print(f"{name:<16}{budget.instructions:>9,}{count.net:>10,.0f}{budget.change(count):>+8.2f}%"
-              f"{budget.tolerance:>10g}%{budget.margin(count):>7.2f}%  {outcomes[-1]}"
-              + (f" ({attempts} attempts)" if attempts > 1 else ""), flush=True)
+              f"{budget.tolerance:>10g}%  {outcomes[-1]}", flush=True)
     if options.update:
         options.file.write_text(rewrite(text, "recorded", "platform", here))
         print(f"Updated {options.file}. If a budget rose, give the reason in the commit message.")

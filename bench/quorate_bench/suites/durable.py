@@ -79,7 +79,7 @@ def reads(bench):
 
 @suite.section(Versus.SELF)
 def mset(bench):
-    """MSET of 2 and of 3 keys over 12 partitions; baseline: SET."""
+    """MSET of 2 and of 3 keys over all partitions; baseline: SET."""
     for keys, single, pipelined in [(2, _goals(0.7), _goals(0.4, 3.0)),
                                     (3, _goals(0.6), _goals(0.3, 4.5))]:
         _compare(bench, f"{keys} keys", SYNCED, [(50, 1, single), (50, 16, pipelined)],
@@ -96,7 +96,7 @@ def multi(bench):
 
 @suite.section(Versus.QUORATE)
 def mset_local(bench):
-    """MSET of 2 keys when the clients' node leads all 12 partitions; baseline: SET."""
+    """MSET of 2 keys when the clients' node leads all partitions; baseline: SET."""
     _compare(bench, "", SYNCED, [(50, 1, _goals(0.85)), (50, 16, _goals(0.5, 2.0))],
              prepare=lambda server: server.move_leaders(SYNCED.partitions, 0),
              mix="multiput", multi=2)
@@ -263,7 +263,7 @@ def costs(bench):
 
 @suite.section(Versus.QUORATE)
 def partitions(bench):
-    """SET over 1, 3, 48 and 240 partitions; baseline: 12 partitions."""
+    """SET over 1, 3, 48 and 240 partitions; baseline: the default of 60."""
     for count in (1, 3, 48, 240):
         goals = {"throughput": at_least(0.9)} if count == 240 else {}
         _compare(bench, f"{count} partitions", Topology(partitions=count),

@@ -47,22 +47,19 @@ class BudgetTest(unittest.TestCase):
         outcomes = [Budget(1000, 2).outcome(Count(n)) for n in (979, 980, 1000, 1020, 1021)]
         self.assertEqual(outcomes, ["under", "ok", "ok", "ok", "over"])
 
-    def test_count_within_tolerance_passes_after_one_attempt(self):
-        self.assertEqual(check([1015])[0], 0)
+    def test_two_counts_within_tolerance_pass(self):
+        self.assertEqual(check([1015, 1020])[0], 0)
 
-    def test_count_over_budget_in_every_attempt_fails(self):
-        status, output, text = check([1050, 1030, 1040])
+    def test_one_good_count_of_three_does_not_pass(self):
+        status, output, text = check([1000, 1050, 1030])
         self.assertEqual((status, text), (1, FILE))
         self.assertIn("+3.00%", output)
 
-    def test_margin_never_exceeds_the_tolerance(self):
-        self.assertEqual(check([1041] * 3, timers=10_000)[0], 1)
-
-    def test_one_disturbed_attempt_does_not_fail(self):
-        self.assertEqual(check([1100, 1001])[0], 0)
+    def test_one_disturbed_count_of_three_does_not_fail(self):
+        self.assertEqual(check([1100, 1001, 1002])[0], 0)
 
     def test_count_far_below_budget_passes_with_a_hint(self):
-        status, output, _ = check([900])
+        status, output, _ = check([900] * 2)
         self.assertEqual(status, 0)
         self.assertIn("Lower the budget", output)
 
@@ -70,9 +67,8 @@ class BudgetTest(unittest.TestCase):
         status, _, text = check([1300, 1100, 1200], update=True)
         self.assertEqual((status, text), (0, FILE.replace("1000", "1200")))
 
-    def test_overloaded_machine_widens_the_margin_and_cannot_record_a_budget(self):
-        self.assertEqual(check([1030], timers=200)[0], 0)
-        self.assertEqual(check([1080] * 3, timers=200)[0], 1)
+    def test_overloaded_machine_gets_no_margin_and_cannot_record_a_budget(self):
+        self.assertEqual(check([1021] * 2, timers=200)[0], 1)
         self.assertRaises(Failure, check, [1000] * 3, update=True, timers=200)
 
     def test_invalid_files_are_rejected(self):

@@ -21,7 +21,7 @@ class Results(unittest.TestCase):
         with contextlib.redirect_stdout(io.StringIO()):
             for number, (*labels, summary, seconds) in enumerate(runs):
                 measurements._add((*labels, number), summary, seconds)
-            measurements.save(directory, {"Quorate": "1", "etcd": "2"}, "One machine.")
+            measurements.save(directory, {"Quorate": "1", "etcd": "2"}, "3 nodes", "One machine.")
             results.write(directory)
         return (directory / "results.md").read_text()
 

@@ -224,7 +224,7 @@ impl Config {
             )));
         }
         let mut text =
-            "cluster: local\npartitions: 12\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
+            "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
         for id in 1..=nodes {
             text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
             for (name, offset) in [
