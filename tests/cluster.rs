@@ -11,28 +11,18 @@
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "cluster/atomicity.rs"]
-mod atomicity;
 #[path = "cluster/audit.rs"]
 mod audit;
-#[path = "cluster/availability.rs"]
-mod availability;
 #[path = "cluster/bench.rs"]
 mod bench;
 #[path = "cluster/binary.rs"]
 mod binary;
 #[path = "cluster/blocking.rs"]
 mod blocking;
-#[path = "cluster/catchup.rs"]
-mod catchup;
 #[path = "cluster/chat.rs"]
 mod chat;
-#[path = "cluster/classes.rs"]
-mod classes;
 #[path = "cluster/client.rs"]
 mod client;
-#[path = "cluster/clocks.rs"]
-mod clocks;
 #[path = "cluster/commands.rs"]
 mod commands;
 #[path = "cluster/compare.rs"]
@@ -53,18 +43,12 @@ mod eviction;
 mod expiry;
 #[path = "cluster/export.rs"]
 mod export;
-#[path = "cluster/failover.rs"]
-mod failover;
-#[path = "cluster/faults.rs"]
-mod faults;
 #[path = "cluster/follow.rs"]
 mod follow;
 #[path = "cluster/formation.rs"]
 mod formation;
 #[path = "cluster/harness.rs"]
 mod harness;
-#[path = "cluster/holds.rs"]
-mod holds;
 #[path = "cluster/http.rs"]
 mod http;
 #[path = "cluster/import.rs"]
@@ -73,8 +57,6 @@ mod import;
 mod info;
 #[path = "cluster/liveness.rs"]
 mod liveness;
-#[path = "cluster/load.rs"]
-mod load;
 #[path = "cluster/membership.rs"]
 mod membership;
 #[path = "cluster/metrics.rs"]
@@ -87,22 +69,16 @@ mod operations;
 mod payloads;
 #[path = "cluster/peers.rs"]
 mod peers;
-#[path = "cluster/pipelines.rs"]
-mod pipelines;
 #[path = "cluster/propagation.rs"]
 mod propagation;
 #[path = "cluster/pubsub.rs"]
 mod pubsub;
-#[path = "cluster/reboots.rs"]
-mod reboots;
 #[path = "cluster/reference.rs"]
 mod reference;
 #[path = "cluster/replies.rs"]
 mod replies;
 #[path = "cluster/resources.rs"]
 mod resources;
-#[path = "cluster/scan.rs"]
-mod scan;
 #[path = "cluster/scripts.rs"]
 mod scripts;
 #[path = "cluster/server.rs"]
@@ -111,8 +87,6 @@ mod server;
 mod settings;
 #[path = "cluster/sources.rs"]
 mod sources;
-#[path = "cluster/stalls.rs"]
-mod stalls;
 #[path = "cluster/standalone.rs"]
 mod standalone;
 #[path = "cluster/survival.rs"]
@@ -121,8 +95,6 @@ mod survival;
 mod tables;
 #[path = "cluster/tools.rs"]
 mod tools;
-#[path = "cluster/tracking.rs"]
-mod tracking;
 #[path = "cluster/transactions.rs"]
 mod transactions;
 #[path = "cluster/upgrade.rs"]

@@ -1,13 +1,13 @@
-//! Tests of disk loss, including a second loss before the node's replicas have been replaced.
+//! A test of `admin recover`, which opens a real data directory.
 
 use crate::audit::{CountingWriters, audit, run_audited};
 use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually, run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-/// A timeout long enough to copy twelve partitions on a busy machine.
+/// A timeout long enough to copy all partitions on a busy machine.
 const LONG: Duration = Duration::from_secs(90);
 
 /// Returns the replica generations with which a node has rejoined so far, according to its log.
@@ -32,28 +32,6 @@ fn read_tree(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     files
 }
 
-/// Kills a node, deletes its data directory and restarts it. Waits until the node has detected the
-/// loss, and returns its new replica generation.
-fn lose_disk(cluster: &mut Cluster, id: u16) -> u64 {
-    let before = generations(cluster, id);
-    cluster.kill(id);
-    fs::remove_dir_all(cluster.data(id)).expect("the data directory is removed");
-    // A generation can be the node's start time in seconds, so wait for the next second to get a
-    // different one.
-    let second = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_secs();
-    eventually("a second has passed", LONG, || (before.last() != Some(&second())).then_some(()));
-    cluster.spawn(id);
-    eventually("the node rejoins", LONG, || {
-        let known = generations(cluster, id);
-        known.last().copied().filter(|_| known.len() > before.len())
-    })
-}
-
-/// Returns whether any node's log contains `words`.
-fn any_log_contains(cluster: &Cluster, words: &str) -> bool {
-    cluster.ids().any(|id| cluster.log(id).contains(words))
-}
-
 /// Waits until every node has logged that node `id`, with this generation, is a voter in every
 /// partition and no longer a learner.
 fn wait_replaced(cluster: &Cluster, id: u16, generation: u64) {
@@ -70,38 +48,6 @@ fn wait_replaced(cluster: &Cluster, id: u16, generation: u64) {
             log.lines().filter_map(of_partition).collect::<BTreeSet<String>>().len()
         };
         cluster.ids().all(|id| replaced(id) == usize::from(PARTITIONS)).then_some(())
-    });
-}
-
-/// Two replicas stay intact throughout. They form a majority at every stage of the third replica's
-/// replacement.
-#[test]
-fn partitions_stay_available_through_repeated_disk_loss() {
-    let mut cluster = Cluster::start();
-    run_audited(&mut cluster, "disks", |cluster: &mut Cluster, count: &CountingWriters| {
-        count.wait_for_acks(200);
-        // Lose the disk again at different stages of the replacement: before it starts, while the
-        // replica is a learner, and once it votes.
-        let mut generation = 0;
-        for expected in ["", "added as a learner", "are now voters", "are now voters"] {
-            let lost = lose_disk(cluster, 3);
-            if !expected.is_empty() {
-                let words = format!("3.{lost} {expected}");
-                eventually(&words, LONG, || any_log_contains(cluster, &words).then_some(()));
-            }
-            generation = lose_disk(cluster, 3);
-            count.wait_for_acks(100);
-        }
-        wait_replaced(cluster, 3, generation);
-        cluster.ids().for_each(|id| cluster.wait_for_leaders(id));
-        // The newest replica forms a majority with another node, and does so after a full restart
-        // too.
-        cluster.kill(1);
-        count.wait_for_acks(100);
-        cluster.kill(2);
-        cluster.kill(3);
-        cluster.start_all();
-        count.wait_for_acks(100);
     });
 }
 

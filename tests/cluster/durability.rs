@@ -1,9 +1,9 @@
-//! Tests of data directories: ownership checks, detection of corruption, recovery from torn writes,
-//! and full disks.
+//! Tests of real data directories: the files that `SIGKILL` leaves, the lock, the exit codes for
+//! unusable directories, and a full file system.
 
-use crate::audit::{audit, run_audited};
-use crate::harness::{Cluster, TIMEOUT, eventually};
-use crate::operations::admin;
+use crate::audit::run_audited;
+use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually};
+use crate::operations::admin_ok;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,49 +18,51 @@ fn end(cluster: &mut Cluster, id: u16) -> String {
     log.lines().last().unwrap_or_default().to_owned()
 }
 
-/// Returns the paths of a node's log segments, oldest first.
-fn segments(cluster: &Cluster, id: u16) -> Vec<PathBuf> {
-    let entries = fs::read_dir(cluster.data(id).join("log")).expect("a log");
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.sort();
-    paths
-}
-
-/// Returns the offset after the last non-zero byte of a segment. Segments are preallocated, so the
-/// file size is not the written length.
-fn written(path: &Path) -> usize {
-    let bytes = fs::read(path).expect("a segment");
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
-}
-
-fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(path).expect("a segment");
-    change(&mut bytes);
-    fs::write(path, bytes).expect("a segment");
-}
-
-/// Starts three nodes, writes `keys` several times, and kills all nodes.
-fn written_and_killed(keys: &[String]) -> Cluster {
+#[test]
+fn acknowledged_writes_survive_sigkill_of_all_nodes_under_load() {
     let mut cluster = Cluster::start();
-    let mut client = cluster.connect(1);
-    for n in 0..20 {
-        client.mset_all(keys, &format!("value {n} {}", "x".repeat(200))).expect("MSET");
-    }
-    client.mset_all(keys, "last").expect("MSET");
-    cluster.ids().for_each(|id| cluster.kill(id));
-    cluster
+    run_audited(&mut cluster, "killed", |cluster, count| {
+        count.wait_for_acks(200);
+        admin_ok(cluster, &["snapshot"]);
+        for id in cluster.ids() {
+            cluster.wait_log(id, &["snapshot of partition"]);
+        }
+        count.wait_for_acks(100);
+        cluster.ids().for_each(|id| cluster.kill(id));
+        cluster.start_all();
+        count.wait_for_acks(100);
+    });
 }
 
-fn keys() -> Vec<String> {
-    (0..20).map(|n| format!("durable:{n}")).collect()
-}
+#[test]
+fn exit_code_distinguishes_a_wrong_configuration_from_bad_data() {
+    let mut cluster = Cluster::start();
+    let identity = cluster.data(3).join("identity");
+    let earlier = fs::read(&identity).expect("an identity");
+    cluster.kill(3);
+    cluster.start_all();
+    cluster.kill(3);
+    let assert_exits = |cluster: &mut Cluster, code: i32, words: &str| {
+        assert_eq!(cluster.process(3).wait().code(), Some(code), "{words}");
+        cluster.wait_log(3, &[words]);
+        cluster.kill(3);
+    };
 
-#[track_caller]
-fn assert_data_intact(cluster: &Cluster, keys: &[String]) {
-    for id in cluster.ids() {
-        let held = eventually("all keys are read", TIMEOUT, || cluster.connect(id).mget(keys).ok());
-        assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
-    }
+    let other = cluster.write("other.yaml", &cluster.yaml(cluster.name(), 6));
+    cluster.spawn_with(3, &other);
+    assert_exits(&mut cluster, 2, &format!("partitions was {PARTITIONS}, but is now 6"));
+
+    let (log, aside) = (cluster.data(3).join("log"), cluster.data(3).with_extension("log"));
+    fs::rename(&log, &aside).expect("the log is moved away");
+    cluster.spawn(3);
+    assert_exits(&mut cluster, 1, "move the node's data directory away");
+    fs::remove_dir_all(&log).expect("an empty directory");
+    fs::rename(&aside, &log).expect("the log is moved back");
+
+    // Only a peer can detect this problem, so the node exits after it has started.
+    fs::write(&identity, earlier).expect("an identity");
+    cluster.spawn(3);
+    assert_exits(&mut cluster, 1, "is a stale copy");
 }
 
 #[test]
@@ -70,7 +72,7 @@ fn a_second_process_on_a_directory_is_refused() {
     // Use different ports, but the same cluster name and data directory.
     let name = cluster.name().to_owned();
     let own = other.data(1).parent().expect("a directory").to_owned();
-    let text = other.yaml(&name, 12);
+    let text = other.yaml(&name, PARTITIONS);
     let place = cluster.data(1).parent().expect("a directory").to_owned();
     let text = text.replace(own.to_str().expect("UTF-8"), place.to_str().expect("UTF-8"));
     let file = other.write("cluster.yaml", &text);
@@ -84,129 +86,6 @@ fn a_second_process_on_a_directory_is_refused() {
     // The first process is unaffected.
     assert_eq!(cluster.connect(1).call("SET a b"), "OK");
     assert!(cluster.process(1).exit_status().is_none());
-}
-
-#[test]
-fn another_clusters_or_nodes_directory_is_refused() {
-    let keys = keys();
-    let mut cluster = written_and_killed(&keys);
-    let (mine, name) = (cluster.data(1), cluster.name().to_owned());
-
-    let text = cluster.yaml("someone-elses", 12);
-    let file = cluster.write("other.yaml", &text);
-    cluster.spawn_with(1, &file);
-    let line = end(&mut cluster, 1);
-    for words in [mine.to_str().expect("UTF-8"), name.as_str(), "someone-elses"] {
-        assert!(line.contains(words), "{words} in {line}");
-    }
-
-    let (theirs, aside) = (cluster.data(2), cluster.data(9));
-    for (from, to) in [(&mine, &aside), (&theirs, &mine), (&aside, &theirs)] {
-        fs::rename(from, to).expect("an unused directory");
-    }
-    cluster.spawn(1);
-    let line = end(&mut cluster, 1);
-    assert!(line.contains("belongs to node 2") && line.contains("node 1"), "{line}");
-
-    for (from, to) in [(&theirs, &aside), (&mine, &theirs), (&aside, &mine)] {
-        fs::rename(from, to).expect("an unused directory");
-    }
-    cluster.start_all();
-    assert_data_intact(&cluster, &keys);
-}
-
-#[test]
-fn a_flipped_bit_within_a_log_is_refused_and_the_file_named() {
-    let keys = keys();
-    let mut cluster = written_and_killed(&keys);
-    let path = segments(&cluster, 2).remove(0);
-    let place = written(&path) / 2;
-    change(&path, |bytes| bytes[place] ^= 0x10);
-    cluster.spawn(2);
-    let line = end(&mut cluster, 2);
-    assert!(line.contains(path.to_str().expect("UTF-8")), "{path:?} in {line}");
-    let offset = line.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok());
-    let near = |offset: usize| offset <= place && place < offset + 10_000;
-    assert!(offset.clone().any(near), "a byte offset near {place} in {line}");
-
-    // The other nodes have all the data and serve it without node 2.
-    for id in [1, 3] {
-        cluster.spawn(id);
-    }
-    for id in [1, 3] {
-        cluster.wait_ready(id);
-        let held = eventually("a majority serves requests", TIMEOUT, || {
-            cluster.connect(id).mget(&keys).ok()
-        });
-        assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
-    }
-    // Once the bit is repaired, node 2 starts with its existing data.
-    change(&path, |bytes| bytes[place] ^= 0x10);
-    cluster.start_all();
-    assert_data_intact(&cluster, &keys);
-}
-
-#[test]
-fn torn_log_tail_is_reported_and_truncated() {
-    let keys = keys();
-    let mut cluster = written_and_killed(&keys);
-    let path = segments(&cluster, 3).pop().expect("a segment");
-    let end = written(&path);
-    // Simulate a power failure during the last write, before it was synced.
-    change(&path, |bytes| bytes[end - 3..end].fill(0));
-    fs::write(cluster.data(3).join("synced"), [0; 24]).expect("the sync marker file");
-    cluster.start_all();
-    cluster.wait_log(3, &["log tail torn at byte", path.to_str().expect("UTF-8"), "truncated"]);
-    assert_data_intact(&cluster, &keys);
-    let mut client = cluster.connect(3);
-    client.mset_all(&keys, "last").expect("MSET");
-    cluster.ids().for_each(|id| cluster.kill(id));
-    cluster.start_all();
-    assert_data_intact(&cluster, &keys);
-}
-
-/// Without the `synced` file, which records the last sync position, a truncated log cannot be
-/// distinguished from a torn write.
-#[test]
-fn log_without_its_synced_file_is_rejected() {
-    let keys = keys();
-    let mut cluster = written_and_killed(&keys);
-    let note = cluster.data(3).join("synced");
-    let saved = fs::read(&note).expect("the sync marker file");
-    fs::remove_file(&note).expect("the file is removed");
-    cluster.spawn(3);
-    let line = end(&mut cluster, 3);
-    let path = note.to_str().expect("UTF-8");
-    assert!(line.contains(path) && line.contains("the file is missing"), "{line}");
-    fs::write(&note, saved).expect("the file is restored");
-    cluster.start_all();
-    assert_data_intact(&cluster, &keys);
-}
-
-/// The last write was synced and acknowledged, but no later log record proves this.
-#[test]
-fn damage_to_the_last_synced_write_is_refused() {
-    let keys = keys();
-    let mut cluster = written_and_killed(&keys);
-    let path = segments(&cluster, 3).pop().expect("a segment");
-    // Use the position in the `synced` file. The bytes after it depend on the timing of the kill.
-    let note = fs::read(cluster.data(3).join("synced")).expect("the sync marker file");
-    let end = note[12..20].try_into().map(u64::from_le_bytes).expect("eight bytes") as usize;
-    change(&path, |bytes| {
-        bytes[end - 1] ^= 1;
-        bytes.truncate(end);
-    });
-    cluster.spawn(3);
-    let status = cluster.process(3).wait();
-    assert_eq!(status.code(), Some(1), "{status}");
-    cluster.wait_log(
-        3,
-        &[
-            "damaged at byte",
-            "incomplete batch in synced data",
-            "move the node's data directory away",
-        ],
-    );
 }
 
 /// A small tmpfs that is unmounted when dropped. Mounting it requires privileges.
@@ -236,72 +115,6 @@ impl Drop for SmallTmpfs {
         // Unmount lazily, because the nodes may still be exiting.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
-}
-
-/// The log has preallocated space, so only the write of the map notices the full disk.
-#[test]
-fn node_stores_the_map_in_the_reserved_space_or_exits() {
-    let mut cluster = Cluster::new(3);
-    let Some(_small) = SmallTmpfs::mount(&cluster.data(3), "20m") else {
-        return eprintln!("SKIPPED: this user may not mount a small file system");
-    };
-    cluster.start_all();
-    eventually("the map is stored", TIMEOUT, || cluster.data(3).join("map").exists().then_some(()));
-    let fill_disk_and_change_map = |cluster: &Cluster, change: &str| {
-        assert!(fs::write(cluster.data(3).join(change), vec![1; 20 << 20]).is_err());
-        admin(cluster, &["moves", change]);
-    };
-    fill_disk_and_change_map(&cluster, "pause");
-    eventually("node 3 has the new map", TIMEOUT, || {
-        (cluster.status(3)?["map"]["moves"]["is_paused"] == true).then_some(())
-    });
-    fill_disk_and_change_map(&cluster, "resume");
-    assert!(!cluster.process(3).wait().success());
-}
-
-/// The nodes' disks fill up one after another. Each full node exits and logs the reason, no
-/// acknowledged write is lost, and the nodes recover once there is space.
-#[test]
-fn a_full_disk_stops_a_node_and_loses_nothing() {
-    let mut cluster = Cluster::new(3);
-    let mut mounted = Vec::new();
-    for (id, size) in cluster.ids().zip(["14m", "20m", "26m"]) {
-        match SmallTmpfs::mount(&cluster.data(id), size) {
-            Some(small) => mounted.push(small),
-            None => {
-                eprintln!("SKIPPED: this user may not mount a small file system");
-                return;
-            }
-        }
-    }
-    cluster.start_all();
-    let accounts = run_audited(&mut cluster, "full", |cluster, count| {
-        count.wait_for_acks(100);
-        let value = "x".repeat(100_000);
-        for id in [1, 2] {
-            // Write through node 3, which has the largest disk.
-            let mut client = cluster.connect(3);
-            eventually(&format!("node {id} is full"), TIMEOUT, || {
-                let reply = client.call(&format!("SET filler {value}"));
-                assert!(reply == "OK" || reply.starts_with('-'), "{reply}");
-                cluster.process(id).exit_status()
-            });
-            let line = end(cluster, id);
-            for words in ["not enough disk space", "stopping"] {
-                assert!(line.contains(words), "{words} in {line}");
-            }
-            if id == 1 {
-                count.wait_for_acks(100);
-            }
-        }
-        mounted.iter().for_each(|small| small.grow("64m"));
-        cluster.start_all();
-        count.wait_for_acks(100);
-    });
-    cluster.ids().for_each(|id| cluster.kill(id));
-    cluster.start_all();
-    audit(&cluster, &accounts);
-    cluster.wait_idle();
 }
 
 /// A node with a full disk uses its reserved space to start. The second time, it waits for free

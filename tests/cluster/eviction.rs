@@ -1,6 +1,6 @@
-//! Tests of cache tables: eviction within a memory budget, and failover without replication.
+//! Tests of cache tables: eviction within a memory budget.
 
-use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, run};
+use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
 
 /// Table 0 never evicts. Tables 1 and 2 are caches with and without replicas, and table 3 has a
 /// budget but no policy.
@@ -35,75 +35,6 @@ fn wait_for_size(client: &mut Client, keys: std::ops::RangeInclusive<usize>) {
     });
 }
 
-#[track_caller]
-fn assert_replicas_are_identical(cluster: &Cluster) {
-    let file = cluster.data(1).ancestors().map(|dir| dir.join("cluster.yaml")).find(|f| f.exists());
-    let file = file.expect("the configuration file");
-    let (code, out, err) =
-        run(&["--role", "admin", "status", "--verify", "--config", file.to_str().unwrap()]);
-    assert_eq!(code, Some(0), "{out}{err}");
-}
-
-#[test]
-fn caches_stay_within_their_budgets_and_other_tables_are_unaffected() {
-    let mut cluster = Cluster::start_with(TABLES);
-    let [mut plain, mut replicated, mut sharded, mut limited] =
-        [0, 1, 2, 3].map(|table| on_table(&cluster, 1, table));
-    fill(&mut plain, "job", 200);
-    for (cache, keys) in [(&mut replicated, 450..=600), (&mut sharded, 450..=600)] {
-        fill(cache, "hot", 30);
-        let reads: Vec<String> = (0..30).map(|key| format!("STRLEN hot{key}")).collect();
-        for round in 0..10 {
-            assert_eq!(cache.pipeline(&reads), vec!["990"; 30], "round {round}");
-            fill(cache, &format!("cold{round}:"), 200);
-        }
-        wait_for_size(cache, keys);
-        let frequency: u8 = cache.call("OBJECT FREQ hot0").parse().expect("a frequency");
-        assert!(frequency > 5, "{frequency}");
-        assert!(cache.call("OBJECT IDLETIME hot0").parse::<u8>().is_ok());
-    }
-    assert_eq!(sharded.call("SET inspected 1"), "OK");
-    for command in ["EXISTS", "TYPE", "TTL", "MEMORY USAGE"] {
-        sharded.call(&format!("{command} inspected"));
-        let frequency = sharded.call("OBJECT FREQ inspected");
-        assert!(frequency.parse::<u8>().is_ok_and(|count| count <= 5), "{command}: {frequency}");
-    }
-    assert!(plain.call("OBJECT FREQ job0").starts_with("-ERR An LFU"));
-    assert!(!plain.call("INFO stats").contains("evicted_keys:0\\r"));
-
-    fill(&mut limited, "a", 50);
-    let write = format!("APPEND more {}", "v".repeat(10_000));
-    eventually("table 3 is full", TIMEOUT, || {
-        limited.call(&write).starts_with("-OOM").then_some(())
-    });
-    assert_eq!(limited.call("DBSIZE"), "51");
-    let elsewhere = ["MULTI", "SELECT 0", "SET job0 1 NX", "SELECT 3", "EXEC"].map(String::from);
-    eventually("the node of the client finds table 3 full", TIMEOUT, || {
-        let replies = limited.pipeline(&["MULTI", "SET more 1", "DISCARD"].map(String::from));
-        replies[1].starts_with("-OOM").then_some(())
-    });
-    let replies = limited.pipeline(&elsewhere);
-    assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
-    // The hash tag keeps the copy within one partition.
-    assert_eq!(plain.call("SET {more}source 1"), "OK");
-    assert!(plain.call("COPY {more}source {more}copy DB 3").starts_with("-OOM"));
-    assert!(plain.call("MOVE {more}source 3").starts_with("-OOM"));
-    assert_eq!(plain.call("DEL {more}source"), "1");
-    fill(&mut plain, "more", 10);
-
-    // At the node's limit, the caches make room for the table that cannot evict.
-    assert_eq!(plain.call("CONFIG SET maxmemory 1200kb"), "OK");
-    fill(&mut plain, "session", 490);
-    wait_for_size(&mut replicated, 1..=300);
-    assert_eq!(plain.call("DBSIZE"), "700");
-    assert_replicas_are_identical(&cluster);
-
-    cluster.kill(3);
-    cluster.spawn(3);
-    cluster.wait_ready(3);
-    assert_replicas_are_identical(&cluster);
-}
-
 #[test]
 fn eviction_is_visible_to_watch_tracking_and_subscribers() {
     let cluster = Cluster::start();
@@ -127,61 +58,6 @@ fn eviction_is_visible_to_watch_tracking_and_subscribers() {
     let exec = ["MULTI", "GET persistent", "EXEC"].map(String::from);
     assert_eq!(watcher.pipeline(&exec), ["OK", "QUEUED", "nil"]);
     assert_eq!(watcher.call("KEYS *"), "[\"persistent\"]");
-}
-
-#[test]
-fn keys_of_a_failed_node_become_misses_and_never_return() {
-    let table = "tables: [{ index: 1, replicas: 1, durability: none, failover: true }]\n";
-    let mut cluster = Cluster::start_with(table);
-    let keys = cluster.keys_everywhere("cached", 8);
-    let mut client = on_table(&cluster, 1, 1);
-    let mut write_all = |value: &str| {
-        for key in &keys {
-            let write = format!("SET {key} {value}");
-            eventually("the key is writable", TIMEOUT, || {
-                (client.call(&write) == "OK").then_some(())
-            });
-        }
-    };
-    // Returns the number of hits through a node, and asserts that each has the latest value.
-    let hits = |cluster: &Cluster, id: u16, latest: &str| {
-        let mut client = on_table(cluster, id, 1);
-        let values = eventually("the keys are readable", TIMEOUT, || client.mget(&keys).ok());
-        assert!(values.iter().flatten().all(|value| value == latest), "{values:?}");
-        values.iter().flatten().count()
-    };
-    let wait_for_failback = |cluster: &Cluster| {
-        eventually("each node leads its share", TIMEOUT, || {
-            let status = cluster.status(1)?;
-            let is_even = |node: &serde_json::Value| {
-                node["partitions_led"].as_array().is_some_and(|led| led.len() == 8)
-            };
-            status["nodes"].as_array()?.iter().all(is_even).then_some(())
-        });
-    };
-    wait_for_failback(&cluster);
-    // An MSET is logged, so the followers receive these values.
-    on_table(&cluster, 2, 1).mset_all(&keys, "logged").expect("MSET");
-    write_all("first");
-    assert_replicas_are_identical(&cluster);
-
-    cluster.pause(3);
-    assert!(hits(&cluster, 1, "first") <= 16);
-    write_all("second");
-    assert!(hits(&cluster, 2, "second") > 16);
-    cluster.resume(3);
-    hits(&cluster, 3, "second");
-    wait_for_failback(&cluster);
-    hits(&cluster, 3, "second");
-
-    write_all("third");
-    cluster.kill(2);
-    assert!(hits(&cluster, 3, "third") <= 16);
-    write_all("fourth");
-    cluster.spawn(2);
-    cluster.wait_ready(2);
-    wait_for_failback(&cluster);
-    hits(&cluster, 2, "fourth");
 }
 
 /// Only node 3 holds the unreplicated keys, so the other leaders must evict on its behalf.

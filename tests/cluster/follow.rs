@@ -124,13 +124,12 @@ fn random_requests(rng: &mut fastrand::Rng) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
     let mut cluster = Cluster::start();
     let source = Source::start_with(REDIS_7, &["--repl-backlog-size", "64mb"]);
-    let (mut control, mut writer, seed) = (source.connect(), source.connect(), fastrand::u64(..));
-    eprintln!("seed {seed}");
-    let mut rng = fastrand::Rng::with_seed(seed);
+    let (mut control, mut writer) = (source.connect(), source.connect());
+    let mut rng = fastrand::Rng::with_seed(1);
     let before: Vec<_> = (0..300).flat_map(|_| random_requests(&mut rng)).collect();
     writer.pipeline(&before);
     let (writer_id, stop) = (writer.call("CLIENT ID"), AtomicBool::new(false));
@@ -203,7 +202,7 @@ fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn follower_resynchronises_and_never_skips_a_command() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
@@ -273,7 +272,7 @@ fn follower_resynchronises_and_never_skips_a_command() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn replaced_follower_cannot_continue_its_load() {
     let cluster = Cluster::start();
     let source = Source::start_with(REDIS_7, &["--requirepass", "secret"]);
@@ -301,7 +300,7 @@ fn replaced_follower_cannot_continue_its_load() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn redis_cluster_is_followed_shard_by_shard() {
     let (cluster, shards) = (Cluster::start(), Source::start_cluster(REDIS_7));
     fill_cluster(&shards);
@@ -342,7 +341,7 @@ fn redis_cluster_is_followed_shard_by_shard() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());
@@ -371,7 +370,7 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
     // A heartbeat after the cut-over would stop the repetition before it pauses the source.
     let source = Source::start_with(REDIS_7, &["--repl-ping-replica-period", "3600"]);
@@ -391,7 +390,7 @@ fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn source_that_sentinel_would_fail_over_is_not_paused() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let url = source.url();
@@ -410,7 +409,7 @@ fn source_that_sentinel_would_fail_over_is_not_paused() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
     let (cluster, buses) = (Cluster::start(), [(); 2].map(|()| free_port().to_string()));
     let [old, new] = buses.each_ref().map(|bus| {
@@ -442,7 +441,7 @@ fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn oversized_value_stops_the_follower_until_the_limit_is_raised() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());

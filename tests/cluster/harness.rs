@@ -26,7 +26,7 @@ use network::{Network, bind_address};
 pub use ports::free_port;
 
 /// The number of partitions in a test cluster, which equals the default in `cluster.yaml`.
-pub const PARTITIONS: u16 = 12;
+pub const PARTITIONS: u16 = 60;
 
 /// The default timeout for any wait in a test. It is generous, to allow for slow and busy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -521,26 +521,6 @@ impl Cluster {
     /// Returns the path of a node's data directory.
     pub fn data(&self, id: u16) -> PathBuf {
         self.dir.path().join("data").join(format!("node-{id}"))
-    }
-
-    /// Overwrites an existing field in the `identity` file of a node's data directory, and updates
-    /// the file's checksum.
-    pub fn edit_identity(&self, id: u16, field: &str, value: &str) {
-        let file = self.data(id).join("identity");
-        let text = fs::read_to_string(&file).expect("an identity");
-        let lines = text.lines().filter(|line| !line.starts_with("crc: "));
-        let (name, mut found) = (format!("{field}: "), false);
-        let lines = lines.map(|line| match line.starts_with(&name) {
-            true => {
-                found = true;
-                format!("{name}{value}\n")
-            }
-            false => format!("{line}\n"),
-        });
-        let text: String = lines.collect();
-        assert!(found, "no {field} in {text}");
-        let crc = crc32fast::hash(text.as_bytes());
-        fs::write(&file, format!("{text}crc: {crc:08x}\n")).expect("written");
     }
 
     /// Returns the text of a `cluster.yaml` for this cluster's nodes.

@@ -1,8 +1,8 @@
 /* Makes a node's threads slow on request. It is loaded before libc (LD_PRELOAD).
  *
  * "ECHO turn", "ECHO spin" and "ECHO loop" make the receiving thread compute for 500 ms, for 2 s
- * and forever. "ECHO hang" blocks it forever. After "ECHO slow" every sync takes 300 ms, and after
- * "ECHO disk" it blocks forever. A thread's first sync after a write of 16 MiB takes 1.5 s. */
+ * and forever. "ECHO hang" blocks it forever. A thread's first sync after a write of 16 MiB takes
+ * 1.5 s. */
 #define _GNU_SOURCE
 #include <string.h>
 #include <sys/socket.h>
@@ -11,7 +11,6 @@
 #include <unistd.h>
 
 static __thread int has_written_much;
-static volatile int disk_hangs, disk_is_slow;
 
 static long now_ms(void) {
     struct timespec now;
@@ -29,8 +28,6 @@ ssize_t recv(int socket, void *bytes, size_t room, int flags) {
         for (;;) pause();
     if (length >= 9 && !memcmp(bytes, "ECHO loop", 9))
         for (;;) now_ms();
-    if (length >= 9 && !memcmp(bytes, "ECHO disk", 9)) disk_hangs = 1;
-    if (length >= 9 && !memcmp(bytes, "ECHO slow", 9)) disk_is_slow = 1;
     return length;
 }
 
@@ -40,8 +37,6 @@ ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t offset) {
 }
 
 int fdatasync(int file) {
-    while (disk_hangs) pause();
-    if (disk_is_slow) usleep(300 * 1000);
     if (has_written_much) usleep(1500 * 1000);
     has_written_much = 0;
     return syscall(SYS_fdatasync, file);

@@ -7,6 +7,10 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+/// The default election timeout, which these clusters use.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Starts three nodes with `liveness.c` preloaded.
 fn start() -> Cluster {
@@ -125,21 +129,6 @@ fn a_node_exits_when_one_worker_stays_blocked() {
 }
 
 #[test]
-fn a_write_on_a_hung_disk_gets_a_reply_even_without_a_successor() {
-    let mut cluster = start();
-    let key = cluster.key_led_by(2, "disk");
-    cluster.kill(3);
-    let [mut stream, _] = connect_to_each_worker(&cluster, 2);
-    stream.write_all(b"ECHO disk\r\n").unwrap();
-    expect(&mut stream, "$4\r\ndisk\r\n");
-    let mut client = dial(cluster.ports(1).client);
-    client.write_all(format!("SET {key} x\r\n").as_bytes()).unwrap();
-    cluster.wait_log(2, &["has waited for the disk", "election_timeout"]);
-    eventually("node 2 exits", 3 * TIMEOUT, || cluster.process(2).exit_status());
-    expect(&mut client, "-UNKNOWN");
-}
-
-#[test]
 fn sigterm_stops_a_node_that_runs_an_endless_command() {
     let mut cluster = start();
     let [mut stream, _] = connect_to_each_worker(&cluster, 2);
@@ -150,17 +139,77 @@ fn sigterm_stops_a_node_that_runs_an_endless_command() {
     cluster.wait_log(2, &["has delayed the shutdown"]);
 }
 
+/// A command keeps every replica of its partition busy for several election timeouts. As in Redis,
+/// it only delays other clients: no leader changes, and no write has an unknown outcome.
 #[test]
-fn blocking_commands_over_several_nodes_complete_on_slow_disks() {
-    let cluster = start();
-    let (first, second) = (cluster.key_on(1, "first"), cluster.key_on(2, "second"));
-    let mut client = cluster.connect(3);
-    assert_eq!(client.call(&format!("RPUSH {second} a b")), "2");
-    for id in cluster.ids() {
-        let mut stream = dial(cluster.ports(id).client);
-        stream.write_all(b"ECHO slow\r\n").unwrap();
-        expect(&mut stream, "$4\r\nslow\r\n");
-    }
-    assert_eq!(client.call(&format!("BLPOP {first} {second} 0")), format!("[\"{second}\" \"a\"]"));
-    assert_eq!(client.call(&format!("BLMOVE {second} {first} LEFT LEFT 0")), "\"b\"");
+fn long_command_delays_writes_without_a_leader_change() {
+    const MEMBERS: usize = 20_000;
+    let cluster = Cluster::start();
+    let keys = cluster.keys_everywhere("beside", 2);
+    let mut client = cluster.connect(1);
+    let members: Vec<String> = (0..MEMBERS).map(|n| format!("{n} member:{n}")).collect();
+    members.chunks(5_000).for_each(|some| {
+        client.call(&format!("ZADD {{Z}} {}", some.join(" ")));
+    });
+    let terms = || {
+        let status = cluster.status(1).expect("a status");
+        let replicas = status["replicas"].as_array().expect("replicas");
+        replicas.iter().map(|one| one["term"].as_u64().expect("a term")).collect::<Vec<_>>()
+    };
+    let before = terms();
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        let writers: Vec<_> = [1, 2, 3]
+            .map(|node| {
+                let (cluster, keys, is_over) = (&cluster, &keys, &is_over);
+                scope.spawn(move || {
+                    let mut client = cluster.connect(node);
+                    let mut longest = Duration::ZERO;
+                    while !is_over.load(Ordering::Relaxed) {
+                        for key in keys {
+                            let begun = Instant::now();
+                            assert_eq!(client.call(&format!("SET {key} {node}")), "OK");
+                            longest = longest.max(begun.elapsed());
+                        }
+                    }
+                    longest
+                })
+            })
+            .into();
+        // Double the input until the command outlasts several election timeouts on this machine.
+        let mut copies = 1;
+        let took = loop {
+            (copies / 2..copies).for_each(|n| drop(client.call(&format!("COPY {{Z}} {{Z}}{n}"))));
+            let sources: String = (0..copies).map(|n| format!(" {{Z}}{n}").repeat(12)).collect();
+            let begun = Instant::now();
+            let united = format!("ZUNIONSTORE {{Z}}d {}{sources}", 12 * copies);
+            assert_eq!(client.call(&united), MEMBERS.to_string());
+            if begun.elapsed() > 4 * ELECTION_TIMEOUT {
+                break begun.elapsed();
+            }
+            copies *= 2;
+        };
+        is_over.store(true, Ordering::Relaxed);
+        let longest = writers.into_iter().map(|one| one.join().expect("every write is answered"));
+        assert!(longest.max() > Some(took / 4), "writes to other partitions were not delayed");
+    });
+    assert_eq!(terms(), before, "a leader has changed");
+}
+
+#[test]
+fn background_threads_stop_when_the_test_panics() {
+    let stop = AtomicBool::new(false);
+    let outcome = std::panic::catch_unwind(|| {
+        std::thread::scope(|scope| {
+            let _at_end = StopOnDrop(&stop);
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    std::thread::yield_now();
+                }
+            });
+            panic!("the planned outcome");
+        })
+    });
+    assert!(outcome.is_err());
 }

@@ -1,24 +1,11 @@
-//! Unusual state survives snapshots, restarts, backups and restores, and is equal on all replicas.
+//! A test of the option `--skip-unreadable-keys`.
 
-use crate::harness::{Client, Cluster, PARTITIONS, TIMEOUT, eventually, partition_of, show};
+use crate::harness::{Cluster, TIMEOUT, eventually, partition_of};
 use crate::operations::admin_ok;
 use quorate_base::ids::PartitionId;
 use quorate_store::pages::{BLOCK_BYTES, checksum};
 use quorate_store::value::Encoding;
 use quorate_wal::{RealDisk, Snapshot, Snapshots};
-use redis::cmd;
-
-/// A native payload of an empty stream whose counter of added entries is `u64::MAX`.
-const WRAPPING_STREAM: &[u8] =
-    b"\xf0\x0c\x10\0\0\0\0\x01\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\
-                                 \x0a\0\x47\xbe\x28\x08\x03\x27\x3e\x18";
-
-fn single_node(more: &str) -> Cluster {
-    let mut cluster = Cluster::new(1);
-    cluster.write("cluster.yaml", &(cluster.yaml(cluster.name(), PARTITIONS) + more));
-    cluster.start_all();
-    cluster
-}
 
 fn snapshots(cluster: &Cluster) -> Snapshots {
     Snapshots::open(RealDisk, &cluster.data(1).join("snapshots")).expect("the snapshot directory")
@@ -49,38 +36,6 @@ fn snapshot_and_kill(cluster: &mut Cluster, key: &str) -> Snapshot {
     latest.expect("a listing").expect("a snapshot")
 }
 
-#[test]
-fn only_administrators_restore_native_payloads() {
-    let mut cluster = single_node("");
-    assert_eq!(cluster.connect(1).call("ACL SETUSER app on >secret ~app:* +@write +eval"), "OK");
-    let connect = |user: &str| {
-        let url = format!("redis://{user}127.0.0.1:{}/", cluster.ports(1).client);
-        redis::Client::open(url).unwrap().get_connection().unwrap()
-    };
-    let (mut app, mut admin) = (connect("app:secret@"), connect(""));
-    let restore = |name: &str| cmd(name).arg("app:s").arg(0).arg(WRAPPING_STREAM).clone();
-    let script = |name: &str| {
-        let text = format!("return redis.call('{name}', KEYS[1], 0, ARGV[1])");
-        cmd("EVAL").arg(text).arg(1).arg("app:s").arg(WRAPPING_STREAM).clone()
-    };
-    for (command, error) in [
-        (restore("RESTORE"), "Bad data format"),
-        (script("RESTORE"), "Bad data format"),
-        (restore("RESTORE-NATIVE"), "NOPERM"),
-        (script("RESTORE-NATIVE"), "not allowed from script"),
-        (cmd("V.MERGE").arg("app:s").arg("record").clone(), "NOPERM"),
-    ] {
-        let reply = show(&command.query(&mut app));
-        assert!(reply.contains(error), "{reply}");
-    }
-
-    restore("RESTORE-NATIVE").exec(&mut admin).unwrap();
-    assert_eq!(cluster.connect(1).call("XADD app:s 5-0 f v"), "\"5-0\"");
-    snapshot_and_kill(&mut cluster, "app:s");
-    cluster.start_all();
-    assert_eq!(cluster.connect(1).call("XLEN app:s"), "1");
-}
-
 /// Rewrites a snapshot so that the string under `key` claims to be a set. All checksums stay
 /// correct.
 fn make_unreadable(snapshots: &Snapshots, snapshot: &Snapshot, key: &str) {
@@ -106,7 +61,8 @@ fn make_unreadable(snapshots: &Snapshots, snapshot: &Snapshot, key: &str) {
 
 #[test]
 fn an_operator_can_start_a_node_without_an_unreadable_key() {
-    let mut cluster = single_node("");
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
     assert_eq!(cluster.connect(1).call("MSET {a}bad value {a}good value"), "OK");
     let snapshot = snapshot_and_kill(&mut cluster, "{a}bad");
     make_unreadable(&snapshots(&cluster), &snapshot, "{a}bad");
@@ -124,51 +80,4 @@ fn an_operator_can_start_a_node_without_an_unreadable_key() {
 
     cluster.start_all();
     assert_eq!(cluster.connect(1).call("MGET {a}bad {a}good"), "[nil \"value\"]");
-}
-
-#[test]
-fn a_backup_with_elements_at_the_size_limit_is_restored() {
-    let cluster = single_node("limits: { value: 4096 }\n");
-    let (mut client, longest) = (cluster.connect(1), "x".repeat(4096));
-    assert_eq!(client.call(&format!("HSET h {longest} {longest}")), "1");
-    for name in ["one", "two"] {
-        // The comment does not compress, so the payload of both libraries exceeds the limit.
-        let noise: String = (1..240u64)
-            .map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
-            .collect();
-        let text = format!(
-            "#!lua name={name}\nredis.register_function('{name}', function() return 7 end) --{noise}"
-        );
-        client.query(&["FUNCTION", "LOAD", &text]).unwrap();
-    }
-    let dir = tempfile::TempDir::new().unwrap();
-    let backup = dir.path().join("backup");
-    admin_ok(&cluster, &["backup", backup.to_str().unwrap()]);
-    assert_eq!(client.call("FUNCTION FLUSH"), "OK");
-    admin_ok(&cluster, &["restore", backup.to_str().unwrap(), "--force"]);
-    assert_eq!(client.call(&format!("HSTRLEN h {longest}")), "4096");
-    assert_eq!([client.call("FCALL one 0"), client.call("FCALL two 0")], ["7", "7"]);
-}
-
-#[test]
-fn all_replicas_use_the_configured_stream_node_size() {
-    let cluster = Cluster::start();
-    let mut client = cluster.connect(1);
-    assert_eq!(client.call("CONFIG SET stream-node-max-entries 10"), "OK");
-    let add = |key: &str| vec![format!("XADD {key} * f v"); 30];
-    let trim = |client: &mut Client, key: &str| client.call(&format!("XTRIM {key} MAXLEN ~ 5"));
-
-    let plain = cluster.key_led_by(2, "plain");
-    client.pipeline(&add(&plain));
-    assert_eq!(trim(&mut client, &plain), "20");
-
-    client.pipeline(&[vec!["MULTI".to_owned()], add("queued"), vec!["EXEC".to_owned()]].concat());
-    assert_eq!(trim(&mut client, "queued"), "20");
-
-    let scripted = cluster.key_led_by(1, "scripted");
-    let script = "for i = 1, 30 do redis.call('XADD', KEYS[1], '*', 'f', 'v') end";
-    client.query(&["EVAL", script, "1", &scripted]).unwrap();
-    assert_eq!(trim(&mut client, &scripted), "20");
-
-    admin_ok(&cluster, &["status", "--verify"]);
 }

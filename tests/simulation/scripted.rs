@@ -24,18 +24,21 @@
 //! | [`inspect`] | Statuses, logs, keys and leaders |
 //! | [`admin`] | The real `admin` tool |
 //! | [`client`], [`writers`] | Clients that the scenario drives, and clients that run by themselves |
+//! | [`load`] | Clients that run transactions by themselves, and retries with a deadline |
 
 mod admin;
 mod client;
 mod cluster;
 mod faults;
 mod inspect;
+mod load;
 mod writers;
 
 pub use crate::machine::{Condition, DECOMMISSIONED};
 pub use client::{Client, show};
 pub use cluster::Cluster;
 pub use faults::LinkKind;
+pub use load::{is_failover_error, mget, mset};
 pub use quorate::actors::failpoint::Point;
 pub use quorate_base::rules::Rule;
 
@@ -48,6 +51,9 @@ use std::time::Duration;
 
 /// The limit of a wait for which the manual states no bound.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The manual's "about a second" within which service resumes after a node fails.
+pub const FAILOVER: Duration = ms(1_200);
 
 /// A storage class with one in-memory replica, so keys are lost when their node stops.
 pub const IN_MEMORY: &str = "{ mode: strong, replicas: 1, durability: none }";

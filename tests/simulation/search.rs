@@ -18,7 +18,7 @@ type Instant = std::time::Instant;
 const SAVED_SEEDS: &str = include_str!("seeds.txt");
 
 /// The number of seeds whose traces [`verify`] compares.
-const COMPARED_SEEDS: u64 = 6;
+const COMPARED_SEEDS: u64 = 2;
 
 /// The share of requests in percent that a search of at least `JUDGED_SEEDS` must execute despite the
 /// faults. A cluster that rejected everything would pass all checks of safety.

@@ -88,6 +88,40 @@ impl Client {
         replies.iter().map(|reply| self.describe(reply)).collect()
     }
 
+    /// Sends `MULTI`, the commands and `EXEC` in one write, and returns the reply of `EXEC`.
+    pub fn exec(&mut self, lines: &[impl AsRef<str>]) -> String {
+        let lines: Vec<&str> = lines.iter().map(AsRef::as_ref).collect();
+        self.pipeline(&[&["MULTI"], &lines[..], &["EXEC"]].concat()).pop().unwrap()
+    }
+
+    /// Returns a field of `INFO`.
+    #[track_caller]
+    pub fn info(&mut self, field: &str) -> String {
+        let info = crate::client::text(&self.query(&["INFO", "all"]));
+        let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("INFO lacks {field}")).to_owned()
+    }
+
+    /// Waits for the next reply or push, and returns it as a value.
+    #[track_caller]
+    pub fn value(&mut self) -> Value {
+        let reply = block_on(self.connection().reply());
+        self.describe(&reply);
+        reply.expect("a reply")
+    }
+
+    /// Like [`Client::pipeline`], but returns values and leaves them out of the trace.
+    pub fn values(&mut self, lines: &[impl AsRef<str>]) -> Vec<Value> {
+        lines.iter().for_each(|line| self.queue_line(line.as_ref()));
+        block_on(async {
+            let mut replies = Vec::new();
+            for _ in lines {
+                replies.push(self.connection().reply().await.expect("a reply"));
+            }
+            replies
+        })
+    }
+
     /// Sends a command without waiting for its reply. It may still be on its way when this returns.
     pub fn send(&mut self, line: &str) {
         self.send_all(&[line]);

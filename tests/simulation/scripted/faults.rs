@@ -54,6 +54,29 @@ impl Cluster {
         self.machine(id).disk()
     }
 
+    /// Overwrites a field in the `identity` file of a stopped node, and updates the checksum.
+    #[track_caller]
+    pub fn edit_identity(&self, id: u16, field: &str, value: &str) {
+        let path = std::path::PathBuf::from(format!("/data/node-{id}/identity"));
+        let old = String::from_utf8(self.disk(id).bytes_of(&path).expect("an identity")).unwrap();
+        let name = format!("{field}: ");
+        assert!(old.lines().any(|line| line.starts_with(&name)), "no {field} in {old}");
+        let edit = |line: &str| match line.starts_with(&name) {
+            true => format!("{name}{value}\n"),
+            false => format!("{line}\n"),
+        };
+        let text: String = old.lines().filter(|line| !line.starts_with("crc: ")).map(edit).collect();
+        let crc = crc32fast::hash(text.as_bytes());
+        self.disk(id).put(&path, format!("{text}crc: {crc:08x}\n").as_bytes());
+    }
+
+    /// Returns the paths on a machine's disk that end with `suffix`, such as `.snapshot`, sorted.
+    pub fn files(&self, id: u16, suffix: &str) -> Vec<std::path::PathBuf> {
+        let mut paths = self.disk(id).files();
+        paths.retain(|path| path.to_string_lossy().ends_with(suffix));
+        paths
+    }
+
     /// Holds back all packets from one node to another. They arrive after [`Cluster::heal`].
     pub fn cut_one_way(&self, from: u16, to: u16) {
         trace!("fault", "the path from node {from} to node {to} is cut");
@@ -61,6 +84,13 @@ impl Cluster {
         network::with(|network| network.set_cut(from, to, true));
         let repair = move || network::with(|network| network.set_cut(from, to, false));
         self.repairs.borrow_mut().push(Box::new(repair));
+    }
+
+    /// Ends all cuts and stalls, and in the same instant cuts the given paths `(from, to)`. A series
+    /// of calls chooses the order in which messages arrive.
+    pub fn cut_only(&self, paths: &[(u16, u16)]) {
+        self.heal();
+        paths.iter().for_each(|(from, to)| self.cut_one_way(*from, *to));
     }
 
     /// Cuts both directions between two nodes.

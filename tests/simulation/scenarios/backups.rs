@@ -1,0 +1,291 @@
+//! Backups and restores, through the `admin` tool and through the commands that it sends.
+
+use crate::client::{elements, number, text};
+use crate::connection::Connection;
+use crate::machine::Exit;
+use crate::plan::CLIENT_PORT;
+use crate::scripted::{Client, Cluster, Setup, TIMEOUT};
+use quorate_resp::Value;
+use std::cell::Cell;
+use std::fs;
+use std::rc::Rc;
+use tempfile::TempDir;
+
+/// The names of two backups.
+const FIRST: &str = "00000000000000a1";
+const SECOND: &str = "00000000000000a2";
+
+fn setup() -> Setup {
+    Setup::new().with("partitions: 6")
+}
+
+/// Returns a temporary directory, and the path of a backup in it.
+fn backup_path() -> (TempDir, String) {
+    let dir = TempDir::new().unwrap();
+    let path = format!("{}/backup", dir.path().display());
+    (dir, path)
+}
+
+/// Replaces the cluster with an empty one.
+fn start_afresh(cluster: &Cluster, nodes: &[u16], settings: &str) {
+    cluster.ids().into_iter().for_each(|id| cluster.lose_disk(id));
+    cluster.set_yaml(&cluster.yaml_of(nodes, settings));
+    nodes.iter().for_each(|id| cluster.launch(*id));
+    nodes.iter().for_each(|id| cluster.wait_ready(*id));
+}
+
+/// Writes `count` keys with values of `bytes` bytes.
+fn write_filler(cluster: &Cluster, count: usize, bytes: usize) {
+    let sets: Vec<String> = (0..count).map(|n| format!("SET filler:{n} {n:0bytes$}")).collect();
+    assert_eq!(cluster.connect(1).pipeline(&sets), vec!["OK"; count]);
+}
+
+/// Writes 35 keys with various encodings.
+fn fill(cluster: &Cluster) {
+    write_filler(cluster, 30, 3);
+    let replies = cluster.connect(1).pipeline(&[
+        "SET volatile x PX 100000000",
+        "SET raw ab",
+        "APPEND raw c",
+        "SET float 1.5",
+        "INCRBYFLOAT float 1.5",
+        "SETRANGE long 900000 end",
+        "SELECT 3",
+        "SET third y",
+    ]);
+    assert_eq!(replies, ["OK", "OK", "3", "OK", "\"3\"", "900003", "OK", "OK"]);
+}
+
+/// Checks the values and the encodings that [`fill`] has written.
+#[track_caller]
+fn check(cluster: &Cluster) {
+    let mut client = cluster.connect(1);
+    (0..30).for_each(|n| assert_eq!(client.call(&format!("GET filler:{n}")), format!("\"{n:03}\"")));
+    let left: u64 = client.call("PTTL volatile").parse().unwrap();
+    assert!((99_900_000..=100_000_000).contains(&left));
+    for (command, reply) in [
+        ("DBSIZE", "34"),
+        ("GET raw", "\"abc\""),
+        ("OBJECT ENCODING raw", "\"raw\""),
+        ("GET float", "\"3\""),
+        ("OBJECT ENCODING float", "\"embstr\""),
+        ("OBJECT ENCODING volatile", "\"embstr\""),
+        ("STRLEN long", "900003"),
+        ("GETRANGE long 899998 900002", r#""\x00\x00end""#),
+        ("SELECT 3", "OK"),
+        ("GET third", "\"y\""),
+        ("DBSIZE", "1"),
+    ] {
+        assert_eq!(client.call(command), reply);
+    }
+}
+
+#[test]
+fn backup_fits_a_cluster_of_another_size() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        fill(cluster);
+        assert!(cluster.admin(&format!("backup {path}")).contains("backed up 35 keys"));
+        cluster.admin_fails(&format!("backup {path}"), "is not empty");
+
+        start_afresh(cluster, &[1], "partitions: 6");
+        assert!(cluster.admin(&format!("restore {path}")).contains("restored 35 keys"));
+        check(cluster);
+        assert_eq!(cluster.call(1, "SET later z"), "OK");
+        cluster.admin_fails(&format!("restore {path}"), "holds 36 keys: use --force");
+        cluster.admin(&format!("restore {path} --force"));
+        check(cluster);
+    });
+}
+
+#[test]
+fn damaged_or_incomplete_backup_is_rejected() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        let (backup, restore) = (format!("backup {path}"), format!("restore {path} --force"));
+        fill(cluster);
+        cluster.admin(&backup);
+
+        let image = format!("{path}/partition-0003.image");
+        let intact = fs::read(&image).unwrap();
+        let mut damaged = intact.clone();
+        damaged[intact.len() / 2] ^= 1;
+        fs::write(&image, damaged).unwrap();
+        cluster.admin_fails(&restore, "partition-0003.image is damaged");
+        fs::write(&image, intact).unwrap();
+
+        let manifest = format!("{path}/manifest.json");
+        let mut json: serde_json::Value =
+            serde_json::from_slice(&fs::read(&manifest).unwrap()).unwrap();
+        fs::remove_file(&manifest).unwrap();
+        cluster.admin_fails(&restore, "not a complete backup");
+        cluster.admin_fails(&backup, "an incomplete backup");
+
+        json["backup"]["images"].as_array_mut().unwrap().pop();
+        fs::write(&manifest, json.to_string()).unwrap();
+        cluster.admin_fails(&restore, "checksum mismatch");
+        check(cluster);
+    });
+}
+
+#[test]
+fn backup_with_elements_at_the_size_limit_is_restored() {
+    setup().nodes(1).with("limits: { value: 4096 }").run(|cluster| {
+        let (mut client, longest) = (cluster.connect(1), "x".repeat(4096));
+        assert_eq!(client.call(&format!("HSET h {longest} {longest}")), "1");
+        // The comment does not compress, so the payload of both libraries exceeds the limit.
+        let noise: String =
+            (1..240u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
+        for name in ["one", "two"] {
+            let code = format!("redis.register_function('{name}', function() return 7 end)");
+            let library = format!("#!lua name={name}\n{code} --{noise}");
+            assert_eq!(client.call_words(&["FUNCTION", "LOAD", &library]), format!("\"{name}\""));
+        }
+        let (_dir, path) = backup_path();
+        cluster.admin(&format!("backup {path}"));
+        assert_eq!(client.call("FUNCTION FLUSH"), "OK");
+        cluster.admin(&format!("restore {path} --force"));
+        assert_eq!(client.call(&format!("HSTRLEN h {longest}")), "4096");
+        assert_eq!(client.pipeline(&["FCALL one 0", "FCALL two 0"]), ["7", "7"]);
+    });
+}
+
+/// Moves money between 30 accounts until `is_stopped` is set, and counts the transfers.
+async fn transfer_money(node: u16, transfers: Rc<Cell<u64>>, is_stopped: Rc<Cell<bool>>) {
+    let mut connection = Connection::open(node, CLIENT_PORT).await.unwrap();
+    let mut rng = fastrand::Rng::with_seed(node.into());
+    while !is_stopped.get() {
+        connection.queue(&["MULTI"]);
+        connection.queue(&["DECRBY", &format!("account:{}", rng.u8(..30)), "3"]);
+        connection.queue(&["INCRBY", &format!("account:{}", rng.u8(..30)), "3"]);
+        connection.queue(&["EXEC"]);
+        for _ in 0..4 {
+            assert!(!connection.reply().await.unwrap().is_error());
+        }
+        transfers.update(|count| count + 1);
+    }
+}
+
+fn total_money(cluster: &Cluster) -> i64 {
+    let mut words = vec!["MGET".to_owned()];
+    words.extend((0..30).map(|n| format!("account:{n}")));
+    elements(&cluster.connect(1).query(&words)).iter().map(|one| number(one).unwrap()).sum()
+}
+
+/// The backup has more data than fits in one reply.
+#[test]
+fn backup_under_writes_is_consistent() {
+    setup().with("limits: { output_buffer: 1MiB }").run(|cluster| {
+        write_filler(cluster, 200, 10_000);
+        let accounts: String = (0..30).map(|n| format!(" account:{n} 100")).collect();
+        assert_eq!(cluster.call(2, &format!("MSET{accounts}")), "OK");
+        let (transfers, is_stopped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+        (1..=3).for_each(|id| cluster.spawn(transfer_money(id, transfers.clone(), is_stopped.clone())));
+        let backups = [backup_path(), backup_path()];
+        for (_, path) in &backups {
+            let goal = transfers.get() + 10;
+            cluster.step_until("the transfers make progress", || transfers.get() > goal);
+            let output = cluster.admin(&format!("backup {path}"));
+            assert!(output.contains("backing up 230 keys of 6 partitions"));
+            assert!(output.contains("backed up 230 keys"));
+        }
+        is_stopped.set(true);
+        cluster.step_until("the transfers stop", || Rc::strong_count(&is_stopped) == 1);
+        assert_eq!(total_money(cluster), 3000);
+
+        start_afresh(cluster, &[1], "partitions: 5");
+        for (_, path) in &backups {
+            cluster.admin(&format!("restore {path} --force"));
+            assert_eq!((total_money(cluster), cluster.call(1, "DBSIZE")), (3000, "230".into()));
+            assert_eq!(cluster.call(1, "GET filler:77"), format!("\"{:010000}\"", 77));
+        }
+    });
+}
+
+/// The node to which the tool is connected dies, and the tool continues through the other nodes.
+#[test]
+fn restore_survives_a_node_failure() {
+    const KEYS: i64 = 3_000;
+    setup().nodes(1).run(|cluster| {
+        let (_dir, path) = backup_path();
+        write_filler(cluster, KEYS as usize, 100);
+        cluster.admin(&format!("backup {path}"));
+
+        start_afresh(cluster, &[1, 2, 3], "partitions: 6");
+        let machine = cluster.machine(1);
+        cluster.spawn(async move {
+            let mut connection = Connection::open(2, CLIENT_PORT).await.unwrap();
+            while connection.call("DBSIZE").await.unwrap() == Value::Int(0) {}
+            machine.kill(Exit::Crash);
+        });
+        let output = cluster.admin(&format!("restore {path}"));
+        assert!(output.contains(&format!("restored {KEYS} keys")) && !cluster.is_running(1));
+        assert_eq!(cluster.call(2, "DBSIZE"), KEYS.to_string());
+    });
+}
+
+/// Begins a backup, and returns the token of partition 0.
+#[track_caller]
+fn begin(client: &mut Client, name: &str) -> String {
+    let reply = client.query(&["CLUSTER", "BACKUP", name]);
+    assert_eq!(elements(&reply).len(), 6);
+    for copy in elements(&reply).iter().map(elements) {
+        assert!(matches!(copy, [Value::Bulk(_), Value::Int(_), Value::Int(_), Value::Int(_)]));
+    }
+    text(&elements(&elements(&reply)[0])[0])
+}
+
+#[test]
+fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
+    const GONE: &str = "-NOSNAPSHOT partition 0";
+    setup().run(|cluster| {
+        let pull = |id, token: &str| cluster.call(id, &format!("CLUSTER IMAGE 0 {token} 0"));
+        write_filler(cluster, 30, 3);
+        let (mut client, mut other) = (cluster.connect(1), cluster.connect(2));
+        let token = begin(&mut client, FIRST);
+        let refusal = other.call(&format!("CLUSTER BACKUP {SECOND}"));
+        assert!(refusal.starts_with("-TRYAGAIN another backup is in progress"));
+
+        let piece = pull(1, &token);
+        assert!(piece.starts_with("\"QRIM"));
+        assert_eq!(pull(2, &token), piece);
+        assert!(pull(1, "ffffffffffffffff").starts_with(GONE));
+        assert!(client.call(&format!("CLUSTER IMAGE 0 {token} {}", 1u64 << 40)).starts_with(GONE));
+
+        cluster.admin("transfer-leader 0 2");
+        cluster.wait_for("the snapshot is released", TIMEOUT, || {
+            pull(1, &token).starts_with(GONE).then_some(())
+        });
+        // After a release, another backup can start without waiting for the first to finish.
+        assert_eq!(client.call(&format!("CLUSTER RELEASE {FIRST}")), "OK");
+        let token = begin(&mut other, SECOND);
+        assert!(pull(1, &token).starts_with("\"QRIM"));
+        // A backup with the same name takes new snapshots, and invalidates the old tokens.
+        let new_token = begin(&mut other, SECOND);
+        assert!(pull(1, &token).starts_with(GONE));
+        assert!(pull(1, &new_token).starts_with("\"QRIM"));
+    });
+}
+
+#[test]
+fn invalid_backup_commands_are_rejected() {
+    setup().run(|cluster| {
+        let mut client = cluster.connect(1);
+        for (words, error) in [
+            ("IMAGE 6 00 0", "-ERR invalid partition: expected 0 to 5"),
+            ("IMAGE x 00 0", "-ERR invalid partition: expected 0 to 5"),
+            ("IMAGE 0 what 0", "-ERR value is not an integer or out of range"),
+            ("BACKUP 00000000000000a1 SKIP", "-ERR syntax error"),
+            ("BACKUP 00000000000000a1 SKIP 16", "-ERR DB index is out of range"),
+            ("BACKUP x", "-ERR invalid backup name: expected 16 hexadecimal digits"),
+        ] {
+            assert_eq!(client.call(&format!("CLUSTER {words}")), error);
+        }
+        assert_eq!(client.call("MULTI"), "OK");
+        for words in ["BACKUP 00000000000000a1", "IMAGE 0 00 0", "RELEASE 00000000000000a1"] {
+            let refusal = client.call(&format!("CLUSTER {words}"));
+            assert_eq!(refusal, "-ERR Command not allowed inside a transaction");
+        }
+        assert_eq!(client.call("DISCARD"), "OK");
+    });
+}

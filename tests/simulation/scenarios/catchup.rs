@@ -1,0 +1,246 @@
+//! Log compaction, and how a node catches up after downtime.
+
+use crate::scripted::{Cluster, Setup, TIMEOUT, ms, seconds};
+use quorate_wal::disk::{Disk, File};
+use std::path::PathBuf;
+
+/// The number of keys, and the length of each value in bytes. One round of writes has 600 kB.
+const KEYS: usize = 60;
+const VALUE: usize = 10_000;
+
+const FREQUENT_SNAPSHOTS: &str = "replication: { segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB }";
+const SNAPSHOT_AFTER: usize = 3 << 20;
+
+fn compacting() -> Setup {
+    Setup::new().with("partitions: 6").with(FREQUENT_SNAPSHOTS)
+}
+
+fn value(number: usize, round: usize) -> String {
+    format!("{number}:{round}:").repeat(VALUE / 4)[..VALUE].to_owned()
+}
+
+#[track_caller]
+fn write(cluster: &Cluster, id: u16, numbers: impl IntoIterator<Item = usize>, round: usize) {
+    let set = |number| format!("SET key:{number} {}", value(number, round));
+    let sets: Vec<String> = numbers.into_iter().map(set).collect();
+    assert_eq!(cluster.connect(id).pipeline(&sets), vec!["OK"; sets.len()]);
+}
+
+#[track_caller]
+fn check(cluster: &Cluster, id: u16, numbers: impl IntoIterator<Item = usize>, round: usize) {
+    let numbers: Vec<usize> = numbers.into_iter().collect();
+    let gets: Vec<String> = numbers.iter().map(|number| format!("GET key:{number}")).collect();
+    for (number, found) in numbers.iter().zip(cluster.connect(id).pipeline(&gets)) {
+        assert!(found == format!("\"{}\"", value(*number, round)), "key:{number} is {found:.80}");
+    }
+}
+
+/// Kills a node, and lets its peers notice. A write that they sent to it would be in doubt.
+fn kill(cluster: &Cluster, id: u16) {
+    cluster.kill(id);
+    cluster.advance(ms(10));
+}
+
+fn newest_segment(cluster: &Cluster, id: u16) -> PathBuf {
+    cluster.files(id, ".log").pop().unwrap()
+}
+
+/// Returns the sum of a field over a node's replicas.
+fn total(cluster: &Cluster, id: u16, field: &str) -> usize {
+    cluster.replicas(id).iter().map(|replica| replica[field].as_u64().unwrap() as usize).sum()
+}
+
+fn count_logged(cluster: &Cluster, id: u16, words: &str) -> usize {
+    cluster.log(id).matches(words).count()
+}
+
+/// Kills node 3, and writes until its peers have deleted entries that it lacks.
+fn leave_node_3_behind(cluster: &Cluster, round: usize) {
+    kill(cluster, 3);
+    write(cluster, 1, 0..KEYS, round);
+    let missed = [1, 2].map(|id| (id, newest_segment(cluster, id)));
+    cluster.wait_for("the segments are deleted", TIMEOUT, || {
+        write(cluster, 1, 0..KEYS, round);
+        missed.iter().all(|(id, path)| !cluster.files(*id, ".log").contains(path)).then_some(())
+    });
+}
+
+#[test]
+fn log_stays_short_under_sustained_writes_and_restart_loses_nothing() {
+    const ROUNDS: usize = 8 * SNAPSHOT_AFTER / (KEYS * VALUE);
+    compacting().run(|cluster| {
+        (0..=ROUNDS).for_each(|round| write(cluster, 1, 0..KEYS, round));
+        for id in 1..=3 {
+            let length = |path: &PathBuf| cluster.disk(id).bytes_of(path).unwrap().len();
+            cluster.wait_for("the log is collected", seconds(5), || {
+                let bytes: usize = cluster.files(id, ".log").iter().map(length).sum();
+                (bytes < 3 * SNAPSHOT_AFTER).then_some(())
+            });
+            assert!((1..=2 * 6).contains(&cluster.files(id, ".snapshot").len()));
+        }
+        cluster.kill_all(&[1, 2, 3]);
+        cluster.start_all();
+        for id in 1..=3 {
+            cluster.wait_for_log(id, &["read 6 partitions", "keys from snapshots"]);
+            check(cluster, id, 0..KEYS, ROUNDS);
+        }
+    });
+}
+
+#[test]
+fn segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
+    const BUSY: u16 = 0;
+    const PINNING: u16 = 1;
+    Setup::new().nodes(1).with("partitions: 12").with(FREQUENT_SNAPSHOTS).run(|cluster| {
+        let partitions: Vec<u16> =
+            (0..600).map(|number| cluster.partition_of(&format!("key:{number}"))).collect();
+        let keys_of = |partition: u16, count: usize| -> Vec<usize> {
+            (0..600).filter(|number| partitions[*number] == partition).take(count).collect()
+        };
+        (0..12).for_each(|partition| write(cluster, 1, keys_of(partition, 30), 0));
+        cluster.admin("snapshot");
+        cluster.advance(seconds(2));
+        let before = cluster.files(1, ".snapshot");
+        assert!(before.len() == 12 && total(cluster, 1, "since_snapshot") < VALUE);
+
+        // One partition rewrites two thirds of its data and the others a tenth, so none is due for
+        // a snapshot.
+        for partition in PINNING..12 {
+            write(cluster, 1, keys_of(partition, if partition == PINNING { 20 } else { 3 }), 0);
+        }
+        let pinned = newest_segment(cluster, 1);
+        for _ in 0..40 {
+            write(cluster, 1, keys_of(BUSY, 30), 0);
+            cluster.advance(ms(50));
+        }
+        cluster.wait_for("the segment is deleted", TIMEOUT, || {
+            (!cluster.files(1, ".log").contains(&pinned)).then_some(())
+        });
+        let after = cluster.files(1, ".snapshot");
+        let copied = (0..12).filter(|partition| !after.contains(&before[usize::from(*partition)]));
+        assert_eq!(copied.collect::<Vec<u16>>(), [BUSY, PINNING]);
+
+        cluster.kill(1);
+        cluster.start(1);
+        (0..12).for_each(|partition| check(cluster, 1, keys_of(partition, 30), 0));
+    });
+}
+
+/// Kills node 3, and writes entries that its peers keep only on their disks.
+fn leave_node_3_behind_the_memory(cluster: &Cluster) {
+    write(cluster, 1, 0..5, 0);
+    kill(cluster, 3);
+    write(cluster, 1, 0..KEYS, 1);
+    for id in [1, 2] {
+        cluster.wait_for("no log entries remain in memory", TIMEOUT, || {
+            let is_logged = total(cluster, id, "since_snapshot") > KEYS * VALUE;
+            (is_logged && total(cluster, id, "log_bytes") == 0).then_some(())
+        });
+    }
+}
+
+#[test]
+fn node_behind_the_in_memory_log_catches_up_from_disk() {
+    let setup = Setup::new().with("partitions: 3").with("replication: { segment: 1MiB, retain: 0 }");
+    setup.run(|cluster| {
+        leave_node_3_behind_the_memory(cluster);
+        // The missing entries span several segments.
+        (2..=5).for_each(|round| write(cluster, 1, 0..KEYS, round));
+        cluster.start(3);
+        cluster.wait_for("node 3 has caught up", TIMEOUT, || {
+            (total(cluster, 3, "applied") == total(cluster, 1, "last")).then_some(())
+        });
+        assert!((1..=3).all(|id| cluster.files(id, ".snapshot").is_empty()));
+
+        // Node 3 serves the partitions that it leads from its own replicas.
+        cluster.key_on(3, "key");
+        kill(cluster, 1);
+        check(cluster, 3, 0..KEYS, 5);
+    });
+}
+
+#[test]
+fn leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
+    let setup = Setup::new().with("partitions: 3").with("replication: { segment: 2MiB, retain: 0 }");
+    setup.run(|cluster| {
+        leave_node_3_behind_the_memory(cluster);
+        for id in [1, 2] {
+            let (disk, path) = (cluster.disk(id), newest_segment(cluster, id));
+            let at = memchr::memmem::find(&disk.bytes_of(&path).unwrap(), value(7, 1).as_bytes());
+            disk.open(&path).unwrap().write_at(b"?", at.unwrap() as u64).unwrap();
+        }
+        cluster.start(3);
+        cluster.wait_for_log(3, &["installed snapshot"]);
+        (1..=3).for_each(|id| check(cluster, id, 0..KEYS, 1));
+    });
+}
+
+#[test]
+fn node_catches_up_by_snapshot_after_long_downtime() {
+    compacting().run(|cluster| {
+        write(cluster, 1, 0..KEYS, 0);
+        leave_node_3_behind(cluster, 1);
+        cluster.start(3);
+        cluster.wait_for_log(3, &["installed snapshot"]);
+        check(cluster, 3, 0..KEYS, 1);
+        cluster.wait_for("all snapshots are installed", TIMEOUT, || {
+            let installed = count_logged(cluster, 3, "installed snapshot");
+            (count_logged(cluster, 3, "receiving partition") <= installed).then_some(())
+        });
+
+        // Node 3 forms a majority with either other node.
+        kill(cluster, 1);
+        check(cluster, 3, 0..KEYS, 1);
+        write(cluster, 3, 0..KEYS, 2);
+        cluster.start(1);
+        kill(cluster, 2);
+        check(cluster, 1, 0..KEYS, 2);
+    });
+}
+
+#[test]
+fn node_that_dies_while_it_makes_snapshots_loses_nothing() {
+    compacting().run(|cluster| {
+        for round in 0..4 {
+            write(cluster, 1, 0..KEYS, 2 * round);
+            let before = count_logged(cluster, 2, "snapshot of partition");
+            let mut operator = cluster.connect(2);
+            operator.send("CLUSTER SNAPSHOT");
+            // Each round finishes one snapshot more before the crash.
+            cluster.step_until("node 2 is writing a snapshot", || {
+                !cluster.files(2, ".part").is_empty()
+                    && count_logged(cluster, 2, "snapshot of partition") >= before + round
+            });
+            kill(cluster, 2);
+            let partial = cluster.files(2, ".part");
+            write(cluster, 1, 0..KEYS, 2 * round + 1);
+            cluster.start(2);
+            check(cluster, 2, 0..KEYS, 2 * round + 1);
+            assert!(cluster.files(2, ".part").iter().all(|path| !partial.contains(path)));
+        }
+        // Node 2's replicas are complete: with one other node, it serves all keys.
+        kill(cluster, 1);
+        check(cluster, 2, 0..KEYS, 7);
+    });
+}
+
+#[test]
+fn node_that_dies_while_it_receives_snapshots_catches_up_later() {
+    compacting().run(|cluster| {
+        write(cluster, 1, 0..KEYS, 0);
+        for round in 1..=3 {
+            leave_node_3_behind(cluster, round);
+            let before = count_logged(cluster, 3, "receiving partition");
+            cluster.launch(3);
+            cluster.step_until("a snapshot transfer starts", || {
+                count_logged(cluster, 3, "receiving partition") > before
+            });
+        }
+        cluster.kill(3);
+        cluster.start(3);
+        kill(cluster, 2);
+        check(cluster, 3, 0..KEYS, 3);
+        write(cluster, 3, 0..KEYS, 4);
+        check(cluster, 1, 0..KEYS, 4);
+    });
+}

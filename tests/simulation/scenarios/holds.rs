@@ -1,0 +1,71 @@
+//! Holds, which suspend expiry and eviction during a migration.
+
+use crate::scripted::{Setup, ms, seconds};
+use quorate_resp::Value;
+
+/// Transactions and scripts run on copies of the keys, which must not expire either.
+#[test]
+fn nothing_expires_until_the_hold_is_removed() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let [a, b, c] = [1, 2, 3].map(|id| cluster.key_on(id, "key"));
+        let mut client = cluster.connect(1);
+        assert_eq!(client.call("CLUSTER HOLD move"), "OK");
+        let sets = [format!("SET {a} 1 PXAT 5"), format!("INCR {a}"), format!("SET {b} 1 PXAT 6")];
+        assert_eq!(client.exec(&sets), "[OK 2 OK]");
+        let moves = [format!("RENAME {b} {c}"), format!("PEXPIREAT {c} 7"), format!("INCR {c}")];
+        assert_eq!(client.exec(&moves), "[OK 1 2]");
+        let script = "return {redis.call('incr', KEYS[1]), redis.call('incr', KEYS[2])}";
+        assert_eq!(client.call_words(&["EVAL", script, "2", &a, &a]), "[3 4]");
+        assert_eq!(client.call_words(&["EVAL", script, "2", &a, &c]), "[5 3]");
+        assert_eq!(client.call("HSETEX hash PXAT 8 FIELDS 1 field value"), "1");
+        let Value::Bulk(dump) = client.query(&["DUMP", "hash"]) else { panic!("no payload") };
+        assert_eq!(client.call_words(&[&b"RESTORE"[..], b"copy", b"9", &dump, b"ABSTTL"]), "OK");
+
+        // Node 1 recovers the hold from its snapshots, and the others from their logs.
+        cluster.wait_quiescent();
+        client.call("CLUSTER SNAPSHOT");
+        cluster.wait_for("node 1 has taken its snapshots", seconds(2), || {
+            cluster.replicas(1).iter().all(|one| one["since_snapshot"] == 0).then_some(())
+        });
+        cluster.kill_all(&[1, 2, 3]);
+        cluster.start_all();
+        let mut client = cluster.connect(2);
+        assert_eq!(client.call("CLUSTER HOLDS"), "[\"move\"]");
+        assert_eq!(client.call(&format!("MGET {a} {c}")), "[\"5\" \"3\"]");
+        assert_eq!(client.call(&format!("PEXPIRETIME {c}")), "7");
+        assert_eq!(client.call("HPEXPIRETIME copy FIELDS 1 field"), "[8]");
+        assert_eq!(client.call(&format!("PERSIST {a}")), "1");
+        cluster.wait_for_log(1, &["hold 'move' suspends expiry"]);
+        assert_eq!(cluster.connect(1).info("quorate_holds"), "move");
+        assert!(cluster.admin("status").contains("CLUSTER UNHOLD move"));
+        cluster.admin("status --verify");
+
+        assert_eq!(client.call("CLUSTER UNHOLD"), "OK");
+        assert_eq!(client.call(&format!("EXISTS {c} hash")), "0");
+        cluster.advance(seconds(1));
+        assert_eq!(client.call("DBSIZE"), "1");
+        cluster.wait_for_log(1, &["hold 'move' was removed"]);
+    });
+}
+
+/// Table 1 is a small cache that shares its partitions with table 0. Table 2 has its own.
+#[test]
+fn hold_suspends_eviction_and_affects_only_its_storage_class() {
+    let tables = "tables:
+  - { index: 1, memory: 50kb, eviction: allkeys-lru }
+  - { index: 2, replicas: 1, durability: none }";
+    Setup::new().with("partitions: 3").with(tables).run(|cluster| {
+        assert_eq!(cluster.call(1, "CLUSTER HOLD move"), "OK");
+        let mut cache = cluster.connect_to_table(1, 1);
+        let writes = (0..100).map(|key| format!("SET {key} {}", "v".repeat(990)));
+        let replies = cache.pipeline(&writes.collect::<Vec<_>>());
+        let stored = replies.iter().filter(|reply| *reply == "OK").count();
+        cluster.advance(ms(500));
+        assert!(cache.call("SET more 1").starts_with("-OOM"));
+        assert_eq!(cache.call("DBSIZE"), stored.to_string());
+        assert_eq!(cache.info("evicted_keys"), "0");
+
+        let mut other = cluster.connect_to_table(1, 2);
+        assert_eq!(other.pipeline(&["SET a 1 PXAT 5", "EXISTS a"]), ["OK", "0"]);
+    });
+}

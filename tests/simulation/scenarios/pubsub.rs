@@ -1,0 +1,123 @@
+//! Pub/sub and keyspace notifications across nodes, under faults.
+
+use crate::machine::Exit;
+use crate::scripted::{Client, Cluster, Setup, ms, seconds};
+use std::collections::BTreeSet;
+
+#[track_caller]
+fn subscriber(cluster: &Cluster, id: u16, line: &str) -> Client {
+    let mut client = cluster.connect(id);
+    assert!(client.call(line).contains("subscribe"));
+    client
+}
+
+/// Publishes the next 20 numbers through each of the nodes, without waiting for replies. Returns
+/// the messages as pairs of a node and a number.
+fn publish(publishers: &mut [Client], next: &mut u32) -> Vec<(usize, u32)> {
+    let numbers = *next..*next + 20;
+    *next = numbers.end;
+    let messages = numbers.flat_map(|n| (0..3).map(move |node| (node, n))).collect::<Vec<_>>();
+    messages.iter().for_each(|(node, n)| publishers[*node].send(&format!("PUBLISH news {node}:{n}")));
+    messages
+}
+
+/// Every node publishes numbered messages to subscribers on nodes 1 and 2, during each fault and
+/// after its repair. Only the messages during a fault may be lost.
+#[test]
+fn messages_are_ordered_and_not_duplicated_under_faults() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let listeners = [1, 2].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
+        let (mut publishers, mut next) = ([1, 2, 3].map(|id| cluster.connect(id)), 0);
+        let mut due = publish(&mut publishers, &mut next);
+        for fault in ["cut", "pause", "kill"] {
+            cluster.advance(ms(50));
+            match fault {
+                "cut" => cluster.cut(1, 2),
+                "pause" => cluster.pause(3),
+                // The node dies in the middle of the next messages.
+                _ => cluster.after(ms(30), |cluster| cluster.machine(3).kill(Exit::Crash)),
+            }
+            for _ in 0..if fault == "cut" { 6 } else { 2 } {
+                publish(&mut publishers, &mut next);
+                cluster.advance(seconds(1));
+            }
+            for id in [1, 2] {
+                assert_ne!(cluster.connect(id).info("pubsub_messages_lost"), "0");
+            }
+            cluster.heal();
+            cluster.resume(3);
+            cluster.start_all();
+            cluster.advance(seconds(2));
+            if fault == "kill" {
+                publishers[2] = cluster.connect(3);
+            }
+            due.extend(publish(&mut publishers, &mut next));
+        }
+        // Connections go to the worker threads in turn, and every thread knows both subscribers.
+        let counts = [1, 1, 2, 2, 3, 3].map(|id| cluster.call(id, "PUBSUB NUMSUB news"));
+        assert_eq!(counts, ["[\"news\" 2]"; 6]);
+        assert_eq!(cluster.call(1, "PUBLISH news end"), "2");
+        listeners.into_iter().for_each(|listener| check_deliveries(listener, &due));
+    });
+}
+
+/// Reads up to the message `end`. Checks each publisher's order, and that all of `due` has arrived.
+#[track_caller]
+fn check_deliveries(mut listener: Client, due: &[(usize, u32)]) {
+    let mut delivered = [const { Vec::new() }; 3];
+    while let Some((node, n)) = listener.reply().split('"').nth(5).unwrap().split_once(':') {
+        delivered[node.parse::<usize>().unwrap()].push(n.parse::<u32>().unwrap());
+    }
+    for numbers in &delivered {
+        assert!(numbers.is_sorted_by(|one, next| one < next), "repeated or reordered: {numbers:?}");
+    }
+    assert_eq!(due.iter().find(|(node, n)| !delivered[*node].contains(n)), None, "a lost message");
+}
+
+#[test]
+fn keyspace_events_reach_subscribers_on_other_nodes() {
+    Setup::new().run(|cluster| {
+        assert_eq!(cluster.call(1, "CONFIG SET notify-keyspace-events KEA"), "OK");
+        let is_set = |id| cluster.call(id, "CONFIG GET notify-keyspace-events").contains("AKE");
+        assert!(cluster.ids().into_iter().all(is_set));
+
+        let [a, b, c] = &cluster.keys_everywhere("key")[..] else { unreachable!() };
+        let mut listener = subscriber(cluster, 2, "PSUBSCRIBE __keyspace@0__:*");
+        for (line, events) in [
+            (format!("MSET {a} 1 {b} 2 {c} 3"), &[(a, "set"), (b, "set"), (c, "set")][..]),
+            (format!("RENAME {a} {b}"), &[(a, "rename_from"), (b, "rename_to")]),
+            (format!("DEL {a} {b} {c}"), &[(b, "del"), (c, "del")]),
+            (format!("LPUSH {a} x"), &[(a, "lpush")]),
+            (format!("LMOVE {a} {c} LEFT LEFT"), &[(c, "lpush"), (a, "lpop"), (a, "del")]),
+            (format!("SET {b} 1 PX 200"), &[(b, "set"), (b, "expire"), (b, "expired")]),
+        ] {
+            cluster.call(3, &line);
+            let message = |(key, event): &(&String, &str)| {
+                Some(format!(r#"["pmessage" "__keyspace@0__:*" "__keyspace@0__:{key}" "{event}"]"#))
+            };
+            // An expiry is reported within about 1 s.
+            let received = BTreeSet::from_iter(events.iter().map(|_| listener.reply_within(ms(1_200))));
+            assert_eq!(received, events.iter().map(message).collect(), "{line}");
+        }
+
+        cluster.kill(3);
+        cluster.start(3);
+        assert!(is_set(3), "the setting survives a restart");
+    });
+}
+
+#[test]
+fn write_to_an_eventual_table_emits_one_event() {
+    let table = "tables: [{ index: 2, mode: eventual, replicas: 3, write: 3 }]";
+    Setup::new().with("partitions: 3").with(table).run(|cluster| {
+        let mut client = cluster.connect_to_table(1, 2);
+        assert_eq!(client.call("CONFIG SET notify-keyspace-events EA"), "OK");
+        let mut listener = subscriber(cluster, 2, "PSUBSCRIBE __keyevent@2__:*");
+        // The second `SET` overwrites a tombstone.
+        for (line, event) in [("SET key 1", "set"), ("DEL key", "del"), ("SET key 2", "set")] {
+            client.call(line);
+            assert!(listener.reply().ends_with(&format!(":{event}\" \"key\"]")), "{line}");
+        }
+        assert_eq!(listener.reply_within(seconds(2)), None);
+    });
+}
