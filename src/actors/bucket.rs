@@ -50,6 +50,7 @@ use crate::net::listen::TcpStream;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
@@ -198,6 +199,7 @@ impl Bucket {
     /// abandoned it and it must not be executed. Returns false if there is no deadline.
     fn is_past(&self, deadline: Option<Now>) -> bool {
         deadline.is_some_and(|deadline| (self.clock)().may_be_past(deadline))
+            && enabled(Rule::ExpiredRequestsAreRejected)
     }
 
     /// Passes the deadline of another node's parked batch to the core, on the core's clock. The
@@ -552,6 +554,7 @@ impl Handler<Granted> for Bucket {
         // Another node may have abandoned its request during the wait for the lock.
         match self.is_past(forwarded.map(|(_, deadline)| deadline)) {
             true => self.core.withdraw(ticket, &mut self.out),
+            false if !enabled(Rule::GrantsResumeRequests) => {}
             false => self.core.granted(partition, ticket, now, &mut self.out),
         }
         if let Some((parked, deadline)) = forwarded {
@@ -627,7 +630,7 @@ impl Handler<NodeDown> for Bucket {
     fn handle(&mut self, down: NodeDown, _: &mut Context<Self>) {
         let now = self.now();
         self.core.node_down(down.node, down.ended, now, &mut self.out);
-        if down.dead {
+        if down.dead || !enabled(Rule::LostLinksKeepLeases) {
             self.core.leader_died(down.node, now);
         }
         if let Some(worker) = &self.worker {

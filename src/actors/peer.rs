@@ -31,6 +31,7 @@ use crate::net::connection::{Closed, Connection};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, ActorContext, Addr, Context, Handler, Message, ResponseActFuture};
 use quorate_base::ids::{NodeId, Now};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
 use quorate_cluster::link::{Epoch, InputState, StallDetector};
 use quorate_txn::protocol::ToPartition;
@@ -177,7 +178,8 @@ impl Peer {
 
     fn drop_connections(&mut self) {
         let connections = std::mem::take(&mut self.connections);
-        if connections.first().is_some_and(|own| !own.io.is_attached()) {
+        let is_unsent = connections.first().is_some_and(|own| !own.io.is_attached());
+        if is_unsent || !enabled(Rule::LostWritesAreNotResent) {
             // Nothing was sent, so the requests can be retried.
             for (batch, answer) in std::mem::take(&mut self.pending).into_values() {
                 let replies = self.unreachable(&batch);
@@ -312,6 +314,7 @@ impl Handler<LinkEvent> for Peer {
             LinkEvent::Trusted(epoch) => (self.is_suspected, self.epoch) = (false, epoch),
             LinkEvent::Busy => self.connections.iter_mut().for_each(|one| one.silence.on_busy()),
             LinkEvent::Revoked(epoch, lease) => (self.peer_epoch, self.lease) = (epoch, lease),
+            LinkEvent::Final if !enabled(Rule::LostRequestsAreAnswered) => {}
             LinkEvent::Final => {
                 for (batch, answer) in std::mem::take(&mut self.in_doubt) {
                     fail(answer, batch, Failure::Unknown(self.other));

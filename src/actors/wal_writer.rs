@@ -21,6 +21,7 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult}
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId, ReplicaId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Assignment;
 use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
@@ -319,6 +320,9 @@ impl WalWriter {
         }
         self.records.clear();
         self.acknowledge(|waiting| &mut waiting.written);
+        if !enabled(Rule::AcknowledgementsFollowSync) {
+            return self.acknowledge(|waiting| &mut waiting.synced);
+        }
         if std::mem::take(&mut self.urgent) {
             self.failpoint.pass(|| Some(Point::LogWritten));
             if let Err(error) = self.timed_sync() {
@@ -507,7 +511,7 @@ impl Handler<Append> for WalWriter {
             self.records.append(&records);
             records.clear();
         }
-        self.urgent |= sync;
+        self.urgent |= sync && enabled(Rule::LogIsSynced);
         self.appended = Instant::now();
         if let Some(waiting) = self.waiting.get_mut(bucket) {
             if waiting.spares.len() < SPARES_MAX {
@@ -590,6 +594,9 @@ impl Handler<ResetReplicas> for WalWriter {
     type Result = MessageResult<ResetReplicas>;
 
     fn handle(&mut self, reset: ResetReplicas, _: &mut Context<Self>) -> Self::Result {
+        if !enabled(Rule::LostDisksGetNewReplicaIds) {
+            return MessageResult(Some(self.directory.latest_replica()));
+        }
         let generation = self.directory.reset_replicas(reset.second, reset.seen);
         MessageResult(generation.map_err(|error| (self.stop)(&error.to_string())).ok())
     }

@@ -61,6 +61,7 @@ use crate::actors::submission::{SubmissionQueue, Submitted};
 use crate::metrics::Counters;
 use actix::Recipient;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TableSet};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::tables::TablePhase;
@@ -266,7 +267,9 @@ impl WorkerState {
         self.tracking().set_unreachable(hello.node, false);
         // Invalidations may have been lost while the link was down.
         self.tracking().invalidate_all();
-        self.pubsub.on_node_up(hello.node, hello.incarnation);
+        if enabled(Rule::SubscriptionsAreResent) || !hello.formed {
+            self.pubsub.on_node_up(hello.node, hello.incarnation);
+        }
     }
 
     /// Handles an unreachable node. `has_ended` means that its process appears to have exited.

@@ -8,6 +8,7 @@ use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_consensus::is_heartbeat;
 use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
 use quorate_wire::Packet;
@@ -176,6 +177,9 @@ impl Connection {
     /// # Errors
     /// Fails if the socket is broken.
     pub fn write(&mut self, task: &mut Context<'_>) -> Result<(), Closed> {
+        if !enabled(Rule::FullSocketsAreRetried) && self.written > 0 {
+            return Ok(());
+        }
         for _ in 0..CHUNKS_PER_TURN {
             let Some((_, writer)) = self.socket.as_ref().filter(|_| self.queued_bytes() > 0) else {
                 return Ok(());
@@ -190,6 +194,9 @@ impl Connection {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         if writer.poll_ready(task)?.is_ready() {
                             wake_after_others(task);
+                        }
+                        if !enabled(Rule::PartialWritesAreContinued) {
+                            self.written = 0;
                         }
                         self.discard_written();
                         if self.round_bytes == 0 {

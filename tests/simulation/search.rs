@@ -91,10 +91,9 @@ impl Overrides {
             (!names.is_empty()).then(|| format!(" --{option} {}", names.join(",")))
         }
         let nodes = self.nodes.map(|nodes| format!(" --nodes {nodes}"));
-        let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}"));
         let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
         let resize = self.resize.then(|| " --resize".to_owned());
-        [workloads, faults, nodes, resize, mutant].into_iter().flatten().collect()
+        [workloads, faults, nodes, resize].into_iter().flatten().collect()
     }
 }
 

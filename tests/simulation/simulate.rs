@@ -95,9 +95,6 @@ pub struct Overrides {
     /// Add, drain and remove nodes, and change the number of replicas
     #[arg(long)]
     resize: bool,
-    /// Enable a deliberate bug. Only the program that mutants.py builds contains them
-    #[arg(long, hide = true)]
-    mutant: Option<String>,
 }
 
 /// Prints an error in the options, and exits.
@@ -132,8 +129,7 @@ fn main() -> ExitCode {
                 plan.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
-            let mutant: &'static str = replay.overrides.mutant.unwrap_or_default().leak();
-            quorate_base::rules::broken(mutant, || run::run(plan))
+            run::run(plan)
         }
         Command::Search(search) => search.run(),
         Command::Verify { first } => search::verify(first),

@@ -1,15 +1,31 @@
-//! The rules of the commit protocol, and the switch that lets a test break one of them.
+//! The rules that keep a cluster correct, and the switch that lets a test break one of them.
 //!
-//! Each rule prevents a failure that a simpler protocol would have. The simulator breaks every rule
-//! in turn and must find a violation, which shows that the tests cover the rule.
+//! Each rule prevents a failure that a simpler design would have. For every rule, a simulator test
+//! breaks it and must find a violation, which shows that the tests cover the rule.
 //!
 //! The switch exists only in builds with debug assertions. In a release build, [`enabled`] is the
 //! constant `true`, and the compiler removes the faulty branch.
 
-/// A protocol rule that a test can disable, to show that the simulator detects the resulting
-/// failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+/// Declares [`Rule`] and [`Rule::ALL`] from one list of variants.
+macro_rules! rules {
+    ($($(#[$doc:meta])+ $name:ident,)+) => {
+        /// A rule that a test can disable, to show that the simulator detects the resulting
+        /// failure.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Rule {
+            $($(#[$doc])+ $name,)+
+        }
+
+        impl Rule {
+            /// Every rule.
+            pub const ALL: [Rule; [$(Rule::$name),+].len()] = [$(Rule::$name),+];
+        }
+    };
+}
+
+rules! {
+    // The commit protocol and replication.
+
     /// A request for a locked key waits. No request bypasses a lock.
     LocksAreAuthoritative,
     /// A wound is sent to the lock owner's Coordinator. A lock is never revoked directly.
@@ -135,65 +151,101 @@ pub enum Rule {
     /// A follower read includes the commits that the leader has applied ahead of the log, and the
     /// follower applies them too.
     FollowerReadsCarryCommits,
-}
 
-impl Rule {
-    /// Every rule.
-    pub const ALL: [Rule; 53] = [
-        Rule::LocksAreAuthoritative,
-        Rule::WoundThroughCoordinator,
-        Rule::OlderWounds,
-        Rule::DecisionIgnoresWounds,
-        Rule::UnloggedLocksGoWithCoordinator,
-        Rule::PrepareCarriesGrant,
-        Rule::ReadKeysArePrepared,
-        Rule::ReadsAreConfirmed,
-        Rule::ReadsWaitOnIntents,
-        Rule::FirstRecordIsFinal,
-        Rule::RefusalIsLoggedBeforeSent,
-        Rule::RefusalsAnswerThePrepare,
-        Rule::AllPreparedIsCommitted,
-        Rule::VotersPrepareLast,
-        Rule::OutcomeBeforeNextWrite,
-        Rule::IntentsAreAppliedOnce,
-        Rule::VotersRemember,
-        Rule::CommitNeedsAllVotes,
-        Rule::WatermarksStopAtIntents,
-        Rule::WatermarkClosesAttempts,
-        Rule::CommitNeedsIntent,
-        Rule::FirstDecisionIsFinal,
-        Rule::OutcomesAreRemembered,
-        Rule::PrimaryDrives,
-        Rule::OldIntentsQueryPrimary,
-        Rule::OldLocksQueryCoordinator,
-        Rule::CommitsAreRemembered,
-        Rule::UndecidedIsLast,
-        Rule::NodeLossRestartsQueries,
-        Rule::LatePreparesAreRefused,
-        Rule::GrantsWaitForProposed,
-        Rule::ReadsNeedLease,
-        Rule::LeadersApplyFirst,
-        Rule::ClockRateIsBounded,
-        Rule::TimestampJumpsAreBounded,
-        Rule::IntentsAgeHere,
-        Rule::LeadersDecideExpiry,
-        Rule::ExecutedGetsReply,
-        Rule::IncarnationsIncrease,
-        Rule::RejectionsKeepOrder,
-        Rule::NewLeadersUseClockReports,
-        Rule::OutcomesAreRelayed,
-        Rule::PipelinesKeepOrder,
-        Rule::LostReplicasGetNewIds,
-        Rule::TombstonesWaitForTheWatermark,
-        Rule::MergesRespectTheWatermark,
-        Rule::FlushesChangeTheAddress,
-        Rule::RetiredWritersAreRejected,
-        Rule::AntiEntropyRuns,
-        Rule::ExpiryIsNoDeletion,
-        Rule::ExtensionsNeedTheirLocks,
-        Rule::FollowerReadsWaitForTheLog,
-        Rule::FollowerReadsCarryCommits,
-    ];
+    // Links.
+
+    /// A link is closed and redialled if one of its data connections stays silent.
+    StalledConnectionsAreClosed,
+    /// A node keeps dialling a peer that it has lost, however many dials fail.
+    LostLinksAreRedialled,
+    /// After a partial write to a socket, a connection continues with the first unsent byte.
+    PartialWritesAreContinued,
+    /// A connection resumes writing when its full socket has room again.
+    FullSocketsAreRetried,
+    /// Followers wait for their leader's lease to expire, unless its process has certainly exited.
+    /// A lost link does not prove that.
+    LostLinksKeepLeases,
+    /// A node sends its current subscriptions to a node that reconnects.
+    SubscriptionsAreResent,
+    /// A node that is cut off stops trusting its copy of the users, which may lack a revocation.
+    UnconfirmedUsersAreDistrusted,
+
+    // Requests.
+
+    /// A reply completes the forwarded request that has its id, which need not be the oldest one.
+    RepliesMatchRequestIds,
+    /// A request from an earlier epoch of its link is not executed, because its sender may have
+    /// replied `-UNKNOWN` already.
+    RevokedRequestsAreRejected,
+    /// A forwarded request is not executed after its serving lease has ended.
+    ExpiredRequestsAreRejected,
+    /// A write that was sent over a lost link gets a reply once its outcome is final.
+    LostRequestsAreAnswered,
+    /// A write that was sent over a lost link is never retried, because it may have been executed.
+    LostWritesAreNotResent,
+    /// A write with an unknown outcome gets `-UNKNOWN`, never an error that promises it had no
+    /// effect.
+    LostWritesAreReportedUnknown,
+    /// A lost link's requests are declared final only after all of its Peers have disconnected. A
+    /// Peer would otherwise miss the event, and never answer its requests.
+    FinalFollowsDisconnect,
+    /// A command waits only a limited time for its partition to have a leader.
+    LeaderWaitsTimeOut,
+    /// A request that waits for a lock runs when the lock is granted.
+    GrantsResumeRequests,
+    /// A Coordinator's low watermark finishes only its own transactions, not those of the node's
+    /// other workers.
+    WatermarksArePerCoordinator,
+
+    // Blocking commands.
+
+    /// A blocking pop takes an element from a key only if all of its earlier keys are empty.
+    PopsCheckEarlierKeys,
+    /// A blocking command returns nil only if it has seen its keys empty, even if other clients are
+    /// ahead of it.
+    TimeoutsNeedEmptyKeys,
+    /// A leader's wake-up reaches a client that is blocked on another node.
+    WakeUpsCrossNodes,
+    /// A blocked client joins the queue of its key's new leader.
+    BlockedClientsFollowLeaders,
+
+    // Idle partitions.
+
+    /// A quiescent follower wakes when its leader's node is suspected.
+    SuspicionWakesFollowers,
+    /// A quiescent group wakes when the availability of a node that it depends on changes.
+    NodeChangesWakeGroups,
+    /// A request restarts the timers of a dormant partition.
+    RequestsWakePartitions,
+
+    // Storage.
+
+    /// The WAL writer syncs the records of a durable class.
+    LogIsSynced,
+    /// The WAL writer acknowledges the records of a durable class only after their sync has
+    /// succeeded.
+    AcknowledgementsFollowSync,
+    /// The log accepts nothing after a failed sync, because the kernel may have dropped the data.
+    SyncErrorsStopTheLog,
+    /// Recovery rewrites the end of the log, which may exist only in the page cache after a failed
+    /// sync.
+    RecoveryRewritesUnsyncedData,
+    /// A new log segment is used only after its name is durable.
+    SegmentNamesAreSynced,
+    /// A snapshot replaces log entries only after its contents are durable.
+    SnapshotsAreSynced,
+    /// A snapshot replaces log entries only after its name is durable.
+    SnapshotNamesAreSynced,
+    /// A new identity file replaces the old one only after its contents are durable.
+    IdentityIsSynced,
+    /// A new private file, such as that of the users, replaces the old one only after its contents
+    /// are durable.
+    PrivateFilesAreSynced,
+    /// A node that has lost its disk uses new replica ids, because its old replicas have forgotten
+    /// their votes and entries.
+    LostDisksGetNewReplicaIds,
+    /// A stream's counters stop at the largest value that replies and `DUMP` payloads can hold.
+    StreamCountersSaturate,
 }
 
 #[cfg(debug_assertions)]

@@ -57,6 +57,7 @@ use crate::cluster_id::DialProbe;
 use detector::FailureDetector;
 use lease::ServingLease;
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId};
+use quorate_base::rules::{Rule, enabled};
 use run_time::RunTime;
 use std::collections::VecDeque;
 use validation::{HelloCheck, claim, validate};
@@ -540,6 +541,9 @@ impl Link {
     /// Schedules a dial after the backoff, unless one is already scheduled or in progress.
     fn retry(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         if !matches!(self.dialling, Dialling::Idle) {
+            return;
+        }
+        if !enabled(Rule::LostLinksAreRedialled) && self.incarnation.is_some() {
             return;
         }
         self.dialling = Dialling::Due(now_ms.saturating_add(self.backoff_ms));

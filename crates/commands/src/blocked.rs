@@ -45,6 +45,7 @@ use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
 };
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_store::tables::Access;
 use quorate_store::waiters::Waiter;
@@ -516,7 +517,7 @@ impl BlockedCall {
     /// its only key was seen empty during the call, and the client does not have the turn.
     pub fn is_timed_out(&self) -> bool {
         self.is_expired()
-            && self.was_empty
+            && (self.was_empty || !enabled(Rule::TimeoutsNeedEmptyKeys))
             && self.keys.iter().all(|key| key.state != QueueState::HasTurn)
     }
 
@@ -563,7 +564,8 @@ impl BlockedCall {
         self.attempt = self.next_attempt().unwrap_or(Attempt::AllKeys);
         let (guarded, argv) = match self.attempt {
             Attempt::Key(index) => {
-                (index, on_one_key(self.spec, self.argv.argv(), self.keys[index].arg_index))
+                let guarded = if enabled(Rule::PopsCheckEarlierKeys) { index } else { 0 };
+                (guarded, on_one_key(self.spec, self.argv.argv(), self.keys[index].arg_index))
             }
             Attempt::AllKeys => (0, self.resolved_argv()),
             Attempt::ConfirmEmpty => {

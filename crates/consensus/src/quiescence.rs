@@ -18,6 +18,7 @@
 use super::{Group, ReplicaId, wire};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now};
+use quorate_base::rules::{Rule, enabled};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -68,7 +69,7 @@ impl Group {
             StateRole::Leader => !self.latest_members().of_node(node).is_empty(),
             _ => self.leader().is_some_and(|leader| leader.node() == node),
         };
-        if is_affected {
+        if is_affected && enabled(Rule::NodeChangesWakeGroups) {
             self.advance_clock(now);
             self.wake();
         }

@@ -50,6 +50,7 @@ use crate::{Liveness, Partition, PartitionEffect};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, Replies};
@@ -379,7 +380,9 @@ impl<M: StateMachine> Bucket<M> {
             && !std::mem::replace(dirty, true)
         {
             self.dirty.push(id);
-            self.active.insert(id);
+            if enabled(Rule::RequestsWakePartitions) {
+                self.active.insert(id);
+            }
         }
     }
 

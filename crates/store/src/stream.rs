@@ -36,6 +36,7 @@ pub use log::{EntryLog, EntryRange, EntryRangeBack, Trim};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use group::Groups;
 use quorate_base::ids::Millis;
+use quorate_base::rules::{Rule, enabled};
 use std::fmt;
 
 /// The number of blocks that one [`Stream::shrink`] call frees.
@@ -51,7 +52,11 @@ pub(crate) const COUNTER_MAX: u64 = i64::MAX as u64;
 /// Returns `counter + 1`, saturating at [`COUNTER_MAX`].
 #[inline]
 pub fn increment(counter: u64) -> u64 {
-    counter.min(COUNTER_MAX - 1) + 1
+    if enabled(Rule::StreamCountersSaturate) {
+        counter.min(COUNTER_MAX - 1) + 1
+    } else {
+        counter + 1
+    }
 }
 
 /// The id of a stream entry: a timestamp in milliseconds and a sequence number.

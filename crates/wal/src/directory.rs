@@ -35,6 +35,7 @@ use quorate_base::ids::{
     ClusterId, ClusterIdState, Incarnation, LastSeen, Millis, NodeId, PartitionId, ReplicaId,
     WriterName,
 };
+use quorate_base::rules::{Rule, enabled};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
@@ -608,7 +609,9 @@ impl<D: Disk> Directory<D> {
         let needed = text.len() as u64;
         let file = self.disk.create(&temp_path).map_err(write_failed(&temp_path, needed))?;
         file.write_at(text.as_bytes(), 0).map_err(write_failed(&temp_path, needed))?;
-        file.sync_data().map_err(failed("sync", &temp_path))?;
+        if enabled(Rule::IdentityIsSynced) {
+            file.sync_data().map_err(failed("sync", &temp_path))?;
+        }
         self.disk.rename(&temp_path, &place).map_err(failed("write", &place))?;
         self.disk.sync_dir(&self.path).map_err(failed("sync", &self.path))
     }

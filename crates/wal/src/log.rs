@@ -38,6 +38,7 @@ use super::synced::{SyncMarker, SyncedTo};
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -278,7 +279,9 @@ impl<D: Disk> SegmentLog<D> {
         let outcome = self.file().sync_data();
         let outcome = outcome.map_err(|error| failed("sync", &self.current_path())(error));
         self.usage.syncs += 1;
-        self.disable_on_error(outcome)?;
+        if enabled(Rule::SyncErrorsStopTheLog) {
+            self.disable_on_error(outcome)?;
+        }
         self.synced = end;
         let noted = self.sync_marker.as_ref().map(|file| {
             let to = SyncedTo { segment: self.current, end };
@@ -604,6 +607,9 @@ impl<D: Disk> SegmentLog<D> {
         let path = segment::path(&self.dir, number);
         let outcome = file.sync_data().map_err(failed("sync", &spare)).and_then(|()| {
             self.disk.rename(&spare, &path).map_err(failed("name", &path))?;
+            if !enabled(Rule::SegmentNamesAreSynced) {
+                return Ok(());
+            }
             self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))
         });
         self.usage.syncs += 2;

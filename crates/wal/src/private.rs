@@ -2,6 +2,7 @@
 
 use super::disk::{Disk, File, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
+use quorate_base::rules::{Rule, enabled};
 use std::io;
 use std::path::Path;
 
@@ -16,7 +17,9 @@ pub fn replace(disk: &impl Disk, file: &Path, bytes: &[u8]) -> Result<()> {
         let _ = disk.remove(&temp_path);
         let new = disk.create_private(&temp_path)?;
         new.write_at(bytes, 0)?;
-        new.sync_data()?;
+        if enabled(Rule::PrivateFilesAreSynced) {
+            new.sync_data()?;
+        }
         disk.rename(&temp_path, file)?;
         disk.sync_dir(&file.with_file_name("."))
     };

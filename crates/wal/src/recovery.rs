@@ -49,6 +49,7 @@ use super::synced::SyncedTo;
 use bytes::Bytes;
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -279,7 +280,9 @@ fn classify_tail(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Opti
 /// Rewrites and syncs the bytes from `proven_synced` onwards, which no later batch proves to be
 /// durable. After a crash or a failed sync, they may exist only in the page cache.
 fn rewrite_unproven<F: File>(file: &F, bytes: &[u8], proven_synced: u64) -> std::io::Result<()> {
-    file.write_at(&bytes[proven_synced as usize..], proven_synced)?;
+    if enabled(Rule::RecoveryRewritesUnsyncedData) {
+        file.write_at(&bytes[proven_synced as usize..], proven_synced)?;
+    }
     file.sync_data()
 }
 

@@ -21,6 +21,7 @@ use super::recovery::corrupt;
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use std::path::{Path, PathBuf};
 
 /// The maximum size of a chunk, in bytes.
@@ -213,6 +214,9 @@ impl<D: Disk> TempFile<D> {
 
     fn sync(&mut self) -> Result<()> {
         self.synced = self.snapshot.bytes;
+        if !enabled(Rule::SnapshotsAreSynced) {
+            return Ok(());
+        }
         self.file.sync_data().map_err(failed("sync", &self.path))
     }
 
@@ -224,7 +228,9 @@ impl<D: Disk> TempFile<D> {
     /// Renames the synced file to its final name, and syncs the directory.
     fn publish(self) -> Result<Snapshot> {
         self.disk.rename(&self.path, &self.final_path).map_err(failed("name", &self.final_path))?;
-        self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
+        if enabled(Rule::SnapshotNamesAreSynced) {
+            self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
+        }
         Ok(self.snapshot)
     }
 

@@ -9,6 +9,7 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context};
 use futures::future::join_all;
 use quorate_base::ids::{Incarnation, NodeId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Hello;
 use quorate_console::collector::LinkChange;
@@ -68,7 +69,7 @@ impl PeerLink {
             down(&router, other, None, false);
             router.console.do_send(LinkChanged(other, LinkChange::Disconnected));
         };
-        self.is_disconnecting = true;
+        self.is_disconnecting = enabled(Rule::FinalFollowsDisconnect);
         ctx.wait(announce.into_actor(self).map(|(), link, ctx| {
             link.is_disconnecting = false;
             link.apply_effects(ctx);

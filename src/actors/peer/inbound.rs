@@ -14,6 +14,7 @@ use crate::net::connection::Closed;
 use actix::{AsyncContext, Context};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId, Term};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::InputState;
@@ -87,6 +88,10 @@ impl Peer {
                 self.on_execute(self.connections[at].id, id, batch, allowance, router, ctx)
             }
             Packet::Executed { id, replies, needed } => {
+                let id = match enabled(Rule::RepliesMatchRequestIds) {
+                    true => id,
+                    false => self.pending.keys().next().copied().unwrap_or(id),
+                };
                 if let Some((batch, answer)) = self.pending.remove(&id) {
                     if replies.len() > batch.len() {
                         fail(answer, batch, Failure::Unknown(self.other));
@@ -117,6 +122,7 @@ impl Peer {
                 self.dispatch.to_coordinator(router, router.node, message)
             }
             Packet::Raft(messages) => self.on_raft(messages, router),
+            Packet::Wake(_) if !enabled(Rule::WakeUpsCrossNodes) => {}
             Packet::Wake(waiters) => {
                 // Wake-ups for other nodes are not forwarded.
                 for waiter in waiters.into_iter().filter(|waiter| waiter.node == router.node) {

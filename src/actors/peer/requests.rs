@@ -9,6 +9,7 @@ use crate::actors::messages::execute::{Execute, Failure, ReplyTo, RequestComplet
 use crate::actors::router::Router;
 use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round;
@@ -83,7 +84,7 @@ impl Peer {
 
     /// Returns whether the other node may have abandoned its requests of this epoch.
     pub(super) fn is_revoked(&self, epoch: Epoch) -> bool {
-        epoch < self.peer_epoch
+        epoch < self.peer_epoch && enabled(Rule::RevokedRequestsAreRejected)
     }
 
     /// Passes a request that has arrived on the connection with the id `stream` to the Buckets.

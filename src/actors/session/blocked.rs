@@ -14,6 +14,7 @@ use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::admission::READ_BYTES;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
@@ -211,6 +212,8 @@ impl Session {
                     for one in wakeups {
                         match one {
                             WakeReason::Turn(waiter) => call.wake(&waiter),
+                            WakeReason::LeaderChanged
+                                if !enabled(Rule::BlockedClientsFollowLeaders) => {}
                             WakeReason::LeaderChanged => wait.leaders_changed = true,
                             WakeReason::Unblocked { by_error: false } => {
                                 return Ok(self.timeout_reply());

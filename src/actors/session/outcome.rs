@@ -2,6 +2,7 @@
 
 use crate::actors::messages::execute::{Failure, Outcome};
 use quorate_base::ids::NodeId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::round;
 use quorate_batch::{Batch, Replies};
@@ -36,9 +37,11 @@ pub(super) fn stopping() -> io::Error {
 /// Returns the error replies for a batch that failed.
 fn failed(batch: &Batch, failure: &Failure) -> Replies {
     match failure {
-        Failure::Unknown(node) => {
-            round::lost::<Redis>(batch, |access, reply| unknown(Some((*node, access)), reply))
-        }
+        Failure::Unknown(node) => round::lost::<Redis>(batch, |access, reply| {
+            let access =
+                if enabled(Rule::LostWritesAreReportedUnknown) { access } else { Access::Read };
+            unknown(Some((*node, access)), reply)
+        }),
         Failure::Refused(refusal) => {
             let mut replies = Replies::default();
             for _ in 0..batch.len() {

@@ -10,6 +10,7 @@ use super::outcome::into_replies;
 use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
@@ -19,6 +20,7 @@ use quorate_commands::Redis;
 use std::borrow::BorrowMut;
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -117,7 +119,8 @@ pub(super) async fn retry_on_leader(
             let (_, replies) = into_replies(outcome.await)?;
             redirect.take(&indices, &replies);
         }
-        budget.on_resent(begun.elapsed());
+        let took = if enabled(Rule::LeaderWaitsTimeOut) { begun.elapsed() } else { Duration::ZERO };
+        budget.on_resent(took);
     }
     let replies = redirect.finish::<Redis>(&batch, &replies);
     Ok((batch, replies))

@@ -16,6 +16,7 @@ use quorate_acl::throttle::{LoginSource, LoginThrottle};
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::link::LogRateLimiter;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
@@ -149,6 +150,7 @@ impl Logins {
     fn freshness(&self) -> Freshness {
         let now = (self.clock)();
         match self.term.get().at(now) {
+            _ if !enabled(Rule::UnconfirmedUsersAreDistrusted) => Freshness::Confirmed,
             Freshness::CutOff if now.mono < self.grace_until.get() => Freshness::Unknown,
             freshness => freshness,
         }

@@ -15,6 +15,7 @@
 
 use super::{Epoch, LinkEffect, LinkMessage, PINGS, TICK_MS};
 use quorate_base::ids::NodeId;
+use quorate_base::rules::{Rule, enabled};
 
 /// A link is closed if one of its connections delivers no packet for this long, in ms. The node is
 /// then redialled within 3 s of the stall.
@@ -193,7 +194,7 @@ impl FailureDetector {
         let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
         if !(self.is_suspected && is_steady) {
             None
-        } else if ran_ms < self.stalled_until_ms {
+        } else if ran_ms < self.stalled_until_ms && enabled(Rule::StalledConnectionsAreClosed) {
             Some("a data connection was silent while another connection worked")
         } else if ran_ms >= control_due_ms {
             Some("the control connection was silent while another connection worked")

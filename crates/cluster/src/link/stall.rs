@@ -5,6 +5,7 @@
 //! ticks. A pause of this thread therefore counts as one interval at most.
 
 use super::detector::SILENCE_MS;
+use quorate_base::rules::{Rule, enabled};
 
 /// The number of consecutive silent intervals after which a connection is stalled. One can be silent
 /// by chance, because the two ends' timers are not synchronised.
@@ -73,9 +74,12 @@ impl StallDetector {
     /// Returns the state of the connection.
     #[inline]
     pub fn state(&self) -> InputState {
+        let is_lost = (self.silent_intervals + 1) * self.interval_ms >= SILENCE_MS;
         match self.silent_intervals {
             ..STALLED_INTERVALS => InputState::Working,
-            count if (count + 1) * self.interval_ms >= SILENCE_MS => InputState::Lost(SILENCE_MS),
+            _ if is_lost && enabled(Rule::StalledConnectionsAreClosed) => {
+                InputState::Lost(SILENCE_MS)
+            }
             _ if self.has_delivered && self.consecutive >= STALLED_INTERVALS => InputState::Stalled,
             _ => InputState::Working,
         }

@@ -5,6 +5,7 @@ use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::suspected_silence_ms;
 use quorate_consensus::{Group, GroupConfig};
@@ -181,7 +182,9 @@ impl<M: StateMachine> Bucket<M> {
     pub fn node_suspected(&mut self, node: NodeId, now: Now, out: &mut Outbox) {
         self.liveness.suspected.insert(node);
         self.wake_groups(|group| {
-            group.node_suspected(node, suspected_silence_ms(group.election_timeout_ms()), now)
+            if enabled(Rule::SuspicionWakesFollowers) {
+                group.node_suspected(node, suspected_silence_ms(group.election_timeout_ms()), now);
+            }
         });
         for partition in self.partitions.iter_mut().flatten() {
             partition.coordinator_lost(node, &mut out.effects);

@@ -139,7 +139,11 @@ impl FinishedTxns {
     /// incarnation also finishes all attempts of the earlier ones.
     pub(super) fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
         let linger = self.lingers();
-        self.update(CoordinatorId::of(node, below), incarnation, |finished| {
+        let coordinator = match enabled(Rule::WatermarksArePerCoordinator) {
+            true => CoordinatorId::of(node, below),
+            false => CoordinatorId::first(node),
+        };
+        self.update(coordinator, incarnation, |finished| {
             if incarnation == finished.incarnation && below > finished.below {
                 finished.below = below;
                 finished.ended.remove_below((below.saturating_sub(linger), 0));
