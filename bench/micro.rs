@@ -236,7 +236,7 @@ fn page_write(bencher: Bencher<'_, '_>) {
 fn page_read(bencher: Bencher<'_, '_>) {
     let mut block = Vec::new();
     page(&items(), &mut block);
-    let mut reader = PagesReader::of_version(false, KeyHasher::unseeded());
+    let mut reader = PagesReader::new(KeyHasher::unseeded());
     bencher.counter(ItemsCount::new(ROUND)).bench_local(|| {
         let put = |item: PagedItem<'_>| {
             black_box(item);

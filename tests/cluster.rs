@@ -97,8 +97,6 @@ mod tables;
 mod tools;
 #[path = "cluster/transactions.rs"]
 mod transactions;
-#[path = "cluster/upgrade.rs"]
-mod upgrade;
 #[path = "cluster/wire.rs"]
 mod wire;
 #[path = "cluster/workload.rs"]

@@ -215,7 +215,7 @@ fn image_of(replica: &mut Replica<Redis>) -> Vec<u8> {
     let stream = checks::snapshot(replica);
     // A backup file is a snapshot without the head block, which follows the five-byte prefix.
     let head = 5 + 9 + u32::from_le_bytes(*stream[6..].first_chunk().expect("a block")) as usize;
-    [b"QRIM\x02", &stream[head..]].concat()
+    [b"QRBK\x01", &stream[head..]].concat()
 }
 
 /// Writes each set of records as one batch, and returns the segment's contents after its header.
@@ -343,8 +343,7 @@ fn samples() -> Vec<Sample> {
 }
 
 /// Fails when a format changes without new samples. Set `QUORATE_WRITE_CORPUS=1` to regenerate
-/// them. Inputs found by the fuzzer, and samples of older formats that are still supported, remain
-/// in the corpus.
+/// them. Inputs found by the fuzzer remain in the corpus.
 #[test]
 fn corpus_samples_match_current_formats() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");

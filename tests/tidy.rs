@@ -168,14 +168,6 @@ const NONSTANDARD_TERMS: &[(&str, &str)] = &[
     ("whereabouts", "partition route"),
 ];
 
-/// Old names that remain for compatibility: the file, and the exact text that it may contain.
-const COMPATIBILITY_ALIASES: &[(&str, &str)] = &[
-    ("bench/quorate_bench/suites/eventual.py", "\"keys_owed\""),
-    ("docs/reference/configuration.md", "`--patience`"),
-    ("crates/tools/src/admin.rs", "alias = \"patience\""),
-    ("crates/tools/src/admin.rs", "\"--patience\""),
-];
-
 /// A file of the project.
 struct Source {
     /// The path from the root of the project, separated by `/`.
@@ -258,8 +250,14 @@ fn the_sources_use_standard_terms() {
     let directories = ["bench", "chat", "crates", "deploy", "docs", "fuzz", "src", "tests"];
     let mut sources: Vec<Source> =
         directories.into_iter().flat_map(|directory| read_matching(directory, is_prose)).collect();
-    // The changelog is exempt, because it lists the old names.
-    for path in ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md", "SECURITY.md", "cluster.yaml"] {
+    for path in [
+        "ARCHITECTURE.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "README.md",
+        "SECURITY.md",
+        "cluster.yaml",
+    ] {
         let text = fs::read_to_string(root().join(path)).expect(path);
         sources.push(Source { path: path.into(), text });
     }
@@ -342,9 +340,7 @@ fn check_crates_named(manifests: &[Source], page: &str) -> Violations {
 fn check_terms(source: &Source) -> Violations {
     let mut broken = Vec::new();
     for (number, line) in (1..).zip(source.text.lines()) {
-        let aliases = COMPATIBILITY_ALIASES.iter().filter(|(path, _)| *path == source.path);
-        let line = aliases.fold(line.to_owned(), |line, (_, alias)| line.replace(alias, " "));
-        for word in split_words(&line) {
+        for word in split_words(line) {
             let stems = ["", "s", "es", "d", "ed", "ing"].map(|ending| word.strip_suffix(ending));
             let found = NONSTANDARD_TERMS.iter().find(|(term, _)| stems.contains(&Some(term)));
             if let Some((_, standard)) = found {
@@ -911,9 +907,6 @@ mod planted {
         }
         assert!(is_prose("chat/src/page.html") && !is_prose("fuzz/corpus/requests/set"));
         assert_eq!(count("src/net.rs", "let indices = their(Prejudice);"), 0);
-        for (path, alias) in COMPATIBILITY_ALIASES {
-            assert_eq!((count(path, alias), count("src/net.rs", alias)), (0, 1), "{alias}");
-        }
     }
 
     #[test]

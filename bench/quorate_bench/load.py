@@ -59,7 +59,7 @@ def interleave(rounds, *sides):
 def run_generator(command, allow_errors=False):
     """Runs a generator that prints a JSON summary, and returns the summary."""
     summary = json.loads(output_of(command))
-    summary["failed"] = summary["errors"] + summary.get("unknown", 0)  # absent in older builds
+    summary["failed"] = summary["errors"] + summary["unknown"]
     if summary["failed"] and not allow_errors:
         raise Failure(f"{summary['failed']} requests failed, the first with "
                       f"{summary['first_error']}: {' '.join(map(str, command))[:300]}")

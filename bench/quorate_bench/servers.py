@@ -118,9 +118,7 @@ class Node:
             return response.read()
 
     def status(self):
-        status = json.loads(self.http("/status"))
-        status.setdefault("metrics", status.get("now"))  # older builds
-        return status
+        return json.loads(self.http("/status"))
 
     def cpu(self):
         """Returns the process's CPU time in nanoseconds, including threads that have exited."""
@@ -183,9 +181,7 @@ class Server:
 
     def leader_counts(self, partitions):
         """Returns how many of the default table's `partitions` each node leads."""
-        # Older builds call the field "leads".
-        return [sum(partition < partitions
-                    for partition in node.get("partitions_led", node.get("leads")))
+        return [sum(partition < partitions for partition in node["partitions_led"])
                 for node in self.nodes[0].status()["nodes"]]
 
     def move_leaders(self, partitions, index):
@@ -319,7 +315,7 @@ class Fleet:
         self._write_config(server, topology, ports)
         for number, node_ports in enumerate(ports, 1):
             command = [*wrapper, server.program.path, "--role", "node", "--id", number,
-                       "--config", server.config, "--arbiters", topology.workers]
+                       "--config", server.config, "--threads", topology.workers]
             server.nodes.append(self.spawn("quorate", command, node_ports))
         for node in server.nodes:
             node.wait_ready()

@@ -24,7 +24,7 @@ pub struct NodeEnv {
     pub boot: fn() -> String,
     /// Terminates the process after a fatal error, with the given reason.
     pub stop: Stop,
-    /// The newest cluster version that the node supports. The simulator lowers it to run an older
+    /// The newest cluster version that the node supports. The simulator raises it to run the next
     /// release.
     pub newest_version: u32,
     /// The simulator's observer of protocol steps.

@@ -296,7 +296,6 @@ impl MapStore {
         let unreachable =
             members.filter(|one| !self.controller.reachable().contains(one)).collect();
         let details = ReportDetails { is_drained: true, unreachable, ..ReportDetails::default() };
-        let details = self.known.has_flexible_tables().then_some(details);
         let mut report = PollReport { revision: self.published, details, ..PollReport::default() };
         let parts =
             join_all(router.buckets.iter().map(|bucket| bucket.send(ReportLeaders(router.node))));

@@ -6,9 +6,9 @@ use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::TABLES_IN_MAP;
 use quorate_cluster::map::{ClusterMap, Member, MovePolicy, planner};
 use quorate_cluster::placement::Placement;
-use quorate_cluster::version::{NEWEST_FIELD, OLDEST};
+use quorate_cluster::version::OLDEST;
 use quorate_config::{Config, digest};
-use quorate_wal::directory::MAP;
+use quorate_wal::directory::{MAP, check_format};
 use quorate_wal::{Disk, NodeDisk, private, reserve};
 use std::path::Path;
 
@@ -63,17 +63,14 @@ pub fn shared_digest(config: &Config, map: &ClusterMap) -> u64 {
     if map.defines_tables { TABLES_IN_MAP } else { digest(&config.shared_settings()) }
 }
 
-/// Returns the entry that tells other nodes the newest version of this one, among its settings.
-pub fn version_setting(newest: u32) -> (String, String) {
-    (NEWEST_FIELD.to_owned(), newest.to_string())
-}
-
 /// Reads the map in a node's data directory. Returns `None` if there is none.
 ///
 /// # Errors
-/// When the file is damaged, or the node has been removed from its cluster.
+/// When the directory has an unsupported format, the file is damaged, or the node has been removed from
+/// its cluster.
 pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
     let dir = config.data_dir(node);
+    check_format(&NodeDisk, &dir)?;
     if NodeDisk.open(&dir.join(REMOVED)).is_ok() {
         return Err(Error::Directory(removal_advice(node, &dir)));
     }

@@ -8,7 +8,7 @@ use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Placement;
-use quorate_cluster::version;
+use quorate_cluster::version::OLDEST;
 use quorate_commands::Redis;
 use quorate_config::{Class, Config, Durability};
 use quorate_consensus::{
@@ -21,7 +21,7 @@ use quorate_partition::replica::Replica;
 use quorate_partition::snapshot::Restorer;
 use quorate_store::tables::KeyHasher;
 use quorate_sys::memory::release_free_memory;
-use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT, layout_field};
+use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT};
 use quorate_wal::reserve;
 use quorate_wal::{
     Directory, Disk, GroupLog, Identity, NodeDisk, Options, ReadOnlyDisk, Records, SegmentLog,
@@ -68,7 +68,7 @@ pub struct RecoveredState {
 }
 
 /// Opens a node's data directory and reads its log. If the disk is full, releases the reserved
-/// space and retries. `newest` is the version with which a new cluster starts.
+/// space and retries. `newest` is the newest version that the node supports.
 ///
 /// # Errors
 /// When the directory belongs to another node, is in use, is corrupt or is not writable. The error
@@ -106,13 +106,14 @@ fn try_open(
     let owner = owner(config, node);
     let mut directory =
         Directory::open(NodeDisk, &config.data_dir(node), owner.clone(), &layout(config, node))?;
-    let version = if directory.needs_upgrade() { version::OLDEST } else { newest };
+    let version = directory.founding_version(newest)?;
     let (map, is_map_stored) = load_map(config, node, directory.placement(), version)?;
+    check_version(config, node, &map, newest)?;
     let (config, placement) = (&maps::configure(config, node, &map), &map.placement);
     directory.set_held(held_replicas(config, node, &directory, &map, is_map_stored)?)?;
     let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
     directory.release(&obsolete_logs(&map, &directory, &snapshots.all()?))?;
-    let held = directory.held().cloned().unwrap_or_default();
+    let held = directory.held().clone();
     snapshots.remove_all(|id| !held.contains_key(&id))?;
     let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
@@ -136,17 +137,6 @@ fn try_open(
         // Other replicas may hold writes that this log has lost. Under the old writer id, the
         // watermark would pass those writes and delete them everywhere.
         let replicas = held.keys().copied().filter(|id| config.class_of(*id).is_eventual());
-        let term = |id: PartitionId| -> Result<_> {
-            let next = log.next_index(id);
-            let last = log.read_entries(id, next.saturating_sub(1), next, usize::MAX)?;
-            // The term is at the start of a group's state, and after the kind byte of an entry. An
-            // entry may have reached the disk before the state.
-            let state = found.groups.get(&id).and_then(|log| log.state.as_ref()?.first_chunk());
-            let last = last.last().and_then(|(_, entry)| entry.get(1..)?.first_chunk());
-            let number = |term: Option<&[u8; 8]>| term.map_or(0, |term| u64::from_le_bytes(*term));
-            Ok((id, number(state).max(number(last))))
-        };
-        let replicas = replicas.map(term).collect::<Result<Vec<_>>>()?;
         directory.rename_writers(replicas, clock.0 / 1000)?;
     }
     let incarnation =
@@ -199,7 +189,7 @@ pub fn plan_new_cluster(
     };
     let mut groups =
         SegmentLog::read_contents(&disk, &directory.log_dir(), &options, progress)?.groups;
-    groups.retain(|id, _| directory.held().is_none_or(|held| held.contains_key(id)));
+    groups.retain(|id, _| directory.held().contains_key(id));
     check_snapshots(&latest, &groups, &directory.snapshots_dir())?;
     plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)
 }
@@ -216,10 +206,11 @@ pub fn force_new_cluster(
     lost: &[NodeId],
     boot: &str,
     clock: Millis,
+    newest: u32,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ForcedReplica>> {
     let RecoveredState { mut directory, mut log, snapshots, latest, mut groups, .. } =
-        open(config, node, boot, clock, version::NEWEST)?;
+        open(config, node, boot, clock, newest)?;
     // Opening leaves the entries on disk. The forced changes must follow them, not replace them.
     let total = groups.len() as u64;
     for (done, (id, group)) in (1..).zip(&mut groups) {
@@ -257,7 +248,7 @@ fn plan_forced_replicas<D: Disk + Clone>(
         let problem = format!("node {node} was never part of a formed cluster");
         return Err(Error::Directory(problem));
     }
-    let (map, is_stored) = load_map(config, node, directory.placement(), version::OLDEST)?;
+    let (map, is_stored) = load_map(config, node, directory.placement(), OLDEST)?;
     let config = &maps::configure(config, node, &map);
     let mut held = held_replicas(config, node, directory, &map, is_stored)?;
     // A replica that is still being copied may have no data, and a single replica needs no quorum
@@ -311,25 +302,30 @@ pub fn open_record(
     Ok((directory, incarnation))
 }
 
-/// Returns the configuration with the partition count of the node's data, unless the file sets one.
-pub fn with_stored_partitions(config: Config, node: NodeId) -> Config {
-    let stored = layout_field(&NodeDisk, &config.data_dir(node), "partitions");
-    match stored.and_then(|count| count.parse().ok()) {
-        Some(count) => config.with_default_partitions(count),
-        None => config,
-    }
-}
-
 /// Checks that the node's data directory matches the configuration, without changing it. Returns the
 /// directory's state, and the map with which the node would start.
 ///
 /// # Errors
 /// The errors of [`open`] that do not require reading the log or the snapshots.
-pub fn check(config: &Config, node: NodeId) -> Result<(Inspection, ClusterMap)> {
+pub fn check(config: &Config, node: NodeId, newest: u32) -> Result<(Inspection, ClusterMap)> {
     let path = config.data_dir(node);
     let found = Directory::inspect(&NodeDisk, &path, owner(config, node), &layout(config, node))?;
-    let (map, _) = load_map(config, node, found.placement.as_deref(), version::OLDEST)?;
+    let (map, _) = load_map(config, node, found.placement.as_deref(), newest)?;
+    check_version(config, node, &map, newest)?;
     Ok((found, map))
+}
+
+/// Refuses a rollback after `admin upgrade finalize`, because the log may then hold newer formats.
+fn check_version(config: &Config, node: NodeId, map: &ClusterMap, newest: u32) -> Result<()> {
+    if map.version <= newest {
+        return Ok(());
+    }
+    Err(Error::Directory(format!(
+        "this release supports at most version {newest}, but the upgrade of {} to version {} has \
+         been finalized: run the cluster's release",
+        config.data_dir(node).display(),
+        map.version
+    )))
 }
 
 /// Returns the map in a node's data directory, and true. If there is none, returns the cluster's first
@@ -363,8 +359,8 @@ fn load_map(
     Err(Error::Corrupt(Corrupt { file: config.data_dir(node).join(MAP), offset: 0, problem }))
 }
 
-/// Returns the replicas in a data directory. A directory that records none holds the node's founding
-/// replicas, or nothing if the node is joining.
+/// Returns the replicas in a data directory. Until the directory belongs to a cluster, these are the
+/// node's founding replicas, or none if the node is joining.
 fn held_replicas<D: Disk>(
     config: &Config,
     node: NodeId,
@@ -385,7 +381,7 @@ fn held_replicas<D: Disk>(
         Error::Corrupt(Corrupt { file: config.data_dir(node).join(MAP), offset: 0, problem })
     };
     // An earlier map would make the node delete the replicas that it has received since.
-    match directory.held().filter(|_| is_founder) {
+    match is_founder.then(|| directory.held()) {
         Some(held) if is_map_stored && held.values().any(|one| one.since > map.revision) => {
             Err(damaged("the map is older than the replicas"))
         }
@@ -393,7 +389,7 @@ fn held_replicas<D: Disk>(
             Ok(held.clone())
         }
         Some(_) => Err(damaged("the file is missing")),
-        None => Ok(logged.filter(|_| is_founder || !is_map_stored).map(founding).collect()),
+        None => Ok(logged.filter(|_| !is_map_stored).map(founding).collect()),
     }
 }
 
@@ -409,7 +405,7 @@ fn obsolete_logs(
             held.founders.is_empty() || snapshots.iter().any(|one| one.partition == **id);
         !(map.schema.class_of(**id).is_some_and(Class::is_logged) || map.has_log(**id) && has_base)
     };
-    directory.held().into_iter().flatten().filter(is_obsolete).map(|(id, _)| *id).collect()
+    directory.held().iter().filter(is_obsolete).map(|(id, _)| *id).collect()
 }
 
 /// Describes a replica in a data directory.
@@ -418,12 +414,11 @@ fn describe<D: Disk>(
     id: PartitionId,
     held: HeldReplica,
 ) -> LoggedReplica {
-    let writers = directory.writers().iter().filter(|writer| writer.copy == id);
     LoggedReplica {
         id,
         held,
         generation: directory.replica_of(id),
-        writer: writers.map(|writer| writer.number).max().unwrap_or(0),
+        writer: directory.writers().get(&id).copied().unwrap_or(0),
         may_have_lost_writes: directory.unverified().contains(&id),
     }
 }
@@ -642,7 +637,7 @@ impl RecoveredState {
 
     /// Returns the replicas in the data directory.
     pub fn replicas(&self) -> Vec<LoggedReplica> {
-        let held = self.directory.held().into_iter().flatten();
+        let held = self.directory.held().iter();
         held.map(|(id, held)| describe(&self.directory, *id, held.clone())).collect()
     }
 

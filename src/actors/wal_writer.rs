@@ -245,11 +245,6 @@ pub struct PersistDecisions {
     pub second: u64,
 }
 
-/// Switches the data directory to the newest format.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct UpgradeDirectory;
-
 /// Syncs all records received so far. Returns false if that failed and the node must stop.
 #[derive(Message)]
 #[rtype(result = "bool")]
@@ -570,14 +565,6 @@ impl Handler<Ready> for WalWriter {
     fn handle(&mut self, _: Ready, _: &mut Context<Self>) -> bool {
         let marked = self.directory.mark_ready();
         marked.map_err(|error| (self.stop)(&error.to_string())).is_ok()
-    }
-}
-
-impl Handler<UpgradeDirectory> for WalWriter {
-    type Result = ();
-
-    fn handle(&mut self, _: UpgradeDirectory, _: &mut Context<Self>) {
-        self.directory.upgrade().unwrap_or_else(|error| (self.stop)(&error.to_string()));
     }
 }
 

@@ -6,9 +6,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
+use quorate_cluster::version::NEWEST;
 use quorate_config::{Config, Durability, Environment, NODES_MAX, WORKER_THREADS_MAX};
 use quorate_tools::chat::{self, LISTEN};
 use quorate_tools::output::report;
+use quorate_wal::NodeDisk;
+use quorate_wal::directory::check_format;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -43,7 +46,7 @@ struct LocalOptions {
     #[arg(long)]
     eventual: bool,
     /// Worker threads per node [default: 1]
-    #[arg(long, alias = "arbiters", value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
     threads: Option<u16>,
     /// Also run a chat server at this address
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = LISTEN)]
@@ -101,7 +104,7 @@ fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
     let check = |eventual| -> Result<()> {
         let config = configure(options, eventual)?;
         config.nodes().iter().try_for_each(|node| {
-            let (_, map) = recovery::check(&config, node.id)?;
+            let (_, map) = recovery::check(&config, node.id, NEWEST)?;
             // Later revisions may differ from the options, because an operator has changed them.
             let first = maps::first(&config, map.placement.clone(), map.version);
             let is_same =
@@ -117,13 +120,19 @@ fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
             }
         })
     };
+    // No option makes the directories of an unsupported format usable.
+    let config = configure(options, options.eventual)?;
+    config
+        .nodes()
+        .iter()
+        .try_for_each(|node| check_format(&NodeDisk, &config.data_dir(node.id)))?;
     // The nodes report all other errors when they start.
     let Err(Error::Directory(problem)) = check(options.eventual) else { return Ok(()) };
     let data = data.display();
     Err(Error::Directory(match (check(!options.eventual), options.eventual) {
         (Ok(()), false) => format!(
-            "{data} was created with an eventual table 2, which earlier versions had by default: \
-             add --eventual, or choose another directory with --data"
+            "{data} was created with an eventual table: add --eventual, or choose another \
+             directory with --data"
         ),
         (Ok(()), true) => format!(
             "{data} was created without an eventual table: remove --eventual, or choose another \
@@ -275,19 +284,6 @@ fn describe_durability(config: &Config, is_persistent: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn arbiters_is_an_alias_of_threads() {
-        for flag in ["--threads", "--arbiters"] {
-            assert_eq!(
-                LocalOptions::try_parse_from(["local", flag, "3"]).unwrap().threads,
-                Some(3)
-            );
-            let node = ["node", "--id", "1", flag, "3"];
-            let matches = crate::cli::node::command().try_get_matches_from(node).unwrap();
-            assert_eq!(matches.get_one::<u16>("threads"), Some(&3));
-        }
-    }
 
     #[test]
     fn the_banner_names_every_port_and_fits_a_terminal() {

@@ -7,6 +7,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
+use quorate_cluster::version::NEWEST;
 use quorate_config::{Advertise, Config, Node, WORKER_THREADS_MAX};
 use quorate_tools::output;
 use quorate_tools::output::report;
@@ -43,7 +44,7 @@ struct NodeOptions {
     #[arg(long)]
     check: bool,
     /// Number of worker threads; overrides the configuration file
-    #[arg(long, alias = "arbiters", value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
     threads: Option<u16>,
     /// Log level: off, error, warn, info, debug, trace; overrides the configuration file
     #[arg(long, value_name = "LEVEL")]
@@ -88,7 +89,6 @@ fn load(options: &NodeOptions) -> Result<Config> {
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     config.join.clone_from(&options.join);
     let Some(id) = options.id.map(NodeId) else { return Ok(config) };
-    let config = crate::actors::recovery::with_stored_partitions(config, id);
     let own = own_entry(options, &config, id)?;
     let zone = options.zone.clone().or(own.zone.clone());
     Ok(config.with_node(Node { zone, ..own }))
@@ -181,7 +181,7 @@ fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
         Some(own) => {
             let (security, _) = protection::read(&config, &own)?;
             descriptors::fit_limits(&mut config, 1)?;
-            actix_rt::System::new().block_on(node::check(&config, &own, security))?;
+            actix_rt::System::new().block_on(node::check(&config, &own, security, NEWEST))?;
             check_writable(&config.data_dir(own.id))?;
             format!("valid for node {} on this machine", own.id)
         }

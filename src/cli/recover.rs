@@ -6,6 +6,7 @@ use crate::actors::maps;
 use crate::actors::recovery::{self, ForcedReplica};
 use crate::cli::run::boot_id;
 use quorate_base::ids::NodeId;
+use quorate_cluster::version::NEWEST;
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
 use quorate_tools::admin::progress::{Unit, reporter};
@@ -31,7 +32,6 @@ pub(crate) fn force_recovery(
     accepted: bool,
 ) -> Result<(), String> {
     let config = Config::load(file).map_err(|error| error.to_string())?;
-    let config = crate::actors::recovery::with_stored_partitions(config, NodeId(id));
     let node = NodeId(id);
     let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
     let map = maps::read(&config, node).map_err(|error| error.to_string())?;
@@ -57,9 +57,16 @@ pub(crate) fn force_recovery(
     .map_err(|error| error.to_string())?;
     if accepted && !alone.is_empty() {
         let progress = &mut reporter("recovering", Unit::Replicas);
-        alone =
-            recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock(), progress)
-                .map_err(|error| error.to_string())?;
+        alone = recovery::force_new_cluster(
+            &config,
+            node,
+            &lost,
+            &boot_id(),
+            wall_clock(),
+            NEWEST,
+            progress,
+        )
+        .map_err(|error| error.to_string())?;
     }
     let text = format_report(node, &lost, &alone, accepted);
     // The work is already done, so a failure to print is not an error.

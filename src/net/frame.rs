@@ -293,6 +293,7 @@ mod tests {
     fn packets() -> Vec<Packet> {
         let hello = Hello {
             version: 1,
+            newest_version: 1,
             cluster: "c".into(),
             node: NodeId(2),
             incarnation: Incarnation(7),

@@ -68,3 +68,17 @@ fn port_conflict_error_names_the_port() {
         assert!(errors.any(|line| line.contains(&port.to_string())), "port {port} in {log}");
     }
 }
+
+#[test]
+fn directory_of_a_development_build_is_refused_and_left_unchanged() {
+    let mut cluster = Cluster::new(1);
+    let (dir, identity) = (cluster.data(1), "# Old.\nformat: 11\nnode: 1\n");
+    let crc = crc32fast::hash(identity.as_bytes());
+    std::fs::create_dir_all(&dir).unwrap();
+    std::fs::write(dir.join("map"), "26 {}\n").unwrap();
+    std::fs::write(dir.join("identity"), format!("{identity}crc: {crc:08x}\n")).unwrap();
+    cluster.spawn(1);
+    assert_eq!(cluster.process(1).wait().code(), Some(2));
+    cluster.wait_log(1, &["format 11", "admin export", "admin import"]);
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 2);
+}

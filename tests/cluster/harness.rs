@@ -573,15 +573,6 @@ impl Cluster {
 
     /// Starts a node with the given configuration file.
     pub fn spawn_with(&mut self, id: u16, file: &Path) {
-        self.launch(id, &binary(), file);
-    }
-
-    /// Starts a node with another build.
-    pub fn spawn_program(&mut self, id: u16, program: &Path) {
-        self.launch(id, program, &self.file_of(id));
-    }
-
-    fn launch(&mut self, id: u16, program: &Path, file: &Path) {
         assert!(self.processes[usize::from(id) - 1].is_none(), "node {id} is already running");
         let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
@@ -592,7 +583,7 @@ impl Cluster {
             environment.push(("LD_PRELOAD", library.as_os_str()));
             environment.push(("QUORATE_TEST_CLOCK", clock.as_os_str()));
         }
-        let started = Process::start_with_env(program, &args, &log, &environment);
+        let started = Process::start_with_env(&binary(), &args, &log, &environment);
         self.processes[usize::from(id) - 1] = Some(started);
     }
 

@@ -12,7 +12,7 @@ const CLI_INTRODUCTION: &str = "\
 # Command line
 
 `quorate --role ROLE` selects a role, and `quorate ROLE` is a short form. The default role is
-`local`. [Configuration](configuration.md) lists the former option names that are still accepted.
+`local`.
 
 This page is generated from the output of `--help`
 (`UPDATE_GOLDENFILES=1 cargo test --test cluster reference::`).

@@ -4,8 +4,9 @@ use crate::harness::{
     Client, Cluster, Protocol, TIMEOUT, dial, eventually, expect, read_retrying, read_to_end, show,
 };
 use quorate::net::frame;
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{Incarnation, NodeId};
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::version::NEWEST;
 use quorate_wire::Packet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -827,17 +828,23 @@ fn read_packet(stream: &mut TcpStream) -> Packet {
     quorate_wire::decode(&bytes).expect("a packet")
 }
 
-const VERSION: u8 = quorate_cluster::version::NEWEST as u8;
-
-/// Encodes a `Hello` with the fields version, cluster, node, incarnation, digest and formed. This
-/// is the layout of protocol version 1, which has no list of unverified replicas.
-fn hello(version: u8, cluster: &str, node: u8) -> Vec<u8> {
-    let mut bytes = vec![0x81, 0xa5];
-    bytes.extend(b"Hello");
-    bytes.extend([0x96, version, 0xd9, cluster.len() as u8]);
-    bytes.extend(cluster.as_bytes());
-    bytes.extend([node, 9, 7, 0xc2]);
-    bytes
+fn hello(version: u32, cluster: &str, node: u16) -> Vec<u8> {
+    framed(&Packet::Hello(Hello {
+        version,
+        newest_version: version,
+        cluster: cluster.into(),
+        node: NodeId(node),
+        incarnation: Incarnation(9),
+        digest: 7,
+        formed: false,
+        unverified: Vec::new(),
+        seen: Default::default(),
+        nonce: 0,
+        settings: Vec::new(),
+        cluster_id: Default::default(),
+        workers: 1,
+        founding_digest: 0,
+    }))
 }
 
 #[test]
@@ -848,10 +855,10 @@ fn invalid_handshake_is_rejected_with_a_reason() {
         (frame(b"garbage"), "malformed packet"),
         (u32::MAX.to_le_bytes().to_vec(), "handshake is too long"),
         ((100_000u32).to_le_bytes().to_vec(), "handshake is too long"),
-        (frame(&hello(99, cluster.name(), 2)), "uses protocol version 99"),
-        (frame(&hello(1, cluster.name(), 2)), "uses protocol version 1,"),
-        (frame(&hello(VERSION, "elsewhere", 2)), "cluster"),
-        (frame(&hello(VERSION, cluster.name(), 9)), "node 9 is not in the cluster of"),
+        (hello(99, cluster.name(), 2), "uses protocol version 99"),
+        (hello(0, cluster.name(), 2), "uses protocol version 0,"),
+        (hello(NEWEST, "elsewhere", 2), "cluster"),
+        (hello(NEWEST, cluster.name(), 9), "node 9 is not in the cluster of"),
         (frame(b"\xa5Ready"), "peer sent no handshake"),
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "handshake is too long"),
     ] {

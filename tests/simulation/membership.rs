@@ -11,10 +11,13 @@ use crate::run::Context;
 use fastrand::Rng;
 use quorate_base::ids::NodeId;
 use quorate_cluster::map::edit::MapEdit;
-use quorate_cluster::version::{NEWEST, OLDEST};
+use quorate_cluster::version::NEWEST;
 use serde_json::Value as Json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+/// The newest version of the next release, to which the operator upgrades the cluster.
+const NEXT: u32 = NEWEST + 1;
 
 /// The time within which a repaired cluster must reach its final shape.
 const SETTLE_MAX: Duration = Duration::from_secs(180);
@@ -36,6 +39,8 @@ pub struct Membership {
     pub is_resized: bool,
     /// The newest version of the release with which the machines start.
     pub release: u32,
+    /// Whether the operator upgrades the machines to the next release.
+    pub is_upgraded: bool,
 }
 
 impl Membership {
@@ -48,6 +53,7 @@ impl Membership {
             replicas,
             is_resized: false,
             release: NEWEST,
+            is_upgraded: false,
         }
     }
 
@@ -62,7 +68,7 @@ impl Membership {
             membership.founders.sort_unstable();
             membership.replicas = if count < shape.replicas { 1 } else { shape.replicas };
         }
-        membership.release = pick(rng, &[NEWEST, NEWEST, OLDEST]);
+        membership.is_upgraded = pick(rng, &[false, false, true]);
         membership
     }
 }
@@ -81,7 +87,7 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
         let machine = operator.random_machine();
         if !machine.is_installed() {
             machine.install();
-        } else if context.plan.membership.release < NEWEST && operator.rng.bool() {
+        } else if context.plan.membership.is_upgraded && operator.rng.bool() {
             operator.upgrade(machine).await?;
         } else {
             let edit = operator.random_edit(machine);
@@ -131,13 +137,13 @@ impl<'a> Operator<'a> {
     async fn upgrade(&mut self, machine: &Machine) -> Checked {
         match self.rng.u8(..6) {
             _ if !self.context.has_had_faults() || !machine.has_served() => {}
-            0 if !self.has_finalized => machine.set_release(OLDEST),
+            0 if !self.has_finalized => machine.set_release(NEWEST),
             0 | 1 => {
                 self.has_finalized = true;
-                self.request(MapEdit::Finalize(NEWEST)).await?;
+                self.request(MapEdit::Finalize(NEXT)).await?;
             }
-            2 => self.context.machines().iter().for_each(|machine| machine.set_release(NEWEST)),
-            _ => machine.set_release(NEWEST),
+            2 => self.context.machines().iter().for_each(|machine| machine.set_release(NEXT)),
+            _ => machine.set_release(NEXT),
         }
         Ok(())
     }
@@ -175,16 +181,19 @@ impl<'a> Operator<'a> {
         loop {
             ensure!(begun.elapsed() < SETTLE_MAX, "membership changes finish", "the map is {map}");
             self.guide_joining_nodes();
-            if self.context.has_had_faults() {
-                self.context.machines().iter().for_each(|machine| machine.set_release(NEWEST));
+            let upgrades =
+                self.context.plan.membership.is_upgraded && self.context.has_had_faults();
+            if upgrades {
+                self.context.machines().iter().for_each(|machine| machine.set_release(NEXT));
             }
             sleep(Duration::from_millis(500)).await;
             let Some(node) = self.random_serving_node() else { continue };
             let Ok(mut status) = status(node).await else { continue };
             map = status["map"].take();
-            let mut edits = remaining_edits(&map, &shape, self.context.plan.membership.machines);
-            if map["version"] != NEWEST && self.context.has_had_faults() {
-                edits.push(MapEdit::Finalize(NEWEST));
+            let mut edits =
+                remaining_edits(&map, &shape, self.context.plan.membership.machines);
+            if map["version"] != NEXT && upgrades {
+                edits.push(MapEdit::Finalize(NEXT));
             }
             let placement = map["placement"].as_array().into_iter().flatten();
             if edits.is_empty()

@@ -40,7 +40,7 @@ def _start(bench, program):
 def _run_load(bench, cluster, chat, direct, arguments):
     """Runs one load. CPU time counts from its first row to its last, which excludes the logins."""
     options = bench.options
-    route = ["--straight"] if direct else ["--connect", f"127.0.0.1:{chat.ports['http']}"]
+    route = ["--direct"] if direct else ["--connect", f"127.0.0.1:{chat.ports['http']}"]
     generator = bench.fleet.spawn("load", [
         bench.generator.path, "--role", "chat", "--config", cluster.config, "--bench",
         "--clients", options.clients, "--messages", options.messages,
@@ -75,8 +75,7 @@ def _open_websocket(port, token):
     stream.sendall("GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\n"
                    f"Connection: Upgrade\r\nSec-WebSocket-Key: {nonce}\r\n"
                    "Sec-WebSocket-Version: 13\r\n\r\n".encode())
-    login = json.dumps({"request_id": 1, "method": "resume", "token": token,
-                        "ask": 1, "do": "resume"}).encode()  # older builds
+    login = json.dumps({"request_id": 1, "method": "resume", "token": token}).encode()
     stream.sendall(bytes([0x81, 0x80 | len(login), 0, 0, 0, 0]) + login)  # text, masked with zeros
     received = b""
     while b'"name":' not in received:

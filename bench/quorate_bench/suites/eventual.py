@@ -46,7 +46,7 @@ def reads(bench):
 def _replica_pairs(nodes):
     """Returns the anti-entropy status of each replica on `nodes` with each of its peers."""
     return [pair for node in nodes for replica in node.status()["replicas"]
-            for pair in replica.get("peer_replicas", replica.get("copies", []))]  # older builds
+            for pair in replica.get("peer_replicas", [])]
 
 
 def _sizes(server):
@@ -55,8 +55,7 @@ def _sizes(server):
 
 def _wait_converged(server):
     wait_until("the replicas converge", lambda: len(_sizes(server)) == 1 and all(
-        pair.get("queued_keys", pair.get("keys_owed")) == 0  # older builds
-        and pair.get("anti_entropy_age_ms", pair.get("compared_ms_ago")) is not None
+        pair["queued_keys"] == 0 and pair.get("anti_entropy_age_ms") is not None
         for pair in _replica_pairs(server.nodes)), TIMEOUT)
 
 

@@ -20,16 +20,6 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
-impl ClusterId {
-    /// The id of every cluster that formed before ids existed, until it has agreed on its own.
-    pub const LEGACY: ClusterId = ClusterId(0);
-
-    /// Creates an id from random bytes. It is never [`ClusterId::LEGACY`].
-    pub fn from_random(bytes: [u8; 8]) -> ClusterId {
-        ClusterId(u64::from_le_bytes(bytes).max(1))
-    }
-}
-
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
@@ -73,7 +63,7 @@ impl ClusterIdState {
     /// Returns whether a change to `next` abandons a proposal. The node must then forget its
     /// readiness and the incarnations that it has seen, which may belong to another cluster.
     pub fn is_abandoned_by(self, next: ClusterIdState) -> bool {
-        matches!(self, ClusterIdState::Proposed(id) if id != ClusterId::LEGACY && next.id() != Some(id))
+        matches!(self, ClusterIdState::Proposed(id) if next.id() != Some(id))
     }
 }
 
@@ -334,18 +324,6 @@ pub struct LastSeen {
     pub incarnation: Incarnation,
     /// The highest known generation of any of the node's replicas.
     pub generation: u32,
-}
-
-/// The writer id that a replica of an eventual table uses in the log terms after `after`. A replica
-/// that may have lost writes changes its id, so that it never reuses one of their versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriterName {
-    /// The partition id of the replica.
-    pub copy: PartitionId,
-    /// The last term in which the replica used its previous writer id.
-    pub after: u64,
-    /// The number that replaces the replica's generation in the writer id.
-    pub number: u32,
 }
 
 impl LastSeen {

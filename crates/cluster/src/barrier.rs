@@ -16,7 +16,7 @@
 //! obtains one.
 
 use crate::cluster_id::{DialProbe, IdSurvey};
-use crate::version::{self, VersionRange};
+use crate::version::VersionRange;
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,11 @@ pub const FIXED_SETTINGS: [&str; 2] = ["partitions", "replication.election_timeo
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The active [version] of the sender's cluster map, or the oldest version that the sender
+    /// The active [version](crate::version) of the sender's cluster map, or the oldest version that the sender
     /// supports if it has no map yet.
     pub version: u32,
+    /// The newest version that the sender supports.
+    pub newest_version: u32,
     /// The cluster's name.
     pub cluster: String,
     /// The sender's id.
@@ -46,32 +48,21 @@ pub struct Hello {
     pub formed: bool,
     /// The partitions whose replica on the sender is unverified: it may have lost acknowledged
     /// writes, or is still a learner. If the sender is not formed, all its replicas are unverified.
-    ///
-    /// Older versions omit this field. The default lets their message be decoded, so that they are
-    /// rejected for their version.
-    #[serde(default)]
     pub unverified: Vec<PartitionId>,
     /// The receiver's latest incarnation and replica generation, as seen by the sender. A node that
     /// has lost its data directory learns from this which numbers it must not reuse.
-    #[serde(default)]
     pub seen: LastSeen,
     /// A random id of this dial, with which the receiver verifies the sender at its configured
     /// address ([`crate::link`]). It is 0 in the response to a dial.
-    #[serde(default)]
     pub nonce: u64,
     /// The field names and values behind both digests, to explain a mismatch in the receiver's log.
-    /// The list also has the sender's [newest version](version::NEWEST_FIELD).
     /// It is sent only to a peer's configured address, never in the answer to a dial.
-    #[serde(default)]
     pub settings: Vec<(String, String)>,
     /// The sender's cluster id, which is durable on its disk.
-    #[serde(default)]
     pub cluster_id: ClusterIdState,
     /// The number of the sender's worker threads, which determines the number of data connections.
-    #[serde(default)]
     pub workers: u16,
     /// A digest of the first cluster map. It is compared only if neither node is formed.
-    #[serde(default)]
     pub founding_digest: u64,
 }
 
@@ -89,9 +80,8 @@ impl Hello {
         latest
     }
 
-    /// Returns the versions that the sender can use, as far as this handshake shows.
-    pub fn versions(&self) -> VersionRange {
-        VersionRange::of(self.version, &self.settings)
+    fn versions(&self) -> VersionRange {
+        VersionRange { active: self.version, newest: self.newest_version }
     }
 
     /// Checks that another node's handshake is compatible with this node's own.
@@ -101,13 +91,10 @@ impl Hello {
     /// must not be sent to an unauthenticated peer.
     pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), String> {
         let is_founding = !self.formed && !other.formed;
-        // The answer to a dial omits the newest version. The other node's own dial has it.
-        let newest = if other.settings.is_empty() { u32::MAX } else { other.versions().newest };
-        let versions = VersionRange { newest, ..other.versions() };
         self.versions()
-            .check(versions)
+            .check(other.versions())
             .map_err(|remedy| format!("node {} {remedy}", other.node))?;
-        if is_founding && ![u32::MAX, self.versions().newest].contains(&newest) {
+        if is_founding && other.newest_version != self.newest_version {
             return Err(format!(
                 "node {} runs another release: a new cluster needs one",
                 other.node
@@ -137,8 +124,7 @@ impl Hello {
     }
 
     fn describe_mismatch(&self, other: &Hello) -> String {
-        let fields = self.settings.iter().map(|(field, _)| field.as_str());
-        let fields: Vec<&str> = fields.filter(|field| *field != version::NEWEST_FIELD).collect();
+        let fields: Vec<&str> = self.settings.iter().map(|(field, _)| field.as_str()).collect();
         self.first_difference(other, &fields).unwrap_or_else(|| {
             format!(
                 "nodes {} and {} place partitions differently: compare layout.placement in the \
@@ -376,7 +362,7 @@ impl Barrier {
             return;
         }
         let state = self.own.cluster_id;
-        if let Some(next) = self.survey.next(state, self.is_connected_to_all()) {
+        if let Some(next) = self.survey.next(state) {
             return self.change_id(next, effects);
         }
         if let Some(reason) = self.survey.rejection(state) {

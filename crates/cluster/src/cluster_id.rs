@@ -23,31 +23,9 @@
 //!
 //! **Restarting.** A node with a settled id exits if a majority of the nodes has settled on another
 //! one. It serves only once a majority shares its id, or its first dial of every peer has ended.
-//!
-//! **Upgrading.** A cluster that formed before ids existed runs under [`ClusterId::LEGACY`]. Once
-//! the proposer is linked to all nodes, it replaces that id with a random one. Another node follows
-//! only a peer that has seen one of its incarnations, which a foreign directory cannot show.
 
 use quorate_base::ids::{ClusterId, ClusterIdState, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The cluster id in a peer's handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerClaim {
-    /// The peer's cluster id.
-    pub state: ClusterIdState,
-    /// Whether the peer has seen an incarnation that this node's data directory records.
-    pub knows_directory: bool,
-}
-
-impl PeerClaim {
-    /// Returns the peer's id if it belongs to another cluster than a node in state `own`.
-    pub(crate) fn foreign_id(self, own: ClusterIdState) -> Option<ClusterId> {
-        let (own, other) = (own.settled()?, self.state.settled()?);
-        let is_upgrade = self.knows_directory && [own, other].contains(&ClusterId::LEGACY);
-        (own != other && !is_upgrade).then_some(other)
-    }
-}
 
 /// The result of dialling a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,12 +34,12 @@ pub enum DialProbe {
     Pending,
     /// All dials have failed.
     Failed,
-    /// The peer's response to the latest dial.
-    Answered(PeerClaim),
+    /// The cluster id in the peer's response to the latest dial.
+    Answered(ClusterIdState),
     /// The peer's last response, after which a dial failed. It still counts as disagreement, so
     /// that a lost packet cannot decide between two peers. It counts for no majority, because the
     /// process may have exited.
-    Lapsed(PeerClaim),
+    Lapsed(ClusterIdState),
 }
 
 /// One node's probes of its peers, and the decisions that follow from them.
@@ -93,37 +71,28 @@ impl IdSurvey {
     }
 
     /// Returns the id to which a node in state `own` must change, if any.
-    pub(crate) fn next(
-        &self,
-        own: ClusterIdState,
-        is_linked_to_all: bool,
-    ) -> Option<ClusterIdState> {
-        match own.settled() {
-            Some(ClusterId::LEGACY) => self.upgrade(is_linked_to_all).map(ClusterIdState::Settled),
-            Some(_) => None,
-            None => {
-                self.choose(own).filter(|id| own.id() != Some(*id)).map(ClusterIdState::Proposed)
-            }
+    pub(crate) fn next(&self, own: ClusterIdState) -> Option<ClusterIdState> {
+        if own.settled().is_some() {
+            return None;
         }
+        self.choose(own).filter(|id| own.id() != Some(*id)).map(ClusterIdState::Proposed)
     }
 
     /// Returns the reason to exit, if a majority of the nodes belongs to another cluster.
     pub(crate) fn rejection(&self, own: ClusterIdState) -> Option<String> {
-        // Peers without an id may be about to follow this node, whatever their last response says.
-        let vote = |claim: PeerClaim| claim.foreign_id(own).filter(|id| *id != ClusterId::LEGACY);
-        let other = self.majority(vote)?;
+        let own = own.settled()?;
+        let other = self.majority().filter(|other| *other != own)?;
         Some(format!(
-            "the data directory belongs to another cluster: its cluster id is {}, but a majority \
-             of the nodes has {other}; find out which directory belongs to node {}, and delete \
-             none until then",
-            own.id()?,
+            "the data directory belongs to another cluster: its cluster id is {own}, but a \
+             majority of the nodes has {other}; find out which directory belongs to node {}, and \
+             delete none until then",
             self.node
         ))
     }
 
     /// Returns whether a restarted node with id `own` has learnt enough about its peers to serve.
     pub(crate) fn may_resume(&self, own: ClusterId) -> bool {
-        let agreeing = self.claims().filter(|(_, claim)| claim.state.id() == Some(own));
+        let agreeing = self.claims().filter(|(_, claim)| claim.id() == Some(own));
         self.is_majority(agreeing.count() + 1) || self.is_complete()
     }
 
@@ -144,7 +113,7 @@ impl IdSurvey {
 
     /// Applies the table in the module's documentation.
     fn choose(&self, own: ClusterIdState) -> Option<ClusterId> {
-        if let Some(id) = self.majority(|claim| claim.state.settled()) {
+        if let Some(id) = self.majority() {
             return Some(id);
         }
         if !self.is_complete() {
@@ -155,24 +124,15 @@ impl IdSurvey {
         }
         let proposer = self.proposer();
         if proposer != self.node {
-            return self.claims().find(|(node, _)| *node == proposer)?.1.state.id();
+            return self.claims().find(|(node, _)| *node == proposer)?.1.id();
         }
         if own.id().is_some() || self.claims().count() < self.probes.len() {
             return own.id();
         }
         // The peers may be ready under their proposal, and one of them may be about to form.
-        let mut proposals = self.claims().map(|(_, claim)| claim.state.id());
+        let mut proposals = self.claims().map(|(_, claim)| claim.id());
         let first = proposals.next().flatten();
         Some(first.filter(|_| proposals.all(|other| other == first)).unwrap_or(self.candidate))
-    }
-
-    /// Returns the id that replaces [`ClusterId::LEGACY`], once there is one.
-    fn upgrade(&self, is_linked_to_all: bool) -> Option<ClusterId> {
-        let known = self.claims().filter(|(_, claim)| claim.knows_directory);
-        let mut ids = known.filter_map(|(_, claim)| claim.state.settled());
-        // A link to every node shows that none of them has an id yet.
-        let may_propose = is_linked_to_all && self.proposer() == self.node;
-        ids.find(|id| *id != ClusterId::LEGACY).or(may_propose.then_some(self.candidate))
     }
 
     fn proposer(&self) -> NodeId {
@@ -183,7 +143,7 @@ impl IdSurvey {
         self.probes.values().all(|probe| *probe != DialProbe::Pending)
     }
 
-    fn claims(&self) -> impl Iterator<Item = (NodeId, PeerClaim)> {
+    fn claims(&self) -> impl Iterator<Item = (NodeId, ClusterIdState)> {
         self.probes.iter().filter_map(|(node, probe)| match probe {
             DialProbe::Answered(claim) | DialProbe::Lapsed(claim) => Some((*node, *claim)),
             DialProbe::Pending | DialProbe::Failed => None,
@@ -191,14 +151,14 @@ impl IdSurvey {
     }
 
     fn settled(&self) -> impl Iterator<Item = (NodeId, ClusterId)> {
-        self.claims().filter_map(|(node, claim)| Some((node, claim.state.settled()?)))
+        self.claims().filter_map(|(node, claim)| Some((node, claim.settled()?)))
     }
 
-    /// Returns the id that `vote` yields for a majority of all nodes, this one included.
-    fn majority(&self, vote: impl Fn(PeerClaim) -> Option<ClusterId>) -> Option<ClusterId> {
+    /// Returns the id on which the peers have settled, if they are a majority of all nodes.
+    fn majority(&self) -> Option<ClusterId> {
         let votes = || {
             self.probes.values().filter_map(|probe| match probe {
-                DialProbe::Answered(claim) => vote(*claim),
+                DialProbe::Answered(claim) => claim.settled(),
                 _ => None,
             })
         };

@@ -61,9 +61,7 @@ pub fn next_step(
         Some(_) => Some(ReplicaStep::Delete),
         // A lost sole replica is succeeded by an empty one. That must wait while the old one may
         // continue elsewhere, through a move in progress or in a later revision.
-        None if is_alone && (moving.is_some() || !is_current && map.class_of(id).is_movable) => {
-            None
-        }
+        None if is_alone && (moving.is_some() || !is_current) => None,
         None if is_in_memory => Some(ReplicaStep::CreateInMemory(since)),
         None => Some(ReplicaStep::CreateLogged { since, is_alone }),
     }

@@ -60,7 +60,7 @@ use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId};
 use quorate_base::rules::{Rule, enabled};
 use run_time::RunTime;
 use std::collections::VecDeque;
-use validation::{HelloCheck, claim, validate};
+use validation::{HelloCheck, validate};
 
 pub use log_limiter::LogRateLimiter;
 pub use stall::{InputState, StallDetector};
@@ -396,7 +396,7 @@ impl Link {
         effects: &mut Vec<LinkEffect>,
     ) {
         (self.own.version, self.own.digest) = (version, digest);
-        if self.accepted.as_ref().is_some_and(|guest| guest.hello.versions().newest < version) {
+        if self.accepted.as_ref().is_some_and(|guest| guest.hello.newest_version < version) {
             self.go_down("its release is too old for the finalized upgrade", now_ms, effects);
         }
     }
@@ -596,7 +596,7 @@ impl Link {
             return effects.push(LinkEffect::Close(stream));
         };
         self.dialling = Dialling::Idle;
-        let answered = DialProbe::Answered(claim(&self.own, &self.past_incarnations, &hello));
+        let answered = DialProbe::Answered(hello.cluster_id);
         let (probe, warning) =
             match validate(&self.own, &self.past_incarnations, self.other, &hello) {
                 HelloCheck::Incompatible(reason) => {
@@ -712,8 +712,7 @@ impl Link {
                 }
                 // Check a new id at the peer's configured address. Dialling back for a known one
                 // would make the two nodes dial each other without a pause.
-                if !matches!(self.probe, DialProbe::Answered(known) if known.state == hello.cluster_id)
-                {
+                if !matches!(self.probe, DialProbe::Answered(known) if known == hello.cluster_id) {
                     self.backoff_ms = BACKOFF_MS_MIN;
                     self.dial_at_once(effects);
                 }
@@ -857,8 +856,7 @@ impl Link {
         // Take `seen` from the dialled stream, which certainly comes from the peer's configured
         // address.
         let seen = dialled.hello.seen;
-        let settings = guest.hello.settings.clone();
-        let hello = Hello { seen, settings, ..dialled.hello.latest(&guest.hello) };
+        let hello = Hello { seen, ..dialled.hello.latest(&guest.hello) };
         self.record_seen(LastSeen { incarnation: hello.incarnation, generation: 0 }, effects);
         if self.incarnation.is_some_and(|(incarnation, _)| incarnation < hello.incarnation) {
             self.finalise_lost_requests(effects);

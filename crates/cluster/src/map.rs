@@ -62,14 +62,11 @@ pub struct ClusterMap {
     /// The operator's settings for moves.
     pub moves: MovePolicy,
     /// The active [version].
-    #[serde(default = "oldest_version")]
     pub version: u32,
     /// The tables and their partitions.
-    #[serde(default)]
     pub schema: Schema,
     /// Whether the map defines the tables, as it does from their first change on. Until then, each
     /// node takes the schema from its own file ([`ClusterMap::with_configured`]).
-    #[serde(default)]
     pub defines_tables: bool,
     /// The change of the tables that is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,10 +77,6 @@ pub struct ClusterMap {
     /// The token of the last [claim](edit::MapEdit::Claim), if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<u64>,
-}
-
-fn oldest_version() -> u32 {
-    version::OLDEST
 }
 
 /// One node of the cluster.
@@ -99,7 +92,6 @@ pub struct Member {
     /// or unlimited.
     pub capacity: u64,
     /// Whether the disk limits the capacity, and the cluster has a cache that uses the disk.
-    #[serde(default)]
     pub is_disk_bound: bool,
     /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
     /// the following fields for itself.
@@ -136,8 +128,6 @@ pub enum MemberState {
 pub struct ClassPolicy {
     /// The number of replicas that each partition should have. It is 0 for a virtual range.
     pub replicas: u8,
-    /// Whether the class's replicas can move to other nodes.
-    pub is_movable: bool,
 }
 
 /// The operator's settings for moves.
@@ -219,7 +209,7 @@ impl ClusterMap {
             members: nodes.iter().map(member).collect(),
             removed: BTreeSet::new(),
             catalog,
-            classes: policies(&schema, version),
+            classes: policies(&schema),
             placement,
             moves,
             version,
@@ -244,13 +234,8 @@ impl ClusterMap {
 
     fn fits_schema(&self) -> bool {
         self.schema.is_valid()
-            && self.classes == policies(&self.schema, self.version)
+            && self.classes == policies(&self.schema)
             && self.partitions_per_class() == usize::from(self.schema.partitions())
-    }
-
-    /// Returns whether tables can change, and all partitions can move.
-    pub fn has_flexible_tables(&self) -> bool {
-        self.version >= version::FLEXIBLE_TABLES
     }
 
     /// Returns the tables that reject all commands, because they are changing their storage class.
@@ -271,23 +256,15 @@ impl ClusterMap {
     }
 
     /// Returns the map as one line of JSON, which is its format in the catalog and on disk.
-    ///
-    /// From version 26 on, the version precedes the JSON. An older build thus rejects the map, instead
-    /// of storing it without the fields that it does not know.
     pub fn text(&self) -> String {
         // Serialisation fails only for map keys that are neither strings nor numbers.
-        let json = serde_json::to_string(self).unwrap_or_default();
-        match self.has_flexible_tables() {
-            true => format!("{} {json}\n", self.version),
-            false => json + "\n",
-        }
+        serde_json::to_string(self).unwrap_or_default() + "\n"
     }
 
     /// Parses the output of [`ClusterMap::text`]. Returns `None` if the map is malformed or
-    /// inconsistent, or this build does not support its version.
+    /// inconsistent. A node must also check that it supports the map's version.
     pub fn parse(text: &[u8]) -> Option<ClusterMap> {
-        let json = &text[text.iter().take_while(|byte| byte.is_ascii_digit()).count()..];
-        serde_json::from_slice(json).ok().filter(ClusterMap::is_valid)
+        serde_json::from_slice(text).ok().filter(ClusterMap::is_valid)
     }
 
     fn is_valid(&self) -> bool {
@@ -303,7 +280,7 @@ impl ClusterMap {
         };
         let is_valid_change = |change: &TableChange| self.defines_tables && change.is_valid(self);
         (1..REVISION_MAX).contains(&self.revision)
-            && (version::OLDEST..=version::NEWEST).contains(&self.version)
+            && self.version >= version::OLDEST
             && self.members.len() <= NODES_MAX
             && self.members.iter().all(is_member)
             && self.voters().next().is_some()
@@ -311,7 +288,7 @@ impl ClusterMap {
             && self.placement.len().is_multiple_of(self.classes.len())
             && !self.placement.replicas(self.catalog).is_empty()
             && self.placement.iter().all(names_members)
-            && (self.fits_schema() || !self.defines_tables && self.schema == Schema::default())
+            && self.fits_schema()
             && self.table_change.as_ref().is_none_or(is_valid_change)
             && self.moves.rate > 0
     }
@@ -349,7 +326,7 @@ impl ClusterMap {
         let is_used = |range| !self.schema.tables_of(range).is_empty();
         let others = self.schema.classes().filter(|(at, one)| one.uses_raft() && is_used(*at));
         let most = others.map(|(_, one)| one.replicas).fold(class.replicas, u8::max);
-        (class.uses_raft() && self.has_flexible_tables()).then_some(most)
+        class.uses_raft().then_some(most)
     }
 
     /// Returns the number of voters that every partition of a storage class currently has.
@@ -365,12 +342,11 @@ impl ClusterMap {
     }
 }
 
-/// Returns the policies that a schema implies in a cluster of this version.
-fn policies(schema: &Schema, version: u32) -> Vec<ClassPolicy> {
+/// Returns the policies that a schema implies.
+fn policies(schema: &Schema) -> Vec<ClassPolicy> {
     let policy = |class: Class| ClassPolicy {
         // Each replica of an eventual table has a range of its own.
         replicas: if class.is_eventual() { 1 } else { class.replicas },
-        is_movable: class.uses_raft() || version >= version::FLEXIBLE_TABLES,
     };
     (0..schema.stored_ranges()).map(|at| schema.class(at).map(policy).unwrap_or_default()).collect()
 }

@@ -38,13 +38,10 @@ pub struct Assignment {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
     /// The size of one replica in bytes, as of the last measurement.
-    #[serde(default)]
     pub bytes: u64,
     /// The part of `bytes` that eviction can free.
-    #[serde(default)]
     pub evictable: u64,
     /// The operations per second at the leader, as of the last measurement.
-    #[serde(default)]
     pub load: u64,
 }
 

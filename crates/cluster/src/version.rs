@@ -4,29 +4,21 @@
 //! formats that any node writes or sends. `admin upgrade finalize` raises it once all nodes support a
 //! newer one. Until then, each node can return to the previous release.
 //!
-//! | Version | Data format | Additions |
-//! | --- | --- | --- |
-//! | 25 | 10 | The cluster map |
-//! | 26 | 11 | Tables in the map. Writer ids in the logs of eventual tables. Moves of eventual and in-memory partitions. |
-//!
-//! To change a format or the effect of a command:
+//! Until the first release, formats change freely and the version stays 1. Afterwards, to change a
+//! format or the effect of a command:
 //!
 //! 1. Raise [`NEWEST`], unless that has happened since the last release.
 //! 2. Add a constant for the feature. Use the new behaviour only if the active version has reached it.
 //! 3. Accept the new format regardless of the active version, because other nodes may adopt it first.
+//!
+//! A node takes its newest version as an argument instead of reading [`NEWEST`]. The simulator can thus
+//! test an upgrade within one build, with nodes that support `NEWEST + 1`.
 
 /// The newest version that this build supports. A new cluster starts with it.
-pub const NEWEST: u32 = 26;
+pub const NEWEST: u32 = 1;
 
 /// The oldest version that this build supports.
-pub const OLDEST: u32 = 25;
-
-/// The version from which tables can change, and all partitions can move.
-pub const FLEXIBLE_TABLES: u32 = 26;
-
-/// The name under which handshakes and join requests list the sender's newest version among its
-/// settings. Version 25 would reject a message with a further field.
-pub const NEWEST_FIELD: &str = "newest version";
+pub const OLDEST: u32 = 1;
 
 /// The versions that a node can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,13 +30,6 @@ pub struct VersionRange {
 }
 
 impl VersionRange {
-    /// Returns the range of a node that has sent this version and these settings.
-    pub fn of(active: u32, settings: &[(String, String)]) -> VersionRange {
-        let newest = settings.iter().find(|(field, _)| field == NEWEST_FIELD);
-        let newest = newest.and_then(|(_, value)| value.parse().ok());
-        VersionRange { active, newest: newest.unwrap_or(active) }
-    }
-
     /// Checks that a node with this range can work with a node that has `other`.
     ///
     /// # Errors
@@ -53,8 +38,8 @@ impl VersionRange {
         let VersionRange { active, newest } = other;
         if active < OLDEST {
             return Err(format!(
-                "uses protocol version {active}, which is older than {OLDEST}: stop all nodes, \
-                 and start them with this release (see the manual's page on upgrades)"
+                "uses protocol version {active}, which is older than {OLDEST}: install each \
+                 release in turn, and finalize each upgrade"
             ));
         }
         if active > self.newest {
@@ -82,14 +67,14 @@ mod tests {
     #[test]
     fn nodes_work_together_if_their_ranges_overlap() {
         let range = |active, newest| VersionRange { active, newest };
-        let (old, new, finalized) = (range(25, 25), range(25, 26), range(26, 26));
+        let (old, new, finalized) = (range(1, 1), range(1, 2), range(2, 2));
         for (own, other) in [(new, old), (old, new), (new, finalized), (finalized, new)] {
             assert_eq!(own.check(other), Ok(()));
         }
         for (own, other, remedy) in [
             (finalized, old, "run the cluster's release"),
-            (new, range(24, 24), "stop all nodes"),
-            (finalized, range(27, 28), "upgrade this node's cluster first"),
+            (new, range(0, 0), "install each release"),
+            (finalized, range(3, 4), "upgrade this node's cluster first"),
         ] {
             assert!(own.check(other).unwrap_err().contains(remedy));
         }

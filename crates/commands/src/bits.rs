@@ -264,7 +264,6 @@ fn bitop(call: &mut Call<'_>) -> CommandResult {
         () if is(b"or") => Or,
         () if is(b"xor") => Xor,
         () if is(b"not") => Not,
-        () if call.is_redis_7_0() => return Err(SYNTAX),
         () if is(b"diff") => Diff,
         () if is(b"diff1") => Diff1,
         () if is(b"andor") => AndOr,

@@ -4,7 +4,7 @@ use super::error::CommandResult;
 use super::reply::Reply;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::Args;
-use quorate_store::tables::{Dialect, Expires, ItemRef, KeyRef, Tables};
+use quorate_store::tables::{Expires, ItemRef, KeyRef, Tables};
 use quorate_store::value::WrongType;
 
 /// The maximum value size in bytes, matching Redis's `proto-max-bulk-len`.
@@ -46,17 +46,6 @@ impl<'a> Call<'a> {
         if let Err(error) = handler(self) {
             self.reply.replace_by_error(begun, error.as_ref());
         }
-    }
-
-    /// Returns false while a log entry is replayed that predates the limits on names and repeated
-    /// keys.
-    pub(crate) fn has_limits(&self) -> bool {
-        self.tables.dialect > Dialect::Unlimited
-    }
-
-    /// Returns whether a log entry is being replayed whose writes must behave as in Redis 7.0.
-    pub(crate) fn is_redis_7_0(&self) -> bool {
-        self.tables.dialect <= Dialect::Redis70
     }
 
     /// Returns the time up to which keys and hash fields have expired: the operation's timestamp,
@@ -106,11 +95,9 @@ impl<'a> Call<'a> {
     }
 
     /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`.
-    /// This is for commands that have to read a value again for each occurrence. Legacy log entries
-    /// are exempt when they are replayed.
+    /// This is for commands that have to read a value again for each occurrence.
     pub(crate) fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
         if indices.len() > KEY_REPEATS_MAX
-            && self.has_limits()
             && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
         {
             return Err(format!(

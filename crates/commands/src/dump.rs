@@ -57,11 +57,10 @@ use super::error::{CommandResult, SYNTAX};
 use build::build;
 pub use convert::{ConvertError, convert};
 use dumped::{Dumped, unpacked_bytes};
-use input::{BAD_DATA, BAD_FOOTER, PayloadReader, RESTORED_BYTES_MAX};
+use input::{BAD_DATA, PayloadReader, RESTORED_BYTES_MAX};
 pub use libraries::{read_libraries, write_libraries};
 use native::{ENCODED, PIECE, STREAM_PART};
 pub use part::{ValueEnd, ValuePart, decode, decode_parts};
-use payload::VERSION_WITH_EXPIRY;
 pub use payload::sealed;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
@@ -70,7 +69,7 @@ use quorate_store::item::VALUE_BYTES_MAX;
 use quorate_store::large::Large;
 use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
-use quorate_store::tables::{Dialect, Expires, Tables};
+use quorate_store::tables::{Expires, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
 pub use read_file::{RdbError, RdbKey, RdbProblem, RdbReader, RdbRecord};
 use std::borrow::Cow;
@@ -137,14 +136,7 @@ fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<CommandResult> {
 /// payload is native and `formats` allows only Redis's.
 fn deserialise(payload: &[u8], formats: Formats, tables: &Tables) -> CommandResult<ValueBuf> {
     let mut payload = PayloadReader::open(payload)?;
-    // Older log entries must fail as they did when the later formats were unknown.
-    let is_old = tables.dialect <= Dialect::Rdb12;
-    if is_old && payload.version > VERSION_WITH_EXPIRY {
-        return Err(BAD_FOOTER);
-    }
     let value = match payload.byte() {
-        Some(code::HASH_EXPIRING_PRE_GA | code::HASH_EXPIRING_LISTPACK_PRE_GA) if is_old => None,
-        Some(code::STREAM_4 | code::STREAM_5) if is_old => None,
         Some(ENCODED) if formats == Formats::RedisAndNative => payload
             .byte()
             .and_then(Encoding::from_number)

@@ -21,7 +21,7 @@ use quorate_batch::machine::Quorum;
 use quorate_batch::{Args, Op};
 use quorate_store::eventual::context::Context;
 use quorate_store::eventual::progress::{ReplicationEnvelope, RoundSummary, take_u64};
-use quorate_store::eventual::record::{Record, RecordDigest, SIBLINGS_MAX, Sibling, SiblingRule};
+use quorate_store::eventual::record::{Record, SIBLINGS_MAX, Sibling, SiblingRule};
 use quorate_store::item::{ItemRef, VALUE_BYTES_MAX};
 use quorate_store::number::parse_int;
 use quorate_store::tables::eventual::{EventualReplica, TreeNode};
@@ -51,19 +51,15 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
-/// Internal operations for replication, anti-entropy and log replay. Clients cannot call them.
+/// Internal operations for replication and anti-entropy. Clients cannot call them.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::MERGE, v_merge, Split::Single),
-        doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record [envelope]") },
+    Spec { name: "(merge)", arity: 4, flags: WRITE | FAST, keys: KEY, run: data(codes::MERGE, v_merge, Split::Single),
+        doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record envelope") },
     Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::COLLECT, v_collect, Split::Single),
         doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon") },
     Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(codes::SUMMARY, v_summary, Split::Scan),
         doc: doc("O(1)", "Advances a replica's watermark.", "summary envelope") },
-    Spec { name: "(old v.merge)", arity: -3, flags: WRITE, keys: KEY, run: data(codes::OLD_V_MERGE, v_add_with_dots, Split::Single),
-        doc: doc(SIBLINGS, "Replays a V.MERGE from the log of an earlier version.", "key record [PIECES]") },
-    Spec { name: "(forget)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::FORGET, v_forget, Split::Single),
-        doc: doc(SIBLINGS, "Replays the removal of a tombstone from the log of an earlier version.", "key digest") },
     Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::LEAVES, v_leaves, Split::Scan),
         doc: doc("O(1)", "Returns the leaves of a replica's hash tree.", "digest") },
     Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::KEYS_BELOW, v_leaf, Split::Scan),
@@ -578,8 +574,7 @@ fn admit(
 fn v_merge(call: &mut Call<'_>) -> CommandResult {
     let (key, received) = (call.key(), call.args.get(1));
     with_copy(call, |call, copy| {
-        // Only the logs of earlier versions have no envelopes.
-        if call.args.len() > 2 && admit(&mut call.reply, copy, call.args.get(2))?.is_none() {
+        if admit(&mut call.reply, copy, call.args.get(2))?.is_none() {
             return Ok(());
         }
         let merges = copy.rules[key.table.index()] == Some(SiblingRule::Merged);
@@ -631,7 +626,7 @@ fn v_summary(call: &mut Call<'_>) -> CommandResult {
     let summary = RoundSummary::read(call.args.get(0)).ok_or("ERR invalid summary")?;
     let copy = call.tables.eventual.as_deref_mut().ok_or(STRONG)?;
     if let Some(envelope) = admit(&mut call.reply, copy, call.args.get(1))? {
-        copy.progress.complete_round(envelope.from.node(), summary);
+        copy.progress.complete_round(summary);
         // Advancing on every summary would make idle replicas exchange summaries for ever.
         if envelope.from == copy.replica {
             copy.progress.advance(copy.replica, call.now);
@@ -656,28 +651,6 @@ fn v_held(call: &mut Call<'_>) -> CommandResult {
 /// Implements `V.MERGE`, which adds a key's values from a backup as new writes. Their original dots
 /// may be below a watermark, where they would count as deleted.
 fn v_add(call: &mut Call<'_>) -> CommandResult {
-    add_from_backup(call, |record, other, copy, now, merges| match merges {
-        true => record.import_merged(other, copy.replica, now),
-        false => record.import(other, copy.replica, now),
-    })
-}
-
-/// Replays a `V.MERGE` from the log of an earlier version. That version kept the values' original
-/// dots (write identifiers), unless the key was deleted.
-fn v_add_with_dots(call: &mut Call<'_>) -> CommandResult {
-    add_from_backup(call, |record, other, copy, now, _| {
-        match record.siblings().is_empty() && !record.seen().is_empty() {
-            true => record.revive(other, copy.replica, now),
-            false => record.merge(other),
-        }
-    })
-}
-
-/// Validates the arguments of `V.MERGE`, and stores the key's record if `add` changes it.
-fn add_from_backup(
-    call: &mut Call<'_>,
-    add: fn(&mut Record, &Record, &EventualReplica, Millis, bool) -> bool,
-) -> CommandResult {
     let rule = call
         .tables
         .rule(call.table)
@@ -695,7 +668,11 @@ fn add_from_backup(
     let key = call.key();
     with_copy(call, |call, copy| {
         let mut record = held(call, key);
-        if add(&mut record, &other, copy, call.now, merges) {
+        let changed = match merges {
+            true => record.import_merged(&other, copy.replica, call.now),
+            false => record.import(&other, copy.replica, call.now),
+        };
+        if changed {
             // A record that merged concurrent writes may exceed the size limit for client writes.
             let (bytes, expires) = bytes_of(copy, key, &record);
             write_bytes(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
@@ -726,29 +703,6 @@ fn remove(call: &mut Call<'_>, copy: &mut EventualReplica, key: KeyRef<'_>) {
     // Expired keys are removed on access.
     call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
     call.tables.remove(key.table, key.hash, key.name);
-}
-
-/// Removes a key whose record still has the given digest. Only the logs of earlier versions contain
-/// this operation.
-fn v_forget(call: &mut Call<'_>) -> CommandResult {
-    let key = call.key();
-    with_copy(call, |call, copy| {
-        let held = call.tables.keyspace.content(key);
-        let digest = RecordDigest::of(held, call.tables.hasher()).sum.to_le_bytes();
-        // Keep a record that is still live by the local clock. It will be sent again to the
-        // replicas that consider it expired.
-        let record = Record::read_from(held).unwrap_or_default();
-        let is_live = match copy.rules[key.table.index()] {
-            Some(SiblingRule::Merged) => record.merged(call.now).is_some(),
-            _ => record.siblings().iter().any(|one| one.expires.is_none_or(|at| at > call.now)),
-        };
-        let forgets = !is_live && !held.is_empty() && digest == *call.args.get(1);
-        if forgets {
-            remove(call, copy, key);
-        }
-        call.reply.int(i64::from(forgets));
-        Ok(())
-    })
 }
 
 /// Serves the first request of anti-entropy: replies with this replica's address and clock. Adds

@@ -293,7 +293,7 @@ fn linsert(call: &mut Call<'_>) -> CommandResult {
 fn lrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let count = integer(args.get(1))?;
-    if count == i64::MIN && !call.is_redis_7_0() {
+    if count == i64::MIN {
         return Err(NOT_NEGATABLE);
     }
     let end = if count < 0 { ListEnd::Back } else { ListEnd::Front };

@@ -434,9 +434,6 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
 }
 
 /// Returns an error message if a command requires more than the table's number of `replicas`.
-///
-/// This check belongs to planning, not to the handler: the log may hold such commands from earlier
-/// versions, and they must replay unchanged.
 fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandError> {
     let (at, option) = match spec.name {
         "v.get" => (2, "READ"),

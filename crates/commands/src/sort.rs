@@ -323,8 +323,7 @@ fn look_up<'a>(
 ) -> CommandResult<Option<Cow<'a, [u8]>>> {
     let found = found(call, pattern, element);
     // Building a long key name counts too: it is repeated for every element and pattern.
-    let is_free = pattern == b"#" || !call.has_limits();
-    let name = if is_free { 0 } else { pattern.len() + element.len() };
+    let name = if pattern == b"#" { 0 } else { pattern.len() + element.len() };
     let bytes = size_of::<Vec<u8>>()
         + found.as_ref().map_or(0, |found| found.len())
         + name.saturating_sub(FREE_NAME_BYTES);

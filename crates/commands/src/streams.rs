@@ -331,8 +331,8 @@ pub(super) const NAME_BYTES_MAX: usize = 1024;
 
 /// Returns the name of a group or consumer that may be created, or an error if the name is too
 /// long.
-fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> CommandResult<&'a [u8]> {
-    if name.len() > NAME_BYTES_MAX && call.has_limits() {
+fn checked_name(name: &[u8]) -> CommandResult<&[u8]> {
+    if name.len() > NAME_BYTES_MAX {
         return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes".into());
     }
     Ok(name)
@@ -385,7 +385,6 @@ fn add_options(call: &Call<'_>, adds: bool) -> CommandResult<AddOptions> {
             at += 1;
         } else if let Some(references) = References::named(arg)
             && options.references.is_none()
-            && !call.is_redis_7_0()
         {
             options.references = Some(references);
             at += 1;
@@ -566,10 +565,9 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
             return Err(SYNTAX);
         }
     }
-    let is_redis_7_0 = call.is_redis_7_0();
     call.tables.edit_stream(call.key(), |stream| {
         let log = stream.get().ok_or(NO_SUCH_KEY)?.log();
-        if last < log.max_removed_id() && !is_redis_7_0 {
+        if last < log.max_removed_id() {
             return Err(
                 "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"
                     .into(),

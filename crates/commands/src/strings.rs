@@ -295,7 +295,6 @@ fn set(call: &mut Call<'_>) -> CommandResult {
         When::Always => false,
         When::Absent => call.get().is_some(),
         When::Present => call.get().is_none(),
-        When::Passes(..) if call.is_redis_7_0() => return Err(SYNTAX),
         When::Passes(comparison, operand) => !comparison.check(call, operand)?,
     };
     if options.get {

@@ -107,8 +107,6 @@ pub struct Config {
     /// The nodes, sorted by ID.
     nodes: Vec<Node>,
     partitions: u16,
-    /// Whether the file leaves the number of partitions open.
-    has_default_partitions: bool,
     /// All [`TABLES`] tables, by index.
     tables: Vec<Table>,
     schema: Schema,
@@ -328,16 +326,6 @@ impl Config {
     /// cluster's name, so it is the same on all nodes.
     pub fn hash_seed(&self) -> u64 {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
-    }
-
-    /// Returns the configuration with the partition count of an existing cluster, unless the file sets
-    /// one. The default was lower in earlier releases.
-    pub fn with_default_partitions(self, partitions: u16) -> Config {
-        let schema = placement::schema_of(partitions, &self.tables);
-        match self.has_default_partitions && schema.has_room() {
-            true => Config { partitions, schema, ..self },
-            false => self,
-        }
     }
 
     /// Returns the configuration with a node added, or with its entry replaced.

@@ -150,7 +150,6 @@ pub(super) fn config(
         cluster,
         nodes,
         partitions,
-        has_default_partitions: root.get("partitions").is_none(),
         schema,
         catalog: None,
         moves: root.get("moves").map_or(Ok(Moves::default()), moves)?,

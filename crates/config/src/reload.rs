@@ -115,7 +115,6 @@ impl Config {
 
         // These are derived from fields that were compared.
         compared.node_memory = new.node_memory;
-        compared.has_default_partitions = new.has_default_partitions;
         compared.schema.clone_from(&new.schema);
         compared.security.plaintext_fields.clone_from(&new.security.plaintext_fields);
         // The variables of a running process cannot change.

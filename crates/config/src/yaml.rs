@@ -188,14 +188,6 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 }
 
-/// Former field names that are still accepted, as `(old, new)`.
-const ALIASES: [(&str, &str); 2] = [("arbiters", "threads"), ("unread", "output_timeout")];
-
-/// Returns the current name of a field that may be written under a former name.
-fn current_name(key: &str) -> &str {
-    ALIASES.iter().find(|(old, _)| *old == key).map_or(key, |(_, new)| new)
-}
-
 /// An override on its way to its field, with the part of its key that is still to be matched.
 type Pending<'a> = (&'a str, &'a Override);
 
@@ -226,18 +218,17 @@ impl<'a> Section<'a> {
 
     /// Returns the named field. A field with a null value counts as absent.
     pub(super) fn get(&self, name: &str) -> Option<Field<'a>> {
-        let written = self.fields.iter().find(|(key, _)| current_name(&key.value) == name);
-        let (key, tree) = written.map_or((name, &ABSENT), |(key, tree)| (&key.value, tree));
+        let written = self.fields.iter().find(|(key, _)| key.value == name);
+        let tree = written.map_or(&ABSENT, |(_, tree)| tree);
         let overrides = self.overrides.iter().filter(|(field, _)| field == name);
-        let path = join(&self.mapping.path, key);
+        let path = join(&self.mapping.path, name);
         let field = self.mapping.child(path, tree, overrides.map(|(_, one)| *one).collect());
         (!matches!(field.tree.value, Value::Null) || !field.nested.is_empty()).then_some(field)
     }
 
     /// Returns whether the field is present, even with a null value.
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.get(name).is_some()
-            || self.fields.iter().any(|(key, _)| current_name(&key.value) == name)
+        self.get(name).is_some() || self.fields.iter().any(|(key, _)| key.value == name)
     }
 
     /// Returns a required field. If it is missing or null, the error ends with `hint`, which tells
@@ -327,19 +318,11 @@ impl<'a> Field<'a> {
             Value::Null if !self.nested.is_empty() => &[],
             _ => return Err(self.expected("fields of the form `name: value`")),
         };
-        for (key, _) in fields {
-            let name = current_name(&key.value);
-            let problem = if !known.contains(&name) {
-                unknown_field(&key.value, known)
-            } else if name != key.value && fields.iter().any(|(other, _)| other.value == name) {
-                format!("is the former name of \"{name}\", which is also set; remove one of them")
-            } else {
-                continue;
-            };
+        if let Some((key, _)) = fields.iter().find(|(key, _)| !known.contains(&&*key.value)) {
             return Err(YamlError {
                 place: YamlLocation::of(key.referenced),
                 path: if self.is_secret { self.path.clone() } else { join(&self.path, &key.value) },
-                ..self.error(problem)
+                ..self.error(unknown_field(&key.value, known))
             });
         }
         let mut overrides = Vec::new();

@@ -153,14 +153,9 @@ pub(super) fn write_state(state: &HardState, checkpoint: u64) -> [u8; STATE_BYTE
     bytes
 }
 
-/// Decodes the output of [`write_state`], with the checkpoint as the commit index. Earlier versions
-/// wrote no checkpoint.
+/// Decodes the output of [`write_state`], with the checkpoint as the commit index.
 pub(super) fn decode_state(bytes: &[u8]) -> Option<HardState> {
-    let (term, vote, commit) = match bytes.as_chunks() {
-        ([term, vote], []) => (term, vote, &[0; 8]),
-        ([term, vote, checkpoint], []) => (term, vote, checkpoint),
-        _ => return None,
-    };
+    let ([term, vote, commit], []) = bytes.as_chunks() else { return None };
     let [term, vote, commit] = [term, vote, commit].map(|number| u64::from_le_bytes(*number));
     Some(HardState { term, vote, commit, ..HardState::default() })
 }

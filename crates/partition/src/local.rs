@@ -46,8 +46,6 @@ pub(crate) struct LocalReplica<M> {
     pub(crate) lamport: u64,
     /// Whether the keys exist only in the leader's memory. See [`leader_only`].
     pub(crate) is_leader_only: bool,
-    /// Whether the log of an eventual table names its writer ids, so that the replica can move.
-    pub(crate) logs_writers: bool,
 }
 
 impl<M: StateMachine> LocalReplica<M> {
@@ -69,7 +67,6 @@ impl<M: StateMachine> LocalReplica<M> {
             clock: HybridClock::default(),
             lamport: 0,
             is_leader_only: false,
-            logs_writers: false,
         }
     }
 
@@ -284,14 +281,12 @@ impl<M: StateMachine> LocalReplica<M> {
     /// table. Proposes that id if the log does not name it yet.
     pub(crate) fn try_claim_writer(&mut self) -> bool {
         let Some(copy) = self.replica.tables().eventual() else { return true };
-        let logged = copy.progress.logged_writer();
         if let Some(pipeline) = &mut self.pipeline
-            && (self.logs_writers || logged.is_some())
-            && logged != Some(copy.own)
+            && copy.progress.logged_writer() != Some(copy.own)
         {
             pipeline.propose_writer(copy.own);
         }
-        logged.is_none_or(|writer| writer == copy.own)
+        copy.replica == copy.own
     }
 
     /// Returns whether this replica follows a leader that has logged this node's current

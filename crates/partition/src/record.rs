@@ -29,15 +29,11 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, Tab
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_store::pages::Damaged;
-use quorate_store::tables::Dialect;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
 use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
 
 /// The format version, stored in an entry's first byte.
-const VERSION: u8 = 6;
-/// The oldest version that can be read. All versions since have the same layout, and differ only in
-/// their [`Dialect`].
-const VERSION_MIN: u8 = 3;
+const VERSION: u8 = 1;
 /// The flag in the first byte that requires the entry to be synced before it is acknowledged
 /// ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
@@ -109,16 +105,6 @@ pub struct EntryWriter {
 /// require that. Such an entry belongs to a transaction that also writes to a table that does.
 pub fn must_sync(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & SYNCED != 0)
-}
-
-/// Returns the dialect in which this entry's commands must run.
-pub(crate) fn dialect(entry: &[u8]) -> Dialect {
-    match entry.first().map(|version| version & !SYNCED) {
-        Some(3) => Dialect::Unlimited,
-        Some(4) => Dialect::Redis70,
-        Some(5) => Dialect::Rdb12,
-        _ => Dialect::Current,
-    }
 }
 
 /// The capacity in bytes that each of a writer's buffers retains for the next entry.
@@ -226,8 +212,7 @@ impl EntryWriter {
         });
     }
 
-    /// Appends the id under which the later entries of an eventual table write. This needs cluster
-    /// version 26.
+    /// Appends the id under which the later entries of an eventual table write.
     pub(crate) fn writer(&mut self, writer: ReplicaId) {
         self.section(SectionKind::Writer, |out| out.extend_from_slice(&writer.0.to_le_bytes()));
     }
@@ -339,7 +324,7 @@ impl<'a> Entry<'a> {
             return Err(Damaged::new(0, "truncated entry"));
         };
         let version = version & !SYNCED;
-        if !(VERSION_MIN..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(Damaged::new(
                 0,
                 format!("unsupported entry version {version}, expected {VERSION}"),

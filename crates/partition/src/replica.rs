@@ -47,7 +47,7 @@ use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
 use quorate_store::tables::eventual::EventualReplica;
-use quorate_store::tables::{Dialect, Expiries, KeyHasher, Overlay, Tables};
+use quorate_store::tables::{Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
@@ -459,24 +459,7 @@ impl<M: StateMachine> Replica<M> {
         leads: bool,
         answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
-        let sections = Entry::read(entry)?;
-        self.set_dialect(crate::record::dialect(entry));
-        let result = self.apply_sections(sections, leads, answers);
-        self.set_dialect(Dialect::Current);
-        result
-    }
-
-    fn set_dialect(&mut self, dialect: Dialect) {
-        self.tables.dialect = dialect;
-        self.overlay.tables.dialect = dialect;
-    }
-
-    fn apply_sections(
-        &mut self,
-        mut entry: Entry<'_>,
-        leads: bool,
-        answers: &mut ApplyResults,
-    ) -> Result<(), Damaged> {
+        let mut entry = Entry::read(entry)?;
         answers.clear();
         let timestamp = entry.timestamp();
         loop {

@@ -64,7 +64,7 @@ impl<M: StateMachine> Restorer<M> {
             at: 0,
             replica: None,
             head: None,
-            pages: PagesReader::of_version(false, hasher),
+            pages: PagesReader::new(hasher),
             restored: [0; STORED_TABLES],
             unreadable: Vec::new(),
             ended: false,

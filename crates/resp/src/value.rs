@@ -224,16 +224,13 @@ pub fn backup_images(reply: &Value) -> Option<Vec<ImageHandle>> {
     let Value::Array(images) = reply else { return None };
     let image = |image: &Value| {
         let Value::Array(fields) = image else { return None };
-        let [Value::Bulk(token), Value::Int(keys), Value::Int(partition), rest @ ..] = &fields[..]
+        let [Value::Bulk(token), Value::Int(keys), Value::Int(partition), Value::Int(now)] =
+            &fields[..]
         else {
             return None;
         };
         let partition = u16::try_from(*partition).ok()?;
-        let now_ms = match rest {
-            [Value::Int(now), ..] => now.unsigned_abs(),
-            // Earlier builds send no time.
-            _ => 0,
-        };
+        let now_ms = now.unsigned_abs();
         Some(ImageHandle { partition, token: token.clone(), keys: keys.unsigned_abs(), now_ms })
     };
     images.iter().map(image).collect()

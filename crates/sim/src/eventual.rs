@@ -87,7 +87,7 @@ impl SimReplica {
             SiblingRule::Merged => Conflict::Merge,
         });
         let shared = VirtualPartition { id: PartitionId(REPLICAS as u16), copies: all, conflicts };
-        bucket.set_eventual(vec![shared], true);
+        bucket.set_eventual(vec![shared]);
         bucket.place(quorate_partition::Partition::new(
             own,
             node,

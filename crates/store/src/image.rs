@@ -1,12 +1,11 @@
 //! The backup image format: the items of one partition as a byte stream.
 //!
 //! ```text
-//! | "QRIM" | version | watermark, if eventual | items, pages | .. | end |      blocks, as in `pages`
+//! | "QRBK" | version | watermark, if eventual | items, pages | .. | end |      blocks, as in `pages`
 //! ```
 //!
 //! Unlike a snapshot, an image has no head block and no transaction state. A restore inserts the
-//! items with ordinary writes, into whichever partitions own them in the target cluster. Version 1
-//! images can still be read.
+//! items with ordinary writes, into whichever partitions own them in the target cluster.
 
 pub mod merged;
 
@@ -16,8 +15,8 @@ use super::pages::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, PagedItem, PagesReader, checksum, read_value,
 };
 
-const MAGIC: [u8; 4] = *b"QRIM";
-const VERSION: u8 = 2;
+const MAGIC: [u8; 4] = *b"QRBK";
+const VERSION: u8 = 1;
 
 /// The size in bytes of the magic number and version that precede the first block.
 pub const IMAGE_PREFIX_BYTES: usize = 5;
@@ -42,13 +41,9 @@ pub struct ImageReader {
 }
 
 impl ImageReader {
-    /// Creates a reader for an image of the current version whose prefix has already been consumed.
+    /// Creates a reader for an image whose prefix has already been consumed.
     pub fn after_prefix() -> ImageReader {
-        ImageReader::of_version(VERSION)
-    }
-
-    fn of_version(version: u8) -> ImageReader {
-        let pages = PagesReader::of_version(version == 1, KeyHasher::unseeded());
+        let pages = PagesReader::new(KeyHasher::unseeded());
         ImageReader { pages, items: 0, ended: false, watermark: None }
     }
 
@@ -58,7 +53,7 @@ impl ImageReader {
     /// Fails if the magic number is wrong or the version is unknown.
     pub fn read(prefix: [u8; IMAGE_PREFIX_BYTES]) -> Result<ImageReader, String> {
         match prefix.split_first_chunk() {
-            Some((&MAGIC, &[version @ (1 | VERSION)])) => Ok(ImageReader::of_version(version)),
+            Some((&MAGIC, [VERSION])) => Ok(ImageReader::after_prefix()),
             Some((&MAGIC, [version])) => {
                 Err(format!("unsupported backup file version {version}, expected {VERSION}"))
             }

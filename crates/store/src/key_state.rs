@@ -18,7 +18,7 @@ pub struct KeyState {
     pub held: Option<HeldValue>,
     /// The keyspace events on the key since it was locked, as
     /// [`EventCode`](super::events::EventCode)s.
-    #[serde(default, with = "serde_bytes")]
+    #[serde(with = "serde_bytes")]
     pub events: Vec<u8>,
 }
 

@@ -76,8 +76,6 @@ const METADATA: u8 = 1 << 1;
 const PAGED: u8 = 1 << 2;
 /// The position of the encoding number in the flags byte.
 const ENCODING_SHIFT: u32 = 3;
-/// The position of the encoding number in version 1 images, which had no metadata or page flags.
-const ENCODING_SHIFT_1: u32 = 1;
 
 /// The type of a block's content.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -265,12 +263,11 @@ struct ItemHead {
 impl ItemHead {
     /// Decodes the header at the start of `bytes`, and returns it with the remaining bytes.
     #[inline]
-    fn read(bytes: &[u8], is_version_1: bool) -> Result<(ItemHead, &[u8]), &'static str> {
+    fn read(bytes: &[u8]) -> Result<(ItemHead, &[u8]), &'static str> {
         const MALFORMED: &str = "malformed item";
         let (&[k0, k1, k2, flags, v0, v1, v2, v3, u0, u1, u2, u3], mut rest) =
             bytes.split_first_chunk::<ITEM_BYTES>().ok_or(MALFORMED)?;
-        let shift = if is_version_1 { ENCODING_SHIFT_1 } else { ENCODING_SHIFT };
-        let encoding = Encoding::from_number(flags >> shift)
+        let encoding = Encoding::from_number(flags >> ENCODING_SHIFT)
             .ok_or("value encoding is not supported by this version")?;
         let mut expires = None;
         if flags & EXPIRES != 0 {
@@ -278,7 +275,7 @@ impl ItemHead {
             expires = Some(Millis(u64::from_le_bytes(*moment)));
             rest = behind;
         }
-        if !is_version_1 && flags & METADATA != 0 {
+        if flags & METADATA != 0 {
             return Err("item metadata is not supported by this version");
         }
         let value = u32::from_le_bytes([v0, v1, v2, v3]) as usize;
@@ -288,7 +285,7 @@ impl ItemHead {
         let head = ItemHead {
             key: u32::from_le_bytes([k0, k1, k2, 0]) as usize,
             value,
-            paged: !is_version_1 && flags & PAGED != 0,
+            paged: flags & PAGED != 0,
             encoding,
             expires,
             last_access: u32::from_le_bytes([u0, u1, u2, u3]),
@@ -328,7 +325,6 @@ impl fmt::Display for UnreadableKey {
 pub struct PagesReader {
     /// The incomplete paged value of each table.
     open: BTreeMap<TableIndex, OpenItem>,
-    is_version_1: bool,
     /// The hasher with which decoded large collections index their fields and members.
     hasher: KeyHasher,
     unreadable: Vec<UnreadableKey>,
@@ -346,10 +342,9 @@ struct OpenItem {
 }
 
 impl PagesReader {
-    /// Creates a reader for the current format, or for version 1. Decoded large collections use
-    /// `hasher`.
-    pub fn of_version(is_version_1: bool, hasher: KeyHasher) -> PagesReader {
-        PagesReader { open: BTreeMap::new(), is_version_1, hasher, unreadable: Vec::new() }
+    /// Creates a reader whose decoded large collections use `hasher`.
+    pub fn new(hasher: KeyHasher) -> PagesReader {
+        PagesReader { open: BTreeMap::new(), hasher, unreadable: Vec::new() }
     }
 
     /// Decodes the content of an item block and passes each complete item to `put`.
@@ -364,7 +359,7 @@ impl PagesReader {
         let (&table, mut rest) = content.split_first().ok_or("items of an invalid table")?;
         let table = stored_table(table)?;
         while !rest.is_empty() {
-            let (head, behind) = ItemHead::read(rest, self.is_version_1)?;
+            let (head, behind) = ItemHead::read(rest)?;
             let cut = "malformed item";
             let (key, behind) = behind.split_at_checked(head.key).ok_or(cut)?;
             if head.paged {
@@ -400,7 +395,7 @@ impl PagesReader {
     /// Returns the number of items in the content of an items block, up to the first malformed one.
     pub(crate) fn count_items(&self, content: &[u8]) -> u64 {
         let (mut rest, mut count) = (content.get(1..).unwrap_or_default(), 0);
-        while let Ok((head, behind)) = ItemHead::read(rest, self.is_version_1) {
+        while let Ok((head, behind)) = ItemHead::read(rest) {
             let length = head.key + if head.paged { 0 } else { head.value };
             (rest, count) = (behind.get(length..).unwrap_or_default(), count + 1);
         }
@@ -511,7 +506,7 @@ mod tests {
 
     /// Decodes `blocks`, and returns the items and the size of the largest block.
     fn read(blocks: &[u8], version: u8) -> Result<(Held, usize), String> {
-        let mut prefix = *b"QRIM\0";
+        let mut prefix = *b"QRBK\0";
         prefix[IMAGE_PREFIX_BYTES - 1] = version;
         let (mut reader, mut rest) = (ImageReader::read(prefix)?, blocks);
         let (mut held, mut longest) = (Held::new(), 0);
@@ -573,7 +568,7 @@ mod tests {
                     }
                 }
                 put_end(&mut blocks, before.len() as u64);
-                let (read, longest) = read(&blocks, 2).unwrap();
+                let (read, longest) = read(&blocks, 1).unwrap();
                 assert!(read == before, "key{changed} changed after step {changed_at}");
                 assert!(longest <= PAGE_BYTES + 64, "a block of {longest} bytes");
                 assert_eq!(tables.keyspace.copy_backlog(CopyPurpose::Snapshot), 0);
@@ -608,7 +603,7 @@ mod tests {
         put_end(&mut end, items);
         let read_in_order = |order: &[usize]| {
             let chosen: Vec<&[u8]> = order.iter().map(|at| blocks[*at].as_slice()).collect();
-            read(&[chosen.concat(), end.clone()].concat(), 2).map(|(held, _)| held.len())
+            read(&[chosen.concat(), end.clone()].concat(), 1).map(|(held, _)| held.len())
         };
         assert_eq!(read_in_order(&[0, 1, 2, 3]), Ok(2));
         assert_eq!(read_in_order(&[1, 2, 0, 3]), Ok(2), "others may come in between");
@@ -621,7 +616,7 @@ mod tests {
 
     #[test]
     fn unreadable_values_are_skipped_and_named() {
-        let mut reader = PagesReader::of_version(false, KeyHasher::unseeded());
+        let mut reader = PagesReader::new(KeyHasher::unseeded());
         let item = |key: u8, encoding: Encoding, flags: u8| {
             [1, 0, 0, encoding.number() << ENCODING_SHIFT | flags, 1, 0, 0, 0, 0, 0, 0, 0, key]
         };
@@ -655,14 +650,11 @@ mod tests {
             put_end(&mut out, 1);
             out
         };
-        assert!(read(&block(0), 2).is_ok());
-        assert!(read(&block(METADATA), 2).unwrap_err().contains("metadata"));
-        assert!(read(&block(31 << ENCODING_SHIFT), 2).unwrap_err().contains("encoding"));
-        assert!(read(&block(0), 3).unwrap_err().contains("file version 3, expected 2"));
-        // Version 1 stored the encoding in the bits that now hold flags.
-        for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
-            let (held, _) = read(&block(encoding.number() << ENCODING_SHIFT_1), 1).unwrap();
-            assert_eq!(held[&b"k"[..]], (encoding, b"v".to_vec()));
-        }
+        assert!(read(&block(0), 1).is_ok());
+        assert!(read(&block(METADATA), 1).unwrap_err().contains("metadata"));
+        assert!(read(&block(31 << ENCODING_SHIFT), 1).unwrap_err().contains("encoding"));
+        assert!(read(&block(0), 3).unwrap_err().contains("file version 3, expected 1"));
+        // Development builds numbered their images from 1 too, after another magic number.
+        assert!(ImageReader::read(*b"QRIM\x01").is_err());
     }
 }

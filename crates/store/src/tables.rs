@@ -75,9 +75,6 @@ pub struct Tables {
     pub counts: KeyCounts,
     /// The size limits for packed collections.
     pub thresholds: Thresholds,
-    /// The dialect of the running command, which is older than [`Dialect::Current`] only while an
-    /// entry of an earlier version is replayed.
-    pub dialect: Dialect,
     /// The timestamp of the current operation.
     now: Millis,
     access: Access,
@@ -107,20 +104,6 @@ pub enum Expires {
     Keep,
     /// The item expires at this time.
     At(Millis),
-}
-
-/// The behaviour of commands in one version of the log. An entry is always replayed in its own
-/// dialect, so that it has the effect that its client was told of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Dialect {
-    /// Like `Redis70`, without the limits on names and repeated keys.
-    Unlimited,
-    /// The options of Redis 7.0. A later option, such as `SET IFEQ`, is a syntax error.
-    Redis70,
-    /// Like `Current`, but `RESTORE` rejects the formats that follow RDB version 12.
-    Rdb12,
-    /// The dialect of new entries.
-    Current,
 }
 
 /// The statistics of one partition's keys.
@@ -186,7 +169,6 @@ impl Tables {
             eventual: None,
             counts: KeyCounts::default(),
             thresholds: Thresholds::default(),
-            dialect: Dialect::Current,
             now: Millis(0),
             access: Access::Write,
             garbage: Garbage::default(),

@@ -149,7 +149,7 @@ enum AdminCommand {
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
         skip_tables: Vec<u8>,
         /// Give up after this many seconds without progress
-        #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
+        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
         timeout: u16,
     },
     /// Write one moment of the whole cluster as an RDB file for Redis or Valkey
@@ -192,7 +192,7 @@ enum AdminCommand {
         #[arg(long, value_name = "KEYS", conflicts_with = "force")]
         from: Option<u64>,
         /// Give up after this many seconds without progress
-        #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
+        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
         timeout: u16,
     },
     /// Load RDB files of Redis or Valkey into the cluster
@@ -744,14 +744,5 @@ mod tests {
         assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());
         assert!(check(1, "test", json!([{ "id": 1 }])).is_err());
         assert!(check(1, "shop", json!([{ "id": 1 }, { "id": 2 }])).is_err());
-    }
-
-    #[test]
-    fn timeout_accepts_its_old_name() {
-        for flag in ["--timeout", "--patience"] {
-            let parse = |verb| Admin::try_parse_from(["admin", verb, "dir", flag, "7"]).unwrap();
-            assert!(matches!(parse("backup").verb, AdminCommand::Backup { timeout: 7, .. }));
-            assert!(matches!(parse("restore").verb, AdminCommand::Restore { timeout: 7, .. }));
-        }
     }
 }

@@ -84,13 +84,7 @@ struct Chat {
     #[arg(long, conflicts_with = "user", help_heading = "Load test")]
     bench: bool,
     /// Send the same messages directly to the cluster in --config, bypassing the chat servers
-    #[arg(
-        long,
-        alias = "straight",
-        requires = "bench",
-        conflicts_with = "connect",
-        help_heading = "Load test"
-    )]
+    #[arg(long, requires = "bench", conflicts_with = "connect", help_heading = "Load test")]
     direct: bool,
     /// Number of simulated users, each with its own connection
     #[arg(long, default_value_t = 1_000, value_name = "N", requires = "bench", help_heading = "Load \
@@ -278,13 +272,6 @@ fn load(options: &Chat) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn straight_is_an_alias_of_direct() {
-        for flag in ["--direct", "--straight"] {
-            assert!(Chat::try_parse_from(["chat", "--bench", flag]).unwrap().direct);
-        }
-    }
 
     #[test]
     fn presence_uses_eventual_table() {

@@ -429,7 +429,6 @@ pub struct Prepare {
     /// Whether all participants are voters and their leaders exchange [`ToPartition::Votes`]
     /// directly. Replies that depend on the keys are then sent to the Coordinator when the part is
     /// applied.
-    #[serde(default)]
     pub is_direct: bool,
     /// Whether this is a group commit, which combines the operations of several transactions. Only
     /// possible with [`Prepared::Part`].
@@ -445,15 +444,12 @@ impl Prepare {
     }
 }
 
-/// The payload of a [`Prepare`]. The serialised variant names are stored in logs and must not
-/// change.
+/// The payload of a [`Prepare`]. The variants' names are part of the log format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Prepared {
     /// Operations that the partition evaluates itself.
-    #[serde(rename = "Share")]
     Part(TxnPart),
     /// The new states of the keys that the Coordinator's evaluation changed.
-    #[serde(rename = "Images")]
     KeyStates(Vec<KeyState>),
     /// Like [`Prepared::KeyStates`], for a transaction that also changes whole partitions. The
     /// operations are applied first, and cover the keys that the transaction does not name. The new

@@ -7,6 +7,7 @@
 //! The identity file records the **layout**: the number of partitions and the tables that share them.
 //! With a different layout, the node would look for keys in the wrong places. The file also stores:
 //!
+//! - **founding_version**: the cluster version of the first map, which is stored only later.
 //! - **cluster_id**: the cluster's random id. It is stored as **proposed_id** until the cluster has
 //!   formed.
 //! - **ready**: set before the node announces that it is ready to form the cluster. The cluster
@@ -33,7 +34,6 @@ use super::disk::{Disk, File, NodeDisk, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{
     ClusterId, ClusterIdState, Incarnation, LastSeen, Millis, NodeId, PartitionId, ReplicaId,
-    WriterName,
 };
 use quorate_base::rules::{Rule, enabled};
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,10 +95,10 @@ pub struct Inspection {
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IdentityFile {
-    /// Whether the file has [`FORMAT`] rather than [`PREVIOUS_FORMAT`].
-    is_upgraded: bool,
     owner: Identity,
     cluster_id: ClusterIdState,
+    /// See [`Directory::founding_version`].
+    founding_version: u32,
     /// The layout's fields as ordered name-value pairs.
     layout: Vec<(String, String)>,
     incarnation: Incarnation,
@@ -112,11 +112,10 @@ struct IdentityFile {
     replica: u32,
     /// Per-partition replica generations that supersede `replica`.
     replaced: BTreeMap<PartitionId, u32>,
-    /// The replicas in the directory. `None` in a new directory, and in one of an older format.
-    held: Option<BTreeMap<PartitionId, HeldReplica>>,
+    held: BTreeMap<PartitionId, HeldReplica>,
     unverified: BTreeSet<PartitionId>,
-    /// The writer ids of eventual-table replicas, oldest first. See [`Directory::writers`].
-    writers: Vec<WriterName>,
+    /// The writer ids of eventual-table replicas. See [`Directory::writers`].
+    writers: BTreeMap<PartitionId, u32>,
     ready: bool,
     formed: bool,
     seen: BTreeMap<NodeId, LastSeen>,
@@ -124,14 +123,8 @@ struct IdentityFile {
     clean: bool,
 }
 
-/// The format of a directory whose cluster has version 26.
-const FORMAT: &str = "11";
-/// The format of any other directory, which the previous release can still open.
-const PREVIOUS_FORMAT: &str = "10";
-/// The older formats that are readable. They become [`PREVIOUS_FORMAT`] when the node starts.
-const UPGRADABLE_FORMAT: [&str; 6] = ["4", "5", "6", "7", "8", "9"];
-/// Unsupported older formats, which encoded values or transactions differently.
-const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
+/// The format of the directory, as the field `directory_format` of the identity file gives it.
+const FORMAT: &str = "1";
 const IDENTITY: &str = "identity";
 /// An empty file that marks the directory as a stale copy. The node does not start while it exists.
 const STALE: &str = "stale";
@@ -153,7 +146,7 @@ pub const USERS: &str = "users";
 pub const JOINING: &str = "joining";
 /// The file that stores the node's latest revision of the cluster map.
 pub const MAP: &str = "map";
-/// The first line of the identity file. It is part of the format: older builds reject any other.
+/// The first line of the identity file.
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
 /// The prefix of layout fields in the identity file.
@@ -188,6 +181,8 @@ impl<D: Disk> Directory<D> {
         layout: &[(&str, String)],
     ) -> Result<Directory<D>> {
         let shown = path.display();
+        // Taking the lock would create a file.
+        check_format(&disk, path)?;
         disk.make_dir(path).map_err(write_failed(path, 0))?;
         let lock = disk.lock(&path.join(LOCK)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::Directory(format!(
@@ -239,6 +234,7 @@ impl<D: Disk> Directory<D> {
         if disk.list(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return Ok(Inspection::default());
         }
+        check_format(disk, path)?;
         let (record, _) = load(disk, path, owner, layout)?;
         let lock = path.join(LOCK);
         let is_in_use = !is_absent(disk, &lock)
@@ -289,15 +285,9 @@ impl<D: Disk> Directory<D> {
         self.is_new
     }
 
-    /// Returns the cluster id. A directory that formed before ids existed has
-    /// [`ClusterId::LEGACY`].
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> ClusterIdState {
-        match self.record.cluster_id {
-            ClusterIdState::Unknown if self.record.formed => {
-                ClusterIdState::Settled(ClusterId::LEGACY)
-            }
-            state => state,
-        }
+        self.record.cluster_id
     }
 
     /// Persists the cluster id. Call this before announcing the id to another node.
@@ -321,15 +311,15 @@ impl<D: Disk> Directory<D> {
         self.change(|record| record.ready = true)
     }
 
-    /// Returns whether the directory has founded or joined a cluster, and has the format of the previous
-    /// release.
-    pub fn needs_upgrade(&self) -> bool {
-        self.record.needs_upgrade()
-    }
-
-    /// Switches to the newest format, after which the previous release refuses the directory.
-    pub fn upgrade(&mut self) -> Result<()> {
-        self.change(|record| record.is_upgraded = true)
+    /// Returns the version of the cluster's first map, which is the `newest` that the node supports.
+    ///
+    /// Once the node is ready, the stored version takes precedence. The node may crash before it
+    /// stores the map, and restart with another release.
+    pub fn founding_version(&mut self, newest: u32) -> Result<u32> {
+        if !self.record.ready && !self.record.formed {
+            self.change(|record| record.founding_version = newest)?;
+        }
+        Ok(self.record.founding_version)
     }
 
     /// Returns whether the cluster has formed.
@@ -345,23 +335,23 @@ impl<D: Disk> Directory<D> {
 
     /// Returns the generation of this node's replica of `partition`, starting at 1.
     pub fn replica_of(&self, partition: PartitionId) -> u32 {
-        let held = self.record.held.as_ref().and_then(|held| held.get(&partition));
+        let held = self.record.held.get(&partition);
         match (self.record.replaced.get(&partition), held.map(|held| &held.founders[..])) {
             (Some(replaced), _) => self.record.replica.max(*replaced),
-            // Older versions restarted the only replica of a partition without a new generation.
+            // A sole founder must keep its generation, because no other voter could admit a new one.
             (None, Some([only])) => only.generation(),
             (None, _) => self.record.replica,
         }
     }
 
-    /// Returns the replicas in this directory, or `None` if they have not been recorded yet.
-    pub fn held(&self) -> Option<&BTreeMap<PartitionId, HeldReplica>> {
-        self.record.held.as_ref()
+    /// Returns the replicas in this directory.
+    pub fn held(&self) -> &BTreeMap<PartitionId, HeldReplica> {
+        &self.record.held
     }
 
-    /// Persists the replicas of a directory that is new or has an older format.
+    /// Persists the replicas of a new directory.
     pub fn set_held(&mut self, held: BTreeMap<PartitionId, HeldReplica>) -> Result<()> {
-        self.change(|record| record.held = Some(held))
+        self.change(|record| record.held = held)
     }
 
     /// Persists that the replicas of these partitions are deleted. Their generations stay on record,
@@ -369,7 +359,7 @@ impl<D: Disk> Directory<D> {
     pub fn release(&mut self, partitions: &[PartitionId]) -> Result<()> {
         let mut next = self.record.clone();
         for partition in partitions {
-            if next.held.as_mut().and_then(|held| held.remove(partition)).is_some() {
+            if next.held.remove(partition).is_some() {
                 next.replaced.insert(*partition, self.replica_of(*partition));
                 next.unverified.remove(partition);
             }
@@ -397,7 +387,7 @@ impl<D: Disk> Directory<D> {
                 let generation = if is_first { record.replica } else { unused };
                 let replica = describe(index, generation);
                 record.replaced.insert(id, generation);
-                record.held.get_or_insert_default().insert(id, replica.clone());
+                record.held.insert(id, replica.clone());
                 acquired.push((id, replica, generation));
             }
         })?;
@@ -407,8 +397,8 @@ impl<D: Disk> Directory<D> {
     /// Returns the highest generation of any of this node's replicas or writer ids. A node-wide new
     /// generation must exceed it.
     pub fn latest_replica(&self) -> u32 {
-        let writers = self.record.writers.iter().map(|writer| writer.number);
-        self.record.replaced.values().copied().chain(writers).fold(self.record.replica, u32::max)
+        let IdentityFile { replaced, writers, .. } = &self.record;
+        replaced.values().chain(writers.values()).copied().fold(self.record.replica, u32::max)
     }
 
     /// Forgets all replicas, and returns the generation of the next ones. Used when a node is new in
@@ -424,7 +414,7 @@ impl<D: Disk> Directory<D> {
             record.replaced.clear();
             record.writers.clear();
             record.unverified.clear();
-            record.held = Some(BTreeMap::new());
+            record.held.clear();
             record.form();
         })?;
         Ok(self.record.replica)
@@ -530,24 +520,22 @@ impl<D: Disk> Directory<D> {
         !self.record.clean && self.record.formed
     }
 
-    /// Returns the writer ids that eventual-table replicas have used in place of their replica
-    /// generation.
-    pub fn writers(&self) -> &[WriterName] {
+    /// Returns the numbers that the writer ids of eventual-table replicas have in place of their
+    /// replica generation.
+    pub fn writers(&self) -> &BTreeMap<PartitionId, u32> {
         &self.record.writers
     }
 
     /// Assigns a new writer id to eventual-table replicas that may have lost their own writes after
-    /// other nodes received them. `replicas` lists each partition with the last term of its log.
-    /// `second` is the wall clock, as for [`Directory::reset_replicas`].
+    /// other nodes received them. `second` is the wall clock, as for
+    /// [`Directory::reset_replicas`].
     pub fn rename_writers(
         &mut self,
-        replicas: impl IntoIterator<Item = (PartitionId, u64)>,
+        replicas: impl IntoIterator<Item = PartitionId>,
         second: u64,
     ) -> Result<()> {
         let number = next_generation(self.latest_replica(), second);
-        let fresh = replicas.into_iter().map(|(copy, after)| WriterName { copy, after, number });
-        let fresh: Vec<WriterName> = fresh.collect();
-        self.change(|record| record.writers.extend(fresh))
+        self.change(|record| record.writers.extend(replicas.into_iter().map(|id| (id, number))))
     }
 
     /// Persists that the node is running, and returns its new incarnation, which is higher than all
@@ -617,14 +605,25 @@ impl<D: Disk> Directory<D> {
     }
 }
 
-/// Returns a layout field of the data directory at `path`, if it has a readable identity file.
-pub fn layout_field<D: Disk>(disk: &D, path: &Path, name: &str) -> Option<String> {
-    read(disk, path)
-        .ok()?
-        .layout
-        .into_iter()
-        .find(|(other, _)| other == name)
-        .map(|(_, value)| value)
+/// Checks that this build can read the data directory at `path`. A missing or damaged identity file
+/// passes, and is left to [`Directory::open`].
+///
+/// # Errors
+/// [`Error::Directory`] with the remedy, if a development build or a later release wrote the directory.
+pub fn check_format<D: Disk>(disk: &D, path: &Path) -> Result<()> {
+    let bytes = read_identity(disk, path).unwrap_or_default();
+    let (text, shown) = (String::from_utf8_lossy(&bytes), path.display());
+    let problem = match (field(&text, "directory_format"), field(&text, "format")) {
+        _ if !has_valid_checksum(&text) => return Ok(()),
+        (Some(FORMAT), _) | (None, None) => return Ok(()),
+        (Some(format), _) => format!("has unknown format {format}; upgrade Quorate"),
+        // Development builds numbered their formats from 1 too, in another field.
+        (None, Some(format)) => format!(
+            "was written by an unsupported development build (format {format}); run `admin export` \
+             with that build, start this one with an empty directory, and run `admin import`"
+        ),
+    };
+    Err(Error::Directory(format!("data directory {shown} {problem}")))
 }
 
 /// Reads and validates a directory's identity file without writing. Returns the record, and whether
@@ -646,8 +645,8 @@ fn load<D: Disk>(
     let layout: Vec<(String, String)> =
         layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let new = IdentityFile {
-        is_upgraded: false,
         owner,
+        founding_version: 0,
         cluster_id: ClusterIdState::Unknown,
         layout,
         incarnation: Incarnation::default(),
@@ -655,9 +654,9 @@ fn load<D: Disk>(
         segment: 0,
         replica: 1,
         replaced: BTreeMap::new(),
-        held: None,
+        held: BTreeMap::new(),
         unverified: BTreeSet::new(),
-        writers: Vec::new(),
+        writers: BTreeMap::new(),
         has_sync_marker: false,
         ready: false,
         formed: false,
@@ -726,28 +725,19 @@ fn find_data<D: Disk>(disk: &D, path: &Path) -> Option<PathBuf> {
     [LOG, SNAPSHOTS].map(|name| path.join(name)).into_iter().find(has_files).or(users)
 }
 
+fn read_identity<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u8>> {
+    disk.open(&dir.join(IDENTITY))?.read_range(0, IDENTITY_BYTES_MAX)
+}
+
 fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
     let path = dir.join(IDENTITY);
-    let bytes = disk.open(&path).and_then(|file| file.read_range(0, IDENTITY_BYTES_MAX));
-    let bytes = bytes.map_err(failed("read", &path))?;
+    let bytes = read_identity(disk, dir).map_err(failed("read", &path))?;
     let damaged = |problem: &str| {
         Error::Corrupt(Corrupt { file: path.clone(), offset: 0, problem: problem.to_owned() })
     };
     let text = std::str::from_utf8(&bytes).map_err(|_| damaged("invalid UTF-8"))?;
-    let format = field(text, "format").ok_or_else(|| damaged("missing format version"))?;
     if !has_valid_checksum(text) {
         return Err(damaged("checksum mismatch"));
-    }
-    if UNSUPPORTED_FORMATS.contains(&format) {
-        return Err(Error::Directory(format!(
-            "data directory {} has unsupported format {format}; run --role admin backup with the \
-             version that wrote it, and restore into a new cluster",
-            dir.display()
-        )));
-    }
-    if ![FORMAT, PREVIOUS_FORMAT].contains(&format) && !UPGRADABLE_FORMAT.contains(&format) {
-        let problem = format!("{} has unknown format {format}; upgrade Quorate", path.display());
-        return Err(Error::Directory(problem));
     }
     IdentityFile::parse(text).ok_or_else(|| damaged("missing or invalid field"))
 }
@@ -792,10 +782,6 @@ fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
 }
 
 impl IdentityFile {
-    fn needs_upgrade(&self) -> bool {
-        !self.is_upgraded && (self.ready || self.formed)
-    }
-
     fn form(&mut self) {
         self.formed = true;
         self.cluster_id.settle();
@@ -826,7 +812,7 @@ impl IdentityFile {
 
     fn text(&self) -> String {
         let IdentityFile { owner: Identity { cluster, node }, incarnation, replica, .. } = self;
-        let IdentityFile { formed, boot, clean, .. } = self;
+        let IdentityFile { founding_version, formed, boot, clean, .. } = self;
         let layout = self.layout.iter().map(|(name, value)| format!("{LAYOUT}{name}: {value}\n"));
         let layout: String = layout.collect();
         let cluster_id = match self.cluster_id {
@@ -837,23 +823,18 @@ impl IdentityFile {
         let boot = boot.as_deref().unwrap_or("none");
         let formed = if *formed { "yes" } else { "no" };
         let stopped = if *clean { "cleanly" } else { "not yet" };
-        let format = if self.is_upgraded { FORMAT } else { PREVIOUS_FORMAT };
         let text = format!(
-            "{HEAD}format: {format}\ncluster: {cluster}\n{cluster_id}node: {node}\n{layout}\
+            "{HEAD}directory_format: {FORMAT}\ncluster: {cluster}\n{cluster_id}node: {node}\n\
+             founding_version: {founding_version}\n{layout}\
              {}{}{}{}replica: {replica}\n{}{}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
             line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
             line("past", self.past.iter().map(|one| one.0.to_string())),
             line("segment", (self.segment > 0).then(|| self.segment.to_string()).into_iter()),
             line("noted", self.has_sync_marker.then(|| "yes".to_owned()).into_iter()),
             line("replaced", self.replaced.iter().map(|(id, number)| format!("{id}={number}"))),
-            self.held.as_ref().map(held_line).unwrap_or_default(),
+            held_line(&self.held),
             line("suspect", self.unverified.iter().map(PartitionId::to_string)),
-            line(
-                "writers",
-                self.writers.iter().map(|WriterName { copy, after, number }| {
-                    format!("{copy}={after}/{number}")
-                })
-            ),
+            line("writers", self.writers.iter().map(|(id, number)| format!("{id}={number}"))),
             line("ready", self.ready.then(|| "yes".to_owned()).into_iter()),
             line(
                 "seen",
@@ -870,7 +851,7 @@ impl IdentityFile {
         let word = |name| field(text, name);
         let id = |digits| u64::from_str_radix(digits, 16).ok().map(ClusterId);
         let record = IdentityFile {
-            is_upgraded: word("format")? == FORMAT,
+            founding_version: word("founding_version")?.parse().ok()?,
             owner: Identity {
                 cluster: word("cluster")?.to_owned(),
                 node: NodeId(word("node")?.parse().ok()?),
@@ -892,25 +873,10 @@ impl IdentityFile {
             segment: word("segment").map_or(Some(0), |segment| segment.parse().ok())?,
             has_sync_marker: word("noted").is_some(),
             replica: word("replica")?.parse().ok()?,
-            replaced: list(word("replaced"), |word| {
-                let (id, number) = word.split_once('=')?;
-                Some((PartitionId(id.parse().ok()?), number.parse().ok()?))
-            })?,
-            held: match word("held") {
-                Some(NONE_HELD) => Some(BTreeMap::new()),
-                Some(words) => Some(list(Some(words), parse_held)?),
-                None => None,
-            },
+            replaced: list(word("replaced"), parse_generation)?,
+            held: list(word("held"), parse_held)?,
             unverified: list(word("suspect"), |id| Some(PartitionId(id.parse().ok()?)))?,
-            writers: list(word("writers"), |word| {
-                let (copy, writer) = word.split_once('=')?;
-                let (after, number) = writer.split_once('/')?;
-                Some(WriterName {
-                    copy: PartitionId(copy.parse().ok()?),
-                    after: after.parse().ok()?,
-                    number: number.parse().ok()?,
-                })
-            })?,
+            writers: list(word("writers"), parse_generation)?,
             ready: word("ready").is_some(),
             formed: word("formed")? == "yes",
             seen: list(word("seen"), |word| {
@@ -925,13 +891,10 @@ impl IdentityFile {
         };
         // Reject a file that does not round-trip, because the next write would drop its unknown
         // fields. Comments carry no state.
-        let stays = |line: &&str| !["#", "format: ", "crc: "].iter().any(|at| line.starts_with(at));
+        let stays = |line: &&str| !["#", "crc: "].iter().any(|at| line.starts_with(at));
         record.text().lines().filter(stays).eq(text.lines().filter(stays)).then_some(record)
     }
 }
-
-/// The value of `held` in a directory without replicas.
-const NONE_HELD: &str = "none";
 
 /// Formats each replica as `partition=since/founders`, such as `5=0/1.1,2.1,3.1` or `7=12/`.
 fn held_line(held: &BTreeMap<PartitionId, HeldReplica>) -> String {
@@ -939,7 +902,12 @@ fn held_line(held: &BTreeMap<PartitionId, HeldReplica>) -> String {
         let founders: Vec<String> = founders.iter().map(ReplicaId::to_string).collect();
         format!("{id}={since}/{}", founders.join(","))
     };
-    line("held", held.iter().map(word).chain(held.is_empty().then(|| NONE_HELD.to_owned())))
+    line("held", held.iter().map(word))
+}
+
+fn parse_generation(word: &str) -> Option<(PartitionId, u32)> {
+    let (id, number) = word.split_once('=')?;
+    Some((PartitionId(id.parse().ok()?), number.parse().ok()?))
 }
 
 fn parse_held(word: &str) -> Option<(PartitionId, HeldReplica)> {

@@ -48,10 +48,8 @@ pub enum Packet {
     Refused,
     /// Echoes the nonce of an incoming dial, on the stream that the sender dialled. The receiver
     /// checks whether the nonce is its own.
-    #[serde(rename = "Claim")]
     VerifyNonce(u64),
     /// The response to `VerifyNonce`: the nonce, and whether it belongs to the responding node.
-    #[serde(rename = "ClaimReply")]
     NonceVerified(u64, bool),
     /// The sender is connected to all nodes, and is ready to form a new cluster (the startup
     /// barrier).
@@ -182,8 +180,10 @@ pub enum Packet {
 /// A node's request to be listed in the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The sender's protocol version.
+    /// The sender's active version.
     pub version: u32,
+    /// The newest version that the sender supports.
+    pub newest_version: u32,
     /// The cluster's name.
     pub cluster: String,
     /// The id of the cluster to which the sender's data belongs, if it has any.
@@ -551,7 +551,13 @@ pub fn encode(packet: &Packet, out: &mut Vec<u8>) -> Result<(), String> {
 /// # Errors
 /// Returns a description if the bytes are not a valid packet.
 pub fn decode(bytes: &[u8]) -> Result<Packet, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| error.to_string())
+    rmp_serde::from_slice(bytes).map_err(|error| {
+        // A handshake with another layout cannot be refused for its version.
+        match [&b"\x81\xa5Hello"[..], b"\x81\xa4Join"].iter().any(|name| bytes.starts_with(name)) {
+            true => format!("{error}; the peer may run an unsupported build"),
+            false => error.to_string(),
+        }
+    })
 }
 
 #[cfg(test)]
@@ -562,6 +568,13 @@ mod tests {
 
     fn check(packet: &Packet) -> Result<(), String> {
         packet.check(&PacketBounds { partitions: 2 })
+    }
+
+    /// Development builds numbered their versions from 1 too, but sent the cluster's name second.
+    #[test]
+    fn handshake_of_a_development_build_is_rejected() {
+        let hello = b"\x81\xa5Hello\x96\x01\xa4shop\x02\x09\x07\xc2";
+        assert!(decode(hello).unwrap_err().contains("unsupported build"));
     }
 
     fn replicas(partition: PartitionId) -> Packet {

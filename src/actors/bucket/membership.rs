@@ -28,7 +28,7 @@ pub fn configure_core(
 ) {
     let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
     core.set_leader_only(map.placement.partitions().filter(is_leader_only));
-    core.set_eventual(map.schema.virtual_partitions(), map.has_flexible_tables());
+    core.set_eventual(map.schema.virtual_partitions());
     let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
     core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
     core.snapshot_after(per_partition_limit(map, own, config.replication.snapshot_after));
@@ -132,7 +132,7 @@ impl Handler<ReportLeaders> for Bucket {
                 .clients
                 .have_finished_earlier_requests(map.closed_tables(), worker.setup.steady());
             self.core.report_details(checked, self.now(), &mut details);
-            report.details = Some(details);
+            report.details = details;
         }
         MessageResult(report)
     }

@@ -20,7 +20,6 @@ use actix::{Addr, AsyncContext, Context};
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now};
 use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::version;
 use quorate_commands::stats;
 use quorate_config::Config;
 use quorate_wal::Directory;
@@ -133,7 +132,6 @@ impl Startup {
     ) {
         let Some(router) = self.router.clone() else { return };
         self.map = Some(map.clone());
-        self.upgrade_directory(map);
         let (version, digest) = (map.version, maps::shared_digest(config, map));
         router
             .links()
@@ -156,12 +154,6 @@ impl Startup {
         self.choose_generation(ctx);
         self.reconcile(ctx);
         self.resolve_unverified(ctx);
-    }
-
-    /// Makes the data directory unusable for the previous release, if the map is.
-    fn upgrade_directory(&self, map: &ClusterMap) {
-        let log = self.log.iter().filter(|_| map.version > version::OLDEST);
-        log.for_each(|log| log.do_send(disk::UpgradeDirectory));
     }
 
     /// Deletes and creates replicas until they match the placement. A joining node then starts
@@ -307,11 +299,6 @@ impl Startup {
     }
 
     fn on_id_stored(&mut self, state: ClusterIdState, ctx: &mut Context<Coordinator>) {
-        if let Some(id) = state.settled() {
-            log::info!(target: "barrier", "the upgraded cluster has been assigned the id {id}");
-            let serving = self.router.iter().filter(|_| self.formed.is_none());
-            serving.for_each(|router| router.map_store.do_send(map_store::Formed(Some(id))));
-        }
         self.announce_id(state);
         let mut effects = Vec::new();
         self.barrier.id_stored(&mut effects);
@@ -328,8 +315,6 @@ impl Startup {
     /// startup barrier. A node without a log sends it at once.
     fn announce_ready(&mut self, router: &Arc<Router>, ctx: &mut Context<Coordinator>) {
         let Some(log) = &self.log else { return router.broadcast(&Packet::Ready) };
-        // After a crash, the directory's format tells the version with which the cluster was founded.
-        self.upgrade_directory(&router.map());
         let router = router.clone();
         after(log.send(disk::Ready), ctx, move |marked, startup, _| {
             // If a peer disconnected during the write, the message is sent after it reconnects.

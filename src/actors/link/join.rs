@@ -3,7 +3,6 @@
 
 use super::Address;
 use super::handshake::{connect, invalid_data, read_first_packet, write_packet};
-use crate::actors::maps;
 use crate::actors::messages::map_store::JoinRequested;
 use crate::actors::router::Router;
 use crate::net::credentials::Credentials;
@@ -38,9 +37,14 @@ pub fn request_join(
     cluster_id: Option<ClusterId>,
     versions: VersionRange,
 ) -> impl Future<Output = JoinResponse> + use<> {
-    let (cluster, mut settings) = (config.cluster().to_owned(), config.shared_settings());
-    settings.push(maps::version_setting(versions.newest));
-    let request = JoinRequest { version: versions.active, cluster, cluster_id, settings, node };
+    let request = JoinRequest {
+        version: versions.active,
+        newest_version: versions.newest,
+        cluster: config.cluster().to_owned(),
+        cluster_id,
+        settings: config.shared_settings(),
+        node,
+    };
     let exchange = async move {
         let mut stream = connect(&address, ANY_NODE, &Packet::Join(Box::new(request))).await?;
         match read_first_packet(&mut stream, RESPONSE_BYTES_MAX).await? {

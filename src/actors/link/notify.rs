@@ -42,7 +42,7 @@ impl PeerLink {
         self.peers().for_each(|peer| peer.do_send(LinkEvent::Up(link.clone())));
         router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::NodeUp(hello.clone())));
         router.users.do_send(users::Linked(other));
-        router.map_store.do_send(map_store::Supports(other, hello.versions().newest));
+        router.map_store.do_send(map_store::Supports(other, hello.newest_version));
         router.map_store.do_send(map_store::Reachable(other, true));
         router.console.do_send(LinkChanged(other, LinkChange::Connected(hello.incarnation.0)));
         router.notify_sentinel(AvailabilityEvent::Linked(other));

@@ -82,8 +82,10 @@ impl MapStore {
 
     /// Checks that a joining node belongs to this cluster, and has the same shared settings.
     fn check_request(&self, request: &JoinRequest) -> Result<(), String> {
-        let (config, theirs) =
-            (&self.setup.config, VersionRange::of(request.version, &request.settings));
+        let (config, theirs) = (
+            &self.setup.config,
+            VersionRange { active: request.version, newest: request.newest_version },
+        );
         self.versions().check(theirs).map_err(|problem| format!("the new node {problem}"))?;
         if request.cluster != config.cluster() {
             return Err("the cluster has another name: check `cluster` in the configuration".into());

@@ -31,7 +31,7 @@ pub(super) async fn join_cluster(
     if config.join.is_empty() {
         return Ok(());
     }
-    let (directory, _) = recovery::check(config, own.id)?;
+    let (directory, _) = recovery::check(config, own.id, newest)?;
     // Opening a directory that is in use fails with the right error.
     if directory.is_formed || directory.is_in_use {
         return Ok(());

@@ -149,7 +149,7 @@ pub async fn start(
     let disk_usage = metrics::monitor_disk(&layout.files, config.data_dir(id), env.disk_usage);
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
-    let candidate_id = ClusterId::from_random(candidate_id);
+    let candidate_id = ClusterId(u64::from_le_bytes(candidate_id));
     let map_setup = MapStoreSetup {
         config: config.clone(),
         own: own.clone(),
@@ -262,8 +262,9 @@ pub async fn check(
     config: &Config,
     own: &quorate_config::Node,
     security: NodeSecurity,
+    newest_version: u32,
 ) -> Result<()> {
-    let is_running = recovery::check(config, own.id)?.0.is_in_use;
+    let is_running = recovery::check(config, own.id, newest_version)?.0.is_in_use;
     UserStore::read(config, own.id, &security.declared)?;
     match open_all(config, own).await {
         Err(Error::ListenError(port))
@@ -443,7 +444,9 @@ impl StartupContext {
             core::Bucket::new(id, incarnation, topology.clone(), &[], hasher, first_ticket, wait);
         core.set_slot_map(self.slot_maps[number].clone());
         bucket::configure_core(&mut core, id, &persisted.map, config);
-        core.set_writers(persisted.directory().map(Directory::writers).unwrap_or_default());
+        core.set_writers(
+            persisted.directory().map(Directory::writers).cloned().unwrap_or_default(),
+        );
         for partition in in_memory.keys().copied().filter(is_here) {
             core.place(Partition::new(partition, id, incarnation, hasher));
         }
@@ -468,20 +471,20 @@ impl StartupContext {
     fn hello(&self, persisted: &PersistedState, cores: &Cores) -> Hello {
         let (shared, founding) = (self.config.shared_settings(), self.config.founding_settings());
         let placement = ("placement".to_owned(), persisted.map.placement.to_string());
-        let newest = maps::version_setting(self.env.newest_version);
         Hello {
             // A node without a map must be able to reach nodes of the previous release.
             version: if persisted.is_formed() { persisted.map.version } else { version::OLDEST },
+            newest_version: self.env.newest_version,
             cluster: self.config.cluster().to_owned(),
             node: self.id,
             incarnation: persisted.incarnation,
             digest: maps::shared_digest(&self.config, &persisted.map),
-            founding_digest: digest(&[&founding[..], &[placement, newest.clone()]].concat()),
+            founding_digest: digest(&[&founding[..], &[placement]].concat()),
             formed: persisted.is_formed(),
             unverified: cores.unverified.iter().copied().collect(),
             seen: LastSeen::default(),
             nonce: 0,
-            settings: [shared, founding, vec![newest]].concat(),
+            settings: [shared, founding].concat(),
             cluster_id: persisted.directory().map(Directory::cluster_id).unwrap_or_default(),
             workers: self.layout.workers.len() as u16,
         }

@@ -247,7 +247,7 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
         assert!(refusal.starts_with("-TRYAGAIN another backup is in progress"));
 
         let piece = pull(1, &token);
-        assert!(piece.starts_with("\"QRIM"));
+        assert!(piece.starts_with("\"QRBK"));
         assert_eq!(pull(2, &token), piece);
         assert!(pull(1, "ffffffffffffffff").starts_with(GONE));
         assert!(client.call(&format!("CLUSTER IMAGE 0 {token} {}", 1u64 << 40)).starts_with(GONE));
@@ -259,11 +259,11 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
         // After a release, another backup can start without waiting for the first to finish.
         assert_eq!(client.call(&format!("CLUSTER RELEASE {FIRST}")), "OK");
         let token = begin(&mut other, SECOND);
-        assert!(pull(1, &token).starts_with("\"QRIM"));
+        assert!(pull(1, &token).starts_with("\"QRBK"));
         // A backup with the same name takes new snapshots, and invalidates the old tokens.
         let new_token = begin(&mut other, SECOND);
         assert!(pull(1, &token).starts_with(GONE));
-        assert!(pull(1, &new_token).starts_with("\"QRIM"));
+        assert!(pull(1, &new_token).starts_with("\"QRBK"));
     });
 }
 

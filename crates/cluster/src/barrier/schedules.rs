@@ -3,7 +3,6 @@
 
 use super::tests::hello;
 use super::*;
-use crate::cluster_id::PeerClaim;
 use quorate_testkit::rng::SeededRng;
 use std::collections::VecDeque;
 
@@ -46,10 +45,10 @@ fn node_id(node: usize) -> NodeId {
 }
 
 impl Model {
-    fn new(seed: u64, disk: Stored) -> Model {
+    fn new(seed: u64) -> Model {
         let mut model = Model {
             rng: SeededRng::new(seed),
-            disks: [disk; NODES],
+            disks: Default::default(),
             processes: Vec::new(),
             linked: Default::default(),
             wiped: None,
@@ -78,7 +77,7 @@ impl Model {
     }
 
     fn probe(&mut self, node: usize, other: usize) {
-        let claim = PeerClaim { state: self.announced(other).cluster_id, knows_directory: true };
+        let claim = self.announced(other).cluster_id;
         self.notify(node, other, PeerNotice::Probed(DialProbe::Answered(claim)));
     }
 
@@ -185,17 +184,17 @@ impl Model {
         }
     }
 
-    /// Returns the settled id of each node that has its cluster's own.
+    /// Returns the settled id of each node that has one.
     fn settled(&self) -> Vec<ClusterId> {
-        let ids = self.disks.iter().filter_map(|disk| disk.id.settled());
-        ids.filter(|id| *id != ClusterId::LEGACY).collect()
+        self.disks.iter().filter_map(|disk| disk.id.settled()).collect()
     }
 }
 
 /// Checks that the nodes never settle on different ids, and that all settle once the faults end.
-fn check_schedules(disk: Stored) {
+#[test]
+fn new_cluster_forms_with_one_id() {
     for seed in 0..2_000 {
-        let mut model = Model::new(seed, disk);
+        let mut model = Model::new(seed);
         let faulty_steps = model.rng.below(600);
         for step in 0.. {
             model.step(step < faulty_steps);
@@ -207,15 +206,4 @@ fn check_schedules(disk: Stored) {
             assert!(step < 10_000, "seed {seed} is stuck: {:?}", model.disks);
         }
     }
-}
-
-#[test]
-fn new_cluster_forms_with_one_id() {
-    check_schedules(Stored::default());
-}
-
-#[test]
-fn upgraded_cluster_acquires_one_id() {
-    let id = ClusterIdState::Settled(ClusterId::LEGACY);
-    check_schedules(Stored { id, ready: true, formed: true });
 }

@@ -1,7 +1,6 @@
 //! Golden tests of one node's barrier.
 
 use super::*;
-use crate::cluster_id::PeerClaim;
 use quorate_testkit::golden::{Args, run_all};
 use std::fmt::Write;
 
@@ -18,6 +17,7 @@ pub(crate) fn parse_id(text: &str) -> Result<ClusterIdState, std::num::ParseIntE
 pub(super) fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
     Hello {
         version: crate::version::NEWEST,
+        newest_version: crate::version::NEWEST,
         cluster: "quorate".into(),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
@@ -65,21 +65,19 @@ impl goldenscript::Runner for BarrierRunner {
                 let formed: bool = args.key("formed", false)?;
                 let mut other = hello(node, incarnation, formed);
                 other.cluster_id = parse_id(&args.key("id", "proposed-a".to_owned())?)?;
-                let claim = PeerClaim { state: other.cluster_id, knows_directory: true };
+                let claim = other.cluster_id;
                 self.barrier()?.probed(NodeId(node), DialProbe::Answered(claim), &mut effects);
                 self.barrier()?.met(&other, &mut effects);
             }
-            // answer NODE ID [knows=true]: the node responds to a dial, without a link.
+            // answer NODE ID: the node responds to a dial, without a link.
             "answer" => {
                 let node = NodeId(args.next()?);
                 let state = parse_id(&args.next::<String>()?)?;
-                let claim = PeerClaim { state, knows_directory: args.key("knows", false)? };
-                self.barrier()?.probed(node, DialProbe::Answered(claim), &mut effects);
+                self.barrier()?.probed(node, DialProbe::Answered(state), &mut effects);
             }
             "lapse" => {
                 let (node, state) = (NodeId(args.next()?), parse_id(&args.next::<String>()?)?);
-                let claim = PeerClaim { state, knows_directory: false };
-                self.barrier()?.probed(node, DialProbe::Lapsed(claim), &mut effects);
+                self.barrier()?.probed(node, DialProbe::Lapsed(state), &mut effects);
             }
             "fail" => self.barrier()?.probed(NodeId(args.next()?), DialProbe::Failed, &mut effects),
             "stored" => self.barrier()?.id_stored(&mut effects),
@@ -95,6 +93,7 @@ impl goldenscript::Runner for BarrierRunner {
             "check" => {
                 let mut other = hello(args.key("node", 2)?, 1, false);
                 other.version = args.key("version", other.version)?;
+                other.newest_version = args.key("newest", other.newest_version)?;
                 other.cluster = args.key("cluster", other.cluster)?;
                 other.digest = args.key("digest", other.digest)?;
                 other.settings[0].1 = args.key("partitions", "12".to_owned())?;

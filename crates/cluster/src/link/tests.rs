@@ -19,6 +19,7 @@ pub(super) fn peer_epoch(link: &Link) -> Epoch {
 pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
     Hello {
         version: crate::version::NEWEST,
+        newest_version: crate::version::NEWEST,
         cluster: "quorate".into(),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),

@@ -4,7 +4,6 @@
 //! cluster, so they are compared only if the cluster ids are equal.
 
 use crate::barrier::Hello;
-use crate::cluster_id::PeerClaim;
 use quorate_base::ids::{Incarnation, NodeId};
 
 /// The result of validating a handshake.
@@ -42,8 +41,8 @@ pub(super) fn validate(
     }
     let id = own.cluster_id.id();
     if id.is_none() || id != hello.cluster_id.id() {
-        let foreign = claim(own, past, hello).foreign_id(own.cluster_id);
-        let warning = foreign.zip(id).map(|(theirs, ours)| {
+        let settled = hello.cluster_id.settled().zip(own.cluster_id.settled());
+        let warning = settled.map(|(theirs, ours)| {
             format!(
                 "refused node {other}: its cluster id is {theirs}, but this node's is {ours}; one \
                  of the two has the data directory of another cluster"
@@ -55,11 +54,4 @@ pub(super) fn validate(
     let is_unknown = past.first().is_some_and(|first| seen > *first) && !past.contains(&seen);
     let is_own_stale = seen > own.incarnation || seen < own.incarnation && is_unknown;
     HelloCheck::Member { is_own_stale }
-}
-
-/// Returns what a compatible handshake says about its sender's cluster.
-pub(super) fn claim(own: &Hello, past: &[Incarnation], hello: &Hello) -> PeerClaim {
-    let seen = hello.seen.incarnation;
-    let knows_directory = seen == own.incarnation || past.contains(&seen);
-    PeerClaim { state: hello.cluster_id, knows_directory }
 }

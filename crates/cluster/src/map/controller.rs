@@ -33,9 +33,8 @@ pub struct PollReport {
     pub led: Vec<LeaderReport>,
     /// The moving partitions with one replica that this node can lead, alone or as that replica.
     pub viable: Vec<PartitionId>,
-    /// The rest of the report, if the cluster [has flexible tables](ClusterMap::has_flexible_tables).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub details: Option<ReportDetails>,
+    /// The node's load, and its progress in a change of the tables.
+    pub details: ReportDetails,
 }
 
 impl PollReport {
@@ -44,20 +43,19 @@ impl PollReport {
         self.capacity = part.capacity;
         self.led.extend(part.led);
         self.viable.extend(part.viable);
-        if let Some((details, part)) = self.details.as_mut().zip(part.details) {
-            details.operations.extend(part.operations);
-            details.is_drained &= part.is_drained;
-            details.empty.extend(part.empty);
-            details.evictable.extend(part.evictable);
-            details.occupied = details.occupied.or(part.occupied);
-        }
+        let (details, part) = (&mut self.details, part.details);
+        details.operations.extend(part.operations);
+        details.is_drained &= part.is_drained;
+        details.empty.extend(part.empty);
+        details.evictable.extend(part.evictable);
+        details.occupied = details.occupied.or(part.occupied);
     }
 
     /// Lowers the capacity to at most the `bytes` that the disk can hold.
     pub fn limit_capacity(&mut self, bytes: u64) {
         let unlimited = if self.capacity == 0 { u64::MAX } else { self.capacity };
         self.capacity = unlimited.min(bytes).max(1);
-        self.details.iter_mut().for_each(|details| details.is_disk_bound = bytes < unlimited);
+        self.details.is_disk_bound = bytes < unlimited;
     }
 }
 
@@ -73,13 +71,10 @@ pub struct ReportDetails {
     /// A closed table that has keys.
     pub occupied: Option<TableIndex>,
     /// The bytes that eviction can free in each partition that the node leads.
-    #[serde(default)]
     pub evictable: Vec<(PartitionId, u64)>,
     /// The members that the node does not reach.
-    #[serde(default)]
     pub unreachable: Vec<NodeId>,
     /// See [`Member::is_disk_bound`].
-    #[serde(default)]
     pub is_disk_bound: bool,
 }
 
@@ -186,12 +181,12 @@ impl Controller {
             member.unlinked.clear();
             // A node with an older map may not know this member.
             let current = self.reports.values().filter(|one| one.revision >= map.voters_revision);
-            let mut details = current.filter_map(|report| report.details.as_ref());
+            let mut details = current.map(|report| &report.details);
             member.is_reached_by_peer = member.state != MemberState::Joining
                 && details.any(|one| !one.unreachable.contains(node));
         }
         for (&node, report) in &self.reports {
-            let unreachable = report.details.iter().flat_map(|one| &one.unreachable);
+            let unreachable = report.details.unreachable.iter();
             for &other in unreachable.filter(|other| self.reachable.contains(other)) {
                 for (one, other) in [(node, other), (other, node)] {
                     map.members.entry(one).and_modify(|member| _ = member.unlinked.insert(other));
@@ -205,7 +200,7 @@ impl Controller {
         for (node, report) in &self.reports {
             if let Some(member) = map.members.get_mut(node) {
                 member.capacity = report.capacity;
-                member.is_disk_bound = report.details.as_ref().is_some_and(|one| one.is_disk_bound);
+                member.is_disk_bound = report.details.is_disk_bound;
             }
             for led in &report.led {
                 let assignment = map.placement.assignments.get_mut(led.partition.index());
@@ -213,7 +208,7 @@ impl Controller {
                     assignment.bytes = led.bytes;
                 }
             }
-            for &(id, bytes) in report.details.iter().flat_map(|one| &one.evictable) {
+            for &(id, bytes) in &report.details.evictable {
                 let assignment = map.placement.assignments.get_mut(id.index());
                 if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
                     assignment.evictable = bytes;
@@ -271,7 +266,7 @@ impl Controller {
     /// Updates the load of each partition whose leader has been observed for long enough.
     fn sample_loads(&mut self, now_ms: u64) {
         for (&leader, report) in &self.reports {
-            for &(id, operations) in report.details.iter().flat_map(|one| &one.operations) {
+            for &(id, operations) in &report.details.operations {
                 let first = OperationSample { leader, operations, at_ms: now_ms, per_second: None };
                 let sample = self.loads.entry(id).or_insert(first);
                 let elapsed_ms = now_ms.saturating_sub(sample.at_ms);

@@ -3,9 +3,8 @@
 //! Every edit is idempotent, so it can be repeated after a conflict or an unknown outcome.
 
 use super::controller::has_quorum;
-use super::{ClusterMap, Member, MemberState, planner, policies, tables};
+use super::{ClusterMap, Member, MemberState, planner, tables};
 use crate::placement::{Assignment, MovePhase};
-use crate::version;
 use quorate_base::class::{Class, REPLICAS};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::node::{NODES_MAX, Node, Service};
@@ -19,8 +18,6 @@ const RATES: RangeInclusive<u64> = 64 << 10..=1 << 40;
 
 /// The maximum length of a host name or a zone, in bytes.
 const NAME_BYTES_MAX: usize = 253;
-
-const FINALIZE: &str = "upgrade all nodes, and run `admin upgrade finalize`";
 
 /// The error for a step of `admin apply` whose [claim](MapEdit::Claim) has been superseded.
 pub const OUTDATED: &str =
@@ -152,14 +149,9 @@ fn apply_one(
         }
         MapEdit::Decommission(node) => {
             member(map, *node)?.state = MemberState::Leaving;
-            if map.has_flexible_tables() && !reachable.contains(node) {
+            if !reachable.contains(node) {
                 abandon(map, *node, reachable, |map, id| !map.is_used(id))?;
             }
-        }
-        MapEdit::Abandon(_) | MapEdit::SetSchema(_) | MapEdit::Claim { .. }
-            if !map.has_flexible_tables() =>
-        {
-            return Err(format!("this needs a newer cluster version: {FINALIZE}"));
         }
         MapEdit::Claim { previous, .. } if *previous != map.claim => return Err(OUTDATED.into()),
         MapEdit::Claim { token, .. } => map.claim = Some(*token),
@@ -394,10 +386,9 @@ fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), String> {
     if version <= map.version {
         return Ok(());
     }
-    let supported = |member: &Member| member.newest_version.min(version::NEWEST);
-    match map.members.iter().find(|(_, member)| supported(member) < version) {
+    match map.members.iter().find(|(_, member)| member.newest_version < version) {
         None => {
-            (map.version, map.classes) = (version, policies(&map.schema, version));
+            map.version = version;
             Ok(())
         }
         Some((node, Member { newest_version: 0, .. })) => Err(format!(
@@ -489,16 +480,10 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
         let class = map.class_of(partition);
         let is_leaving = |node: &&NodeId| map.members[*node].state == MemberState::Leaving;
         let stuck = assignment.replicas.iter().find(is_leaving);
-        if let Some(node) = stuck.filter(|_| !class.is_movable) {
-            return Err(format!(
-                "node {node} holds partition {partition} of an eventual or in-memory table, which \
-                 cannot move yet: {FINALIZE}"
-            ));
-        }
         let replicas = usize::from(map.catalog_replicas(partition).unwrap_or(class.replicas));
         // A class without tables can keep fewer replicas than it had.
         let is_incomplete = assignment.replicas.len() != replicas && map.is_used(partition);
-        if class.is_movable && (stuck.is_some() || is_incomplete) {
+        if stuck.is_some() || is_incomplete {
             let replicas = replicas.max(map.schema.copies_of(partition).count());
             let nodes = if replicas == 1 { "node" } else { "nodes" };
             return Err(match holders < replicas {

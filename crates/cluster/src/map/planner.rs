@@ -231,7 +231,8 @@ impl PlanDraft<'_> {
         let mut draft = PlanDraft::new(map);
         let count = map.partitions_per_class();
         let holders = draft.nodes.iter().filter(|node| node.may_hold).count();
-        for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.is_movable) {
+        for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.replicas > 0)
+        {
             let replicas = match map.schema.class(index).map(|class| class.mode) {
                 Some(TableMode::Eventual { copy: 1.. }) => continue,
                 Some(TableMode::Eventual { .. }) => None,

@@ -119,7 +119,7 @@ pub(super) fn advance(
 ) {
     let Some(change) = map.table_change.take() else { return };
     let current = || reports.iter().filter(|(_, report)| report.revision >= change.revision);
-    let details = || current().filter_map(|(node, one)| Some((*node, one.details.as_ref()?)));
+    let details = || current().map(|(node, one)| (*node, &one.details));
     let timed_out =
         |problem: String| if waited_ms < PHASE_MS_MAX { Ok(None) } else { Err(problem) };
     let outcome = match change.phase {
@@ -178,7 +178,7 @@ fn switch(map: &mut ClusterMap, next: &Schema) -> Result<(), String> {
             map.placement.assignments.push(Assignment { replicas, since, ..Assignment::default() });
         }
     }
-    (map.classes, map.schema) = (policies(next, map.version), next.clone());
+    (map.classes, map.schema) = (policies(next), next.clone());
     Ok(())
 }
 

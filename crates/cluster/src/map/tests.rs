@@ -130,7 +130,7 @@ impl Model {
                 self.cut == Some((node, *other)) || is_down && self.seen_by != Some((node, *other))
             };
             let unreachable = self.map.members.keys().copied().filter(is_cut).collect();
-            let details = Some(ReportDetails {
+            let details = ReportDetails {
                 operations,
                 is_drained: true,
                 empty,
@@ -138,7 +138,7 @@ impl Model {
                 evictable,
                 unreachable,
                 is_disk_bound: self.small_disk == Some(node),
-            });
+            };
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
         }
@@ -557,7 +557,6 @@ fn forced_removal_does_not_discard_a_source_whose_destination_died() {
     let mut model = Model::of(1, 2, 1);
     model.join(node(2, None));
     model.step_until(MovePhase::Switch);
-    model.map.version = crate::version::FLEXIBLE_TABLES;
     let refusal = edit::apply(&model.map, &[MapEdit::Abandon(NodeId(2))], &[NodeId(1)].into());
     assert!(refusal.unwrap_err().contains("admin recover --node 1 --lost 2"));
 }
@@ -881,21 +880,17 @@ fn imbalance_that_is_spread_over_many_partitions_is_evened_out_once() {
 #[test]
 fn upgrade_is_finalized_only_once_all_members_support_it() {
     let mut model = Model::of(3, 12, 3);
-    model.map.version = version::OLDEST;
-    assert!(model.map.text().starts_with('{'));
-    assert!(model.change_table(EVENTUAL).unwrap_err().contains("upgrade finalize"));
-    let finalize = [MapEdit::Finalize(version::NEWEST)];
-    (1..=2).for_each(|id| model.controller.set_version(NodeId(id), version::NEWEST));
-    model.controller.set_version(NodeId(3), version::OLDEST);
-    assert!(model.edit(&finalize).unwrap_err().contains("node 3 does not support"));
+    let next = version::NEWEST + 1;
+    let finalize = [MapEdit::Finalize(next)];
+    (1..=2).for_each(|id| model.controller.set_version(NodeId(id), next));
     model.controller.set_version(NodeId(3), version::NEWEST);
+    assert!(model.edit(&finalize).unwrap_err().contains("node 3 does not support"));
+    model.controller.set_version(NodeId(3), next);
     model.controller.set_reachable(NodeId(2), false);
     assert!(model.edit(&finalize).unwrap_err().contains("node 2 is unreachable"));
     model.controller.set_reachable(NodeId(2), true);
     model.edit(&finalize).unwrap();
-    // The previous release parses the text as plain JSON.
-    assert!(serde_json::from_str::<ClusterMap>(&model.map.text()).is_err());
-    assert_eq!(ClusterMap::parse(model.map.text().as_bytes()).unwrap().version, version::NEWEST);
+    assert_eq!(ClusterMap::parse(model.map.text().as_bytes()).unwrap().version, next);
 }
 
 #[test]

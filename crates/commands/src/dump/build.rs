@@ -5,7 +5,7 @@ use quorate_base::ids::Millis;
 use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
 use quorate_store::packed::Element;
-use quorate_store::tables::{Dialect, KeyHasher, Tables};
+use quorate_store::tables::{KeyHasher, Tables};
 use quorate_store::value::{Encoding, ValueBuf};
 
 /// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
@@ -33,11 +33,7 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
             let mut scored = members.iter().zip(scores);
             scored.all(|(member, score)| set.insert(member, score).is_none())
         }),
-        Dumped::Stream(mut stream) => {
-            if tables.dialect <= Dialect::Redis70 {
-                let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
-                consumers.for_each(|consumer| consumer.active = Some(consumer.seen));
-            }
+        Dumped::Stream(stream) => {
             let stream = Box::new(Large::Stream(stream.build()?));
             (ValueBuf::Large(stream), true)
         }

@@ -191,8 +191,8 @@ impl TestPartition {
         if self.run(&[name, b"mutated", b"0", &mutated]) != OK {
             return;
         }
-        // A native payload may hold a score of -0, as backups of earlier builds do. `RESTORE` turns
-        // it into 0 by design, so such a value is outside the invariant.
+        // A mutated native payload may hold a score of -0. `RESTORE` turns it into 0 by design, so
+        // such a value is outside the invariant.
         let scores = self.run_line("zrange mutated 0 -1 withscores");
         if scores.split("\r\n").skip(4).step_by(4).any(|score| score == "-0") {
             self.run_line("del mutated");

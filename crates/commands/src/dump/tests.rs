@@ -1,10 +1,11 @@
 use super::dumped::{Dumped, unpacked_bytes};
+use super::input::BAD_FOOTER;
 use super::input::PayloadReader;
 use super::payload::PayloadWriter;
 use super::stream::{DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream};
 use super::strings::Strings;
 use super::write::dump_with;
-use super::{BAD_DATA, BAD_FOOTER, RESTORED_BYTES_MAX, ValueEnd, ValuePart, code, sealed, write};
+use super::{BAD_DATA, RESTORED_BYTES_MAX, ValueEnd, ValuePart, code, sealed, write};
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
@@ -13,7 +14,7 @@ use quorate_store::large::Large;
 use quorate_store::packed::Element;
 use quorate_store::packed::intset::{IntSet, IntSetMut};
 use quorate_store::stream::EntryId;
-use quorate_store::tables::{Access, Dialect, KeyHasher, KeyRef, Tables};
+use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
 
 /// Decodes a payload that has no footer.
@@ -246,7 +247,7 @@ fn later_formats_are_restored_except_from_older_log_entries() {
     let hash = Dumped::ExpiringHash(strings(["f", "v", "g", "w"]), vec![FIRST_EXPIRES, 0]);
     let groups = vec![DumpedGroup { name: b"g".to_vec(), read: Some(0), ..Default::default() }];
     let stream = DumpedStream { last: id(1, 1), added: 1, groups, ..Default::default() };
-    let mut tables = Tables::new(KeyHasher::new(7));
+    let tables = Tables::new(KeyHasher::new(7));
     for (version, sample) in LATER_SAMPLES {
         let payload = sealed(sample.to_vec(), version);
         let mut reader = PayloadReader::open(&payload).unwrap();
@@ -258,11 +259,7 @@ fn later_formats_are_restored_except_from_older_log_entries() {
         let mut reader = PayloadReader::open(&payload).unwrap();
         assert!(reader.byte().and_then(|code| unpacked_bytes(code, &mut reader)).is_some());
         assert_eq!(reader.rest().is_empty(), is_hash, "{code}");
-        for dialect in [Dialect::Rdb12, Dialect::Current] {
-            tables.dialect = dialect;
-            let restored = super::deserialise(&payload, super::Formats::Redis, &tables);
-            assert_eq!(restored.is_ok(), dialect == Dialect::Current, "{code}");
-        }
+        assert!(super::deserialise(&payload, super::Formats::Redis, &tables).is_ok(), "{code}");
     }
     for version in [15, 79, 81] {
         assert!(PayloadReader::open(&sealed(vec![0, 0], version)).is_err(), "{version}");

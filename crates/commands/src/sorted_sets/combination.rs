@@ -11,7 +11,6 @@ use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
 use quorate_store::sorted_set::SortedSetRef;
-use quorate_store::tables::Dialect;
 use quorate_store::value::{ValueType, WrongType};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -153,7 +152,7 @@ impl CombineRequest {
         }
         let (aggregate, with_scores, limit) = (Aggregate::Sum, false, 0);
         let mut combining = CombineRequest { how, parts, aggregate, with_scores, limit };
-        combining.read_options(args, end, outcome, call.tables.dialect)?;
+        combining.read_options(args, end, outcome)?;
         Ok(combining)
     }
 
@@ -162,7 +161,6 @@ impl CombineRequest {
         args: Args<'_>,
         mut at: usize,
         outcome: CombineOutput,
-        dialect: Dialect,
     ) -> CommandResult {
         let weighs = self.how != ZsetOperation::Difference && outcome != CombineOutput::Counted;
         while at < args.len() {
@@ -183,7 +181,7 @@ impl CombineRequest {
                         () if is(b"sum") => Aggregate::Sum,
                         () if is(b"min") => Aggregate::Min,
                         () if is(b"max") => Aggregate::Max,
-                        () if is(b"count") && dialect > Dialect::Rdb12 => Aggregate::Count,
+                        () if is(b"count") => Aggregate::Count,
                         () => return Err(SYNTAX),
                     };
                 }

@@ -78,7 +78,7 @@ fn at_most_added(read: Option<u64>, log: &EntryLog) -> Option<u64> {
 pub(super) fn create(call: &mut Call<'_>) -> CommandResult {
     let (makes, read) = options(call, true)?;
     let (args, key) = (call.args, key_of(call));
-    checked_name(call, args.get(2))?;
+    checked_name(args.get(2))?;
     call.tables.edit_stream(key, |stream| {
         if stream.get().is_none() && !makes {
             return Err(NO_KEY);
@@ -141,15 +141,8 @@ pub(super) fn destroy(call: &mut Call<'_>) -> CommandResult {
 }
 
 pub(super) fn create_consumer(call: &mut Call<'_>) -> CommandResult {
-    let (name, now) = (checked_name(call, call.args.get(3))?, call.now);
-    let is_redis_7_0 = call.is_redis_7_0();
-    let new = edit(call, |group| {
-        let (consumer, new) = group.add_consumer(name, now);
-        if new && is_redis_7_0 {
-            group.activate_consumer(consumer, now);
-        }
-        new
-    })?;
+    let (name, now) = (checked_name(call.args.get(3))?, call.now);
+    let new = edit(call, |group| group.add_consumer(name, now).1)?;
     call.reply.int(i64::from(new));
     Ok(())
 }
@@ -188,9 +181,6 @@ pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Records a consumer's request, and creates the consumer if it is new.
-///
-/// In the dialect of Redis 7.0, only a request that is served counts, and the active time always
-/// equals the seen time.
 pub(super) fn see_consumer(group: &mut GroupMut<'_>, name: &[u8], now: Millis) -> ConsumerNumber {
     let (consumer, _) = group.add_consumer(name, now);
     group.touch_consumer(consumer, now);
@@ -250,7 +240,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
         return Err(unknown_key_or_group(key.name, name));
     }
-    checked_name(call, args.get(2))?;
+    checked_name(args.get(2))?;
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XCLAIM")?;
     // The options start at the first argument that is not an ID.
     let ids: Vec<EntryId> = args.iter().skip(4).map_while(|id| parse_id(id, 0).ok()).collect();
@@ -300,13 +290,11 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
             }
         };
     }
-    let (is_redis_7_0, reply) = (call.is_redis_7_0(), &mut call.reply);
+    let reply = &mut call.reply;
     reply.limit_repetition();
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
-            if !is_redis_7_0 {
-                see_consumer(group, args.get(2), now);
-            }
+            see_consumer(group, args.get(2), now);
             let info = *group.as_ref().state();
             if last > info.last {
                 group.set_last(last, info.read);
@@ -345,7 +333,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
-    checked_name(call, args.get(2))?;
+    checked_name(args.get(2))?;
     let start = parse_start(args.get(4))?;
     let mut options = ClaimOptions { min_idle, just_id: false, time: now, count: None };
     let mut most = 100;
@@ -367,12 +355,10 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
         return Err(unknown_key_or_group(key.name, name));
     }
-    let (is_redis_7_0, reply) = (call.is_redis_7_0(), &mut call.reply);
+    let reply = &mut call.reply;
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
-            if !is_redis_7_0 {
-                see_consumer(group, args.get(2), now);
-            }
+            see_consumer(group, args.get(2), now);
             let mut pending = group.as_ref().pending(start);
             let is_due = |entry: &PendingEntry| {
                 idle(now, entry.delivery.time) >= min_idle || group.log.get(entry.id).is_none()

@@ -269,7 +269,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
     check_timeout(call.now, &request)?;
     call.limit_repeats(request.first..request.first + request.keys)?;
     let Some((group, consumer)) = request.group else { return Err(SYNTAX) };
-    checked_name(call, consumer)?;
+    checked_name(consumer)?;
     let mut streams = Vec::with_capacity(request.keys);
     for key in keys(call, &request) {
         let arg = call.args.get(request.first + request.keys + streams.len());
@@ -348,7 +348,7 @@ fn read_group(
     (group_name, name): (&[u8], &[u8]),
     request: &XreadRequest<'_>,
 ) -> CommandResult<bool> {
-    let (is_redis_7_0, now, reply) = (call.is_redis_7_0(), call.now, &mut call.reply);
+    let (now, reply) = (call.now, &mut call.reply);
     let served = call.tables.edit_stream(key, |stream| {
         let (log, group) = (stream.get()?.log(), stream.get()?.group(group_name)?);
         let is_new = group.consumer(name).is_none();
@@ -361,14 +361,8 @@ fn read_group(
         let is_served = matches!(from, ReadFrom::After(_))
             || !claimed.is_empty()
             || has_after(log, group.state().last);
-        if !is_served && is_redis_7_0 {
-            return None;
-        }
         let number = stream.get_mut_untracked()?.edit_group(group_name, |group| {
             let consumer = see_consumer(group, name, now);
-            if is_redis_7_0 {
-                group.activate_consumer(consumer, now);
-            }
             if !is_served {
                 return 0;
             }

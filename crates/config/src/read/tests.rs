@@ -32,19 +32,6 @@ fn second(node: &str) -> String {
 }
 
 #[test]
-fn former_field_names_are_accepted() {
-    let parse = |more| Config::parse("c.yaml", &with(more)).expect("valid");
-    let old = parse("arbiters: 37\nlimits: { unread: 7s }");
-    assert_eq!((old.threads, old.limits.output_timeout), (37, Duration::from_secs(7)));
-    assert_eq!(old, parse("threads: 37\nlimits: { output_timeout: 7s }"));
-    assert_eq!(
-        problem(&with("arbiters: 1\nthreads: 2")),
-        "c.yaml:5:1: arbiters: is the former name of \"threads\", which is also set; remove one \
-         of them"
-    );
-}
-
-#[test]
 fn advertised_addresses_replace_the_host_and_the_listed_ports() {
     let node = |more| second(&format!("{{ id: 2, host: b, client: 1, peer: 2, http: 3, {more} }}"));
     let text = node("sentinel: 4, advertise: { host: Public.example, sentinel: 40 }");

@@ -95,7 +95,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn awaits_refill(&self, id: PartitionId) -> bool {
         let peers = self.replicas.others.get(&id).map_or(0, |others| others.len());
         let copy = self.partition(id).and_then(|one| one.replica().tables().eventual());
-        copy.is_some_and(|copy| !copy.progress.has_round_of_each(copy.replica.node(), peers))
+        copy.is_some_and(|copy| !copy.progress.has_round_of_each(peers))
     }
 
     /// Starts the rounds that are due, and returns the next requests of all rounds.
@@ -148,7 +148,7 @@ impl<M: StateMachine> Bucket<M> {
                 queue.round = Some(RepairRound {
                     number,
                     summary: RoundSummary {
-                        sender: self.replicas.logs_writers.then_some(*from),
+                        sender: Some(*from),
                         ..copy.progress.summary(partition.replica().last_timestamp())
                     },
                     receiver: None,

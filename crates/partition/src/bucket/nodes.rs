@@ -99,12 +99,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Records the replicas that a node has announced. Its replicas of earlier generations have lost
     /// their state.
     pub fn record_replicas(&mut self, node: NodeId, replicas: &[AnnouncedReplica]) {
-        // Version 25 announces the writer of an eventual table as if it were a founding replica.
-        let is_writer = |one: &&AnnouncedReplica| {
-            one.since == AnnouncedReplica::WRITER
-                || one.since == 0 && self.replicas.is_eventual(one.partition)
-        };
-        for replica in replicas.iter().filter(|one| !is_writer(one)) {
+        for replica in replicas.iter().filter(|one| one.since != AnnouncedReplica::WRITER) {
             self.announcements.record(node, *replica);
             self.active.insert(replica.partition);
         }

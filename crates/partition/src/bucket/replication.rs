@@ -15,9 +15,7 @@ use super::anti_entropy::RepairRound;
 use super::tombstones::TombstoneCollector;
 use crate::Partition;
 use quorate_base::class::Conflict;
-use quorate_base::ids::{
-    Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex, WriterName,
-};
+use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::VirtualPartition;
 use quorate_batch::machine::{Quorum, StateMachine};
@@ -223,10 +221,8 @@ pub struct ReplicationStatus {
 pub(super) struct EventualReplicas {
     /// The cluster's virtual partitions, by the partition of each of their replicas.
     virtuals: BTreeMap<PartitionId, Arc<VirtualPartition>>,
-    /// Whether the logs name their writer IDs.
-    pub(super) logs_writers: bool,
-    /// The writer IDs that local replicas use in place of their raft replica IDs.
-    writers: Vec<WriterName>,
+    /// The numbers of the writer IDs that local replicas use in place of their raft replica IDs.
+    writers: BTreeMap<PartitionId, u32>,
     /// The default read and write quorums of each table.
     pub(super) quorums: [Quorum; TABLES],
     /// The partition that serves each ID: the local replica for a virtual ID, and otherwise the ID
@@ -241,11 +237,6 @@ pub(super) struct EventualReplicas {
 }
 
 impl EventualReplicas {
-    /// Returns whether a partition, on any node, is a replica of eventual tables.
-    pub(super) fn is_eventual(&self, id: PartitionId) -> bool {
-        self.virtuals.contains_key(&id)
-    }
-
     /// Returns the last known address of a remote replica, or `ReplicaAddress::UNKNOWN`.
     pub(super) fn address(&self, between: ReplicaPair) -> ReplicaAddress {
         self.queues.get(&between).and_then(|queue| queue.address).unwrap_or(ReplicaAddress::UNKNOWN)
@@ -273,14 +264,11 @@ impl EventualReplicas {
         };
         let rules = shared.conflicts.map(|conflict| conflict.map(sibling_rule));
         let has_log = partition.pipeline().is_some();
-        partition.local.logs_writers = self.logs_writers;
         let copy = partition.local.replica.begin_eventual((first, shared.copies[0]), rules);
         copy.may_have_lost_writes = has_log;
         // The IDs of an earlier replica on this node are below the first one of this replica.
-        let is_later =
-            |one: &&WriterName| one.copy == id && ReplicaId::new(node, one.number) > first;
-        copy.writers = self.writers.iter().filter(is_later).filter(|_| has_log).copied().collect();
-        copy.own = copy.writers.last().map_or(first, |last| ReplicaId::new(node, last.number));
+        let renamed = self.writers.get(&id).filter(|_| has_log);
+        copy.own = renamed.map_or(first, |number| first.max(ReplicaId::new(node, *number)));
 
         self.others.insert(id, shared.copies.iter().copied().filter(|copy| *copy != id).collect());
         let known = self.served_by.len() as u16;
@@ -327,23 +315,15 @@ pub struct ReplicaMessage {
 
 impl<M: StateMachine> Bucket<M> {
     /// Sets the cluster's partitions of eventual tables, for the replicas that are placed afterwards.
-    /// `logs_writers` makes all logs name their writer IDs, which needs cluster version 26.
-    pub fn set_eventual(&mut self, virtuals: Vec<VirtualPartition>, logs_writers: bool) {
+    pub fn set_eventual(&mut self, virtuals: Vec<VirtualPartition>) {
         for shared in virtuals.into_iter().map(Arc::new) {
             self.replicas.virtuals.extend(shared.copies.iter().map(|copy| (*copy, shared.clone())));
-        }
-        if std::mem::replace(&mut self.replicas.logs_writers, logs_writers) != logs_writers {
-            for id in self.replicas.others.keys().copied().collect::<Vec<_>>() {
-                self.partition_mut(id)
-                    .into_iter()
-                    .for_each(|one| one.local.logs_writers = logs_writers);
-            }
         }
     }
 
     /// Sets the writer IDs that the data directory records. Call this before [`Bucket::place`].
-    pub fn set_writers(&mut self, writers: &[WriterName]) {
-        self.replicas.writers = writers.to_vec();
+    pub fn set_writers(&mut self, writers: BTreeMap<PartitionId, u32>) {
+        self.replicas.writers = writers;
     }
 
     /// Maps a virtual partition to the local replica that serves it. Other partition IDs are returned

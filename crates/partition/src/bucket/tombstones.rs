@@ -97,7 +97,7 @@ impl TombstoneCollector {
             || timestamp < self.awaited
             || !self.unknown.is_empty()
             || handed_over().next().is_some()
-            || progress.drained_writers(own.node(), peers).next().is_some();
+            || progress.drained_writers(peers).next().is_some();
         if self.retiring.is_empty() && (!is_behind || now.mono < self.advance_at) {
             return None;
         }
@@ -107,7 +107,7 @@ impl TombstoneCollector {
         for replica in std::mem::take(&mut self.unknown) {
             summary.watermark.add(Dot { replica, number: 1 });
         }
-        let finished = progress.drained_writers(own.node(), peers).chain(handed_over());
+        let finished = progress.drained_writers(peers).chain(handed_over());
         finished.for_each(|dot| summary.watermark.add(dot));
         Some(summary.to_bytes())
     }
@@ -164,7 +164,7 @@ impl<M: StateMachine> Bucket<M> {
         // memory.
         let merged_horizon = match is_short {
             true => expired_everywhere,
-            false => expired_everywhere.min(copy.progress.synced_until(copy.replica.node(), peers)),
+            false => expired_everywhere.min(copy.progress.synced_until(peers)),
         };
         let (mut collected, mut freed) = (ReplicationDelta::default(), ReplicationDelta::default());
         for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.replicas.others.len()) {

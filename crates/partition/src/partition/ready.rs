@@ -158,16 +158,11 @@ impl<M: StateMachine> Partition<M> {
     /// Returns a description if the entry cannot be read.
     pub(crate) fn apply(
         &mut self,
-        Committed { index, term, data }: &Committed,
+        Committed { index, data, .. }: &Committed,
         is_own: bool,
         results: &mut ApplyResults,
     ) -> Result<(), String> {
         self.snapshots.applied(data.len());
-        // Do this even for the empty entry that begins a term, because reads must already see the
-        // new writer ID.
-        if let Some(copy) = self.local.replica.tables_mut().eventual.as_mut() {
-            copy.begin_term(*term);
-        }
         if data.is_empty() {
             return Ok(());
         }

@@ -217,19 +217,3 @@ fn entry_carries_its_sync_flag() {
     assert_eq!(decoded(&synced), decoded(&plain));
     assert_eq!(plain, next);
 }
-
-/// Key states from logs that predate keyspace events decode with an empty event list.
-#[test]
-fn states_of_older_logs_are_read() {
-    #[derive(serde::Serialize)]
-    struct Older {
-        table: TableIndex,
-        #[serde(with = "serde_bytes")]
-        key: Vec<u8>,
-        held: Option<()>,
-    }
-    let older = Older { table: TableIndex::default(), key: b"key".to_vec(), held: None };
-    let bytes = rmp_serde::to_vec(&older).unwrap();
-    let state: KeyState = rmp_serde::from_slice(&bytes).unwrap();
-    assert_eq!((state.key, state.events), (older.key, Vec::new()));
-}

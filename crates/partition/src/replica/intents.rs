@@ -44,7 +44,6 @@ pub struct Intent {
     pub(super) lock_requests: PackedLockRequests,
     pub(super) writes: Writes,
     /// Whether the participants' leaders exchange votes directly. See [`Prepare::is_direct`].
-    #[serde(default)]
     pub is_direct: bool,
     /// Whether this replica has sent tracking clients the keys that the intent writes. It is not
     /// part of the replicated state.
@@ -57,7 +56,6 @@ pub struct Intent {
 pub(super) enum Writes {
     /// The encoded operations of a transaction part. They run at the timestamp of the prepare.
     /// Their keys are locked in between, so the result is the same as if they had run then.
-    #[serde(rename = "Share")]
     Part(#[serde(with = "serde_bytes")] Box<[u8]>),
     /// The writes that the Coordinator computed in a read-modify-write transaction: new key states,
     /// and any whole-partition operations.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// The first bytes of a snapshot, which its format version follows.
 pub(crate) const MAGIC: [u8; 4] = *b"QRSN";
-pub(crate) const VERSION: u8 = 3;
+pub(crate) const VERSION: u8 = 1;
 
 /// The first block of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

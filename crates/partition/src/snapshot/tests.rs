@@ -200,7 +200,7 @@ fn wrong_partition_or_format_is_rejected() {
     let mut later = stream.clone();
     later[4] = 4;
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(&later).unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 0: unsupported snapshot version 4, expected 3");
+    assert_eq!(error.to_string(), "damaged at byte 0: unsupported snapshot version 4, expected 1");
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(b"*1\r\n$4\r\n").unwrap_err();
     assert_eq!(error.to_string(), "damaged at byte 0: not a snapshot");
     // An impossible block length fails immediately, without waiting for the data.

@@ -16,7 +16,7 @@
 
 use super::context::{Context, Dot};
 use super::record::SiblingRule;
-use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId};
+use quorate_base::ids::{Millis, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,8 +100,7 @@ pub struct RoundSummary {
     pub watermark: Context,
     /// The writers whose messages the sender rejects.
     pub retired: BTreeSet<ReplicaId>,
-    /// The sender's partition, once it logs its writer ids. Its node may then change.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The sender's partition, or `None` in a summary that a replica applies to itself.
     pub sender: Option<PartitionId>,
 }
 
@@ -136,15 +135,6 @@ pub struct ReplicationProgress {
     /// Writers that have a successor on their node, because the node lost data. Their messages are
     /// rejected.
     retired: BTreeSet<ReplicaId>,
-    /// The last round from each node. It counts only while replicas cannot move.
-    rounds: BTreeMap<NodeId, CompletedRound>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    movable: Option<MovableProgress>,
-}
-
-/// The additional state from cluster version 26 on, in which replicas can move to other nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct MovableProgress {
     /// The writer id that the log named last.
     writer: Option<ReplicaId>,
     /// Earlier writers that handed the log to another node, and whose watermark is not final yet.
@@ -178,17 +168,16 @@ impl ReplicationProgress {
 
     /// Returns the writer id that the log named last, if it has named any.
     pub fn logged_writer(&self) -> Option<ReplicaId> {
-        self.movable.as_ref()?.writer
+        self.writer
     }
 
     /// Records that the log continues under `writer` instead of `previous`.
     pub(crate) fn set_writer(&mut self, previous: ReplicaId, writer: ReplicaId) {
         self.add_writer(writer);
-        let movable = self.movable.get_or_insert_default();
-        movable.writer = Some(writer);
-        movable.predecessors.remove(&writer);
+        self.writer = Some(writer);
+        self.predecessors.remove(&writer);
         if previous.node() != writer.node() {
-            movable.predecessors.insert(previous);
+            self.predecessors.insert(previous);
         } else if previous != writer {
             self.retired.insert(previous);
         }
@@ -197,8 +186,7 @@ impl ReplicationProgress {
     /// Returns a dot above all writes of each writer that has handed this log over. The replica holds
     /// all these writes. The dots are final once the writers' nodes have left the Raft group.
     pub fn predecessors(&self) -> impl Iterator<Item = Dot> {
-        let all = self.movable.iter().flat_map(|movable| &movable.predecessors);
-        all.copied().map(Dot::last_possible)
+        self.predecessors.iter().copied().map(Dot::last_possible)
     }
 
     /// Returns whether messages from `writer` are rejected.
@@ -217,53 +205,43 @@ impl ReplicationProgress {
         self.watermark.add(Dot::before(own, now));
     }
 
-    /// Records that the replica on node `from` has completed an anti-entropy round to this one, and
+    /// Records that the summary's sender has completed an anti-entropy round to this replica, and
     /// merges the summary's watermark and retired writers into this replica's.
-    pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
+    pub fn complete_round(&mut self, summary: RoundSummary) {
         let RoundSummary { timestamp, watermark, retired, sender } = summary;
-        let round = CompletedRound { timestamp, retired: retired.len() };
-        match sender {
-            Some(sender) => self.movable.get_or_insert_default().rounds.insert(sender, round),
-            None => self.rounds.insert(from, round),
-        };
+        if let Some(sender) = sender {
+            self.rounds.insert(sender, CompletedRound { timestamp, retired: retired.len() });
+        }
         self.watermark.join(&watermark);
         self.retired.extend(retired);
-        if let Some(movable) = &mut self.movable {
-            movable.predecessors.retain(|one| !self.watermark.contains(Dot::last_possible(*one)));
-        }
+        self.predecessors.retain(|one| !self.watermark.contains(Dot::last_possible(*one)));
     }
 
-    /// Returns whether each of the `peers` other replicas has completed a round to the replica on node
-    /// `own`. Until then, a replica that began empty may lack old writes.
-    pub fn has_round_of_each(&self, own: NodeId, peers: usize) -> bool {
-        self.rounds_of_peers(own).count() >= peers
+    /// Returns whether each of the `peers` other replicas has completed a round to this one. Until
+    /// then, a replica that began empty may lack old writes.
+    pub fn has_round_of_each(&self, peers: usize) -> bool {
+        self.rounds.len() >= peers
     }
 
     /// Returns the earliest start time among the last rounds of the `peers` other replicas, or 0 if
     /// one of them has not completed a round. All of their writes before that timestamp have
-    /// arrived at node `own`.
-    pub fn synced_until(&self, own: NodeId, peers: usize) -> Millis {
-        if !self.has_round_of_each(own, peers) {
+    /// arrived at this replica.
+    pub fn synced_until(&self, peers: usize) -> Millis {
+        if !self.has_round_of_each(peers) {
             return Millis(0);
         }
-        self.rounds_of_peers(own).map(|round| round.timestamp).min().unwrap_or(Millis::LATEST)
+        self.rounds.values().map(|round| round.timestamp).min().unwrap_or(Millis::LATEST)
     }
 
     /// Returns a dot above all writes of each retired writer whose watermark can now be made final.
     ///
     /// That is possible once all `peers` other replicas have completed a round after they began to
-    /// reject the writer. From then on, no unseen write of that writer can arrive at node `own`.
-    pub fn drained_writers(&self, own: NodeId, peers: usize) -> impl Iterator<Item = Dot> {
+    /// reject the writer. From then on, no unseen write of that writer can arrive at this replica.
+    pub fn drained_writers(&self, peers: usize) -> impl Iterator<Item = Dot> {
         let agrees = |round: &&CompletedRound| round.retired == self.retired.len();
-        let is_drained = self.rounds_of_peers(own).filter(agrees).count() >= peers;
+        let is_drained = self.rounds.values().filter(agrees).count() >= peers;
         let last = self.retired.iter().copied().map(Dot::last_possible);
         last.filter(move |dot| is_drained && !self.watermark.contains(*dot))
-    }
-
-    fn rounds_of_peers(&self, own: NodeId) -> impl Iterator<Item = &CompletedRound> {
-        let by_node = self.rounds.iter().filter(move |(node, _)| **node != own);
-        let by_node = by_node.map(|(_, round)| round).filter(|_| self.movable.is_none());
-        by_node.chain(self.movable.iter().flat_map(|movable| movable.rounds.values()))
     }
 
     /// Records that all tables were cleared. This changes the address and makes the watermark cover
@@ -282,8 +260,6 @@ pub struct ImageWatermark {
     pub group: PartitionId,
     /// The replica's watermark.
     pub watermark: Context,
-    /// The rule of each eventual table, by index, with which an export selects a key's value. Empty
-    /// in images from earlier versions.
-    #[serde(default)]
+    /// The rule of each eventual table, by index, with which an export selects a key's value.
     pub rules: Vec<Option<SiblingRule>>,
 }

@@ -227,15 +227,6 @@ impl Record {
         !missing.is_empty()
     }
 
-    /// Adds the values that `other` holds as new writes of `replica`, so that this record's
-    /// tombstone does not suppress them during a restore. Returns whether there were any.
-    pub fn revive(&mut self, other: &Record, replica: ReplicaId, timestamp: Millis) -> bool {
-        let at = self.at(replica, timestamp);
-        let held = || other.siblings.iter().filter(|one| one.holding == ValueHeld::Held);
-        self.write_all(at, held().map(|one| (one.expires, one.value.clone())));
-        held().next().is_some()
-    }
-
     /// Frees the values of expired siblings. Returns whether the record changed.
     ///
     /// This is not a deletion: another replica keeps the values if they have not expired by its

@@ -456,7 +456,7 @@ fn minus_zero_is_stored_as_zero() {
     assert_eq!(bits(set.score(b"m")), bits(Some(0.0)));
     assert_eq!(bits(set.insert(b"m", 0.0)), bits(Some(0.0)));
     assert_eq!(bits(set.score(b"m")), bits(Some(0.0)));
-    // Snapshots and backups of earlier builds contain -0.
+    // A native payload may contain -0.
     assert_eq!(set.take(&[&(-0.0_f64).to_le_bytes()[..], b"\x01a"].concat()), Ok(()));
     assert_eq!(bits(set.score(b"a")), bits(Some(0.0)));
     set.insert(b"z", 0.0);

@@ -260,7 +260,7 @@ impl EntryLog {
             return Err("entries out of order");
         }
         self.len += block.live();
-        // Earlier versions let this counter wrap, and wrote it to snapshots.
+        // The counter comes from the input too, and must not be below the length.
         self.added = self.added.max(self.len as u64);
         self.blocks_len += 1;
         self.blocks.push(block);

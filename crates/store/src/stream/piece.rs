@@ -7,12 +7,10 @@
 //! ```text
 //! 0 metadata    last id, largest deleted id, entries added, 0 if there are no groups
 //! 1 groups      row count | name, last delivered id, optional entries-read counter | ..
-//! 5 consumers   row count | number, group, name, seen time, active time + 1 or 0 | ..
+//! 2 consumers   row count | number, group, name, seen time, active time + 1 or 0 | ..
 //! 3 pending     group | row count | consumer, id, time, count | ..
 //! 4 entries     one block
 //! ```
-//!
-//! Earlier versions wrote consumers with tag 2 and no active time, which then equals the seen time.
 //!
 //! Parts appear in this order, so each refers only to earlier parts and can be validated
 //! immediately. Decoding renumbers the groups. Counters and times that are out of range are
@@ -36,8 +34,6 @@ const GROUPS: u64 = 1;
 const CONSUMERS: u64 = 2;
 const PENDING: u64 = 3;
 const ENTRIES: u64 = 4;
-/// The tag under which consumers are written. They keep the position of `CONSUMERS`.
-const ACTIVE_CONSUMERS: u64 = 5;
 
 const TRUNCATED: &str = "truncated piece";
 
@@ -117,7 +113,7 @@ impl Stream {
                 }
             }
             StreamPart::Consumers(rows) => {
-                put_varint(out, ACTIVE_CONSUMERS);
+                put_varint(out, CONSUMERS);
                 put_varint(out, rows.len() as u64);
                 for (number, consumer) in rows {
                     put_varint(out, *number);
@@ -173,7 +169,7 @@ impl Stream {
             match mark {
                 METADATA => self.take_metadata(&mut rest)?,
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
-                GROUPS | CONSUMERS | ACTIVE_CONSUMERS | PENDING => {
+                GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
                         return Err("consumer groups after entries");
                     }
@@ -181,7 +177,7 @@ impl Stream {
                     match mark {
                         GROUPS => groups.take_groups(&mut rest)?,
                         PENDING => groups.take_pending(&mut rest)?,
-                        _ => groups.take_consumers(&mut rest, mark == ACTIVE_CONSUMERS)?,
+                        _ => groups.take_consumers(&mut rest)?,
                     }
                 }
                 _ => return Err("unknown part kind"),
@@ -210,9 +206,9 @@ impl Groups {
         (0..rows).try_for_each(|_| self.take_group(rest))
     }
 
-    fn take_consumers(&mut self, rest: &mut &[u8], has_active: bool) -> Result<(), &'static str> {
+    fn take_consumers(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
-        (0..rows).try_for_each(|_| self.take_consumer(rest, has_active))
+        (0..rows).try_for_each(|_| self.take_consumer(rest))
     }
 
     fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
@@ -231,15 +227,12 @@ impl Groups {
         Ok(())
     }
 
-    fn take_consumer(&mut self, rest: &mut &[u8], has_active: bool) -> Result<(), &'static str> {
+    fn take_consumer(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
         let number = take_varint(rest).ok_or(TRUNCATED)?;
         let group = take_bytes(rest).ok_or(TRUNCATED)?;
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let seen = take_time(rest)?;
-        let active = match has_active {
-            true => take_varint(rest).ok_or(TRUNCATED)?.checked_sub(1),
-            false => Some(seen.0),
-        };
+        let active = take_varint(rest).ok_or(TRUNCATED)?.checked_sub(1);
         let active = active.map(|time| Millis(time).min(Millis::LATEST));
         let (group, state) = self.groups.row(&group).ok_or("consumer without a group")?;
         let (group, state) = (group.clone(), *state);

@@ -9,7 +9,7 @@ use crate::eventual::context::{Context, Dot};
 use crate::eventual::delta::ReplicationDelta;
 use crate::eventual::progress::{ReplicaAddress, ReplicationProgress};
 use crate::eventual::record::{Record, RecordDigest, SiblingRule};
-use quorate_base::ids::{Millis, PartitionId, ReplicaId, TABLES, TableIndex, WriterName};
+use quorate_base::ids::{Millis, PartitionId, ReplicaId, TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use std::borrow::Cow;
 
@@ -34,9 +34,6 @@ pub struct EventualReplica {
     /// An upper bound on the timestamp of the last local write, or `None` if there was none. It
     /// shows whether the replica's own watermark still has to advance.
     pub written_at: Option<Millis>,
-    /// The replacement writer ids of this replica and the log terms in which they apply, oldest
-    /// first.
-    pub writers: Vec<WriterName>,
     /// The conflict resolution rule of each eventual table.
     pub rules: [Option<SiblingRule>; TABLES],
     /// Scratch tables in which ordinary commands run against one of a key's values.
@@ -108,7 +105,6 @@ impl EventualReplica {
             group,
             progress,
             written_at: None,
-            writers: Vec::new(),
             rules,
             scratch_tables,
             conflicts: 0,
@@ -156,16 +152,6 @@ impl EventualReplica {
         // Multiplication by an odd constant is a bijection (Steele and Vigna 2021).
         let key = hash.wrapping_add(table.index() as u64).wrapping_mul(0xd134_2543_de82_ef95);
         (digest.sum ^ key).max(1)
-    }
-
-    /// Switches to the writer id that applies to the log entries of `term`, unless the log itself
-    /// names its writers.
-    pub fn begin_term(&mut self, term: u64) {
-        let renamed = self.writers.iter().rfind(|writer| term > writer.after);
-        if let Some(writer) = renamed.filter(|_| self.progress.logged_writer().is_none()) {
-            self.replica = ReplicaId::new(self.replica.node(), writer.number);
-            self.progress.add_writer(self.replica);
-        }
     }
 
     /// Switches to the writer id that a log entry names.

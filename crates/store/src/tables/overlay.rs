@@ -187,9 +187,9 @@ impl Overlay {
 
     #[cold]
     fn reallocate(&mut self) {
-        let Tables { thresholds, dialect, .. } = self.tables;
+        let thresholds = self.tables.thresholds;
         *self = Overlay::new(self.tables.hasher());
-        (self.tables.thresholds, self.tables.dialect) = (thresholds, dialect);
+        self.tables.thresholds = thresholds;
     }
 
     /// Shifts the expiry of a copy by `to - from`. This does not count as a change of the key.

@@ -52,7 +52,7 @@ impl Verifier {
     /// Starts a digest of the current contents, abandoning any digest in progress.
     pub fn begin(&mut self, keyspace: &mut Keyspace, token: u64) {
         keyspace.begin_copy(CopyPurpose::Verification);
-        let reader = PagesReader::of_version(false, keyspace.hasher);
+        let reader = PagesReader::new(keyspace.hasher);
         self.running = Some(Verification { token, reader, digest: 0 });
     }
 

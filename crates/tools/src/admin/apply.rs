@@ -56,24 +56,10 @@ pub(super) fn run(
         await_earlier_change(&mut cluster)?;
     }
     let map = map_to_compare(&cluster, config)?;
-    let (partitions, own_count) = (map.partitions_per_class() as u16, config.partitions());
-    let config = &config.clone().with_default_partitions(partitions);
     check_fixed_settings(&cluster, config, &map)?;
-    // A node of version 25 reports no schema.
-    let map = match map.schema == Schema::default() {
-        true => map.with_configured(config.schema()).ok_or("the file has other tables")?,
-        false => map,
-    };
     let mut link = cluster.any_link()?;
     let next = plan_tables(&mut link, &map.schema, config, options)?;
     let (mut edits, mut lines) = differences(&cluster, &map, config);
-    if own_count != partitions
-        && config.nodes().iter().any(|one| !map.members.contains_key(&one.id))
-    {
-        return Err(format!(
-            "new nodes would default to {own_count} partitions: add `partitions: {partitions}` to the file"
-        ));
-    }
     let settings = EvictionChanges::new(&cluster, &mut link, &map.schema, config)?;
     let dropped = &options.drop;
     // Repeating a command must not delete the keys that were written since its first run.
@@ -166,7 +152,7 @@ struct Claim {
 impl Claim {
     fn of(map: &ClusterMap) -> Claim {
         let has_log = map.schema.class_of(map.catalog).is_some_and(Class::is_logged);
-        Claim { is_supported: has_log && map.has_flexible_tables(), token: map.claim }
+        Claim { is_supported: has_log, token: map.claim }
     }
 
     /// Sends edits that apply only while the claim holds, and returns the resulting map.
@@ -212,8 +198,7 @@ fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, Stri
     let mut maps = statuses.filter(|status| status["formed"] == true).filter_map(map_of);
     let differs = |map: &ClusterMap| {
         let mut tables = config.tables().iter();
-        map.schema != Schema::default()
-            && tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
+        tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
     };
     Ok(maps.find(|map| map.revision == latest.revision && differs(map)).unwrap_or(latest))
 }
@@ -261,21 +246,17 @@ fn check_fixed_settings(
 ) -> Result<(), String> {
     let status = cluster.nodes.iter().find_map(|node| node.status.as_ref());
     let running = status.and_then(|status| status["shared_settings"].as_array());
+    // A cluster without a durable table stores no map, so its tables cannot change either.
+    let has_log = map.schema.classes().any(|(_, class)| class.is_logged());
     for (field, value) in config.shared_settings() {
         let pair = running.into_iter().flatten().find(|pair| pair[0] == field);
         let Some(old) = pair.and_then(|pair| pair[1].as_str()).filter(|old| *old != value) else {
             continue;
         };
         let remedy = match field.as_str() {
-            "partitions" => RESTORE,
-            fixed if FIXED_SETTINGS.contains(&fixed) => {
-                "stop all nodes, and start them with this file"
-            }
-            _ if map.has_flexible_tables() => continue,
-            _ if !config.classes().iter().any(|class| class.is_logged()) => {
-                "stop all nodes, and start them with this file"
-            }
-            _ => "upgrade all nodes, and run `admin upgrade finalize` first",
+            "partitions" => format!("add `partitions: {old}` to the file, or {RESTORE}"),
+            _ if has_log && !FIXED_SETTINGS.contains(&field.as_str()) => continue,
+            _ => "stop all nodes, and start them with this file".to_owned(),
         };
         return Err(format!(
             "{field} cannot change from {old} to {value} while the cluster serves: {remedy}"

@@ -11,11 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::path::Path;
 
-/// The version of the backup format. Version 3 added users.
-const VERSION: u32 = 3;
-
-/// The oldest version that can be read.
-const VERSION_MIN: u32 = 2;
+/// The version of the backup format.
+const VERSION: u32 = 1;
 
 /// The manifest's file name.
 pub(super) const MANIFEST: &str = "manifest.json";
@@ -73,7 +70,7 @@ pub(super) struct Image {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ManifestFile {
-    version: u32,
+    backup_format: u32,
     /// The checksum of `backup`, serialised as compact JSON.
     crc32: u32,
     backup: Manifest,
@@ -114,7 +111,7 @@ impl Manifest {
     /// Writes the manifest to `dir` atomically and durably.
     pub(super) fn write(&self, dir: &Path) -> Result<(), String> {
         let crc32 = self.checksum()?;
-        let sealed = ManifestFile { version: VERSION, crc32, backup: self.clone() };
+        let sealed = ManifestFile { backup_format: VERSION, crc32, backup: self.clone() };
         let text = serde_json::to_vec_pretty(&sealed).map_err(|error| error.to_string())?;
         // The directory entries of the backup files must be durable before the manifest appears.
         let synced = File::open(dir).and_then(|dir| dir.sync_all());
@@ -136,13 +133,20 @@ impl Manifest {
         let text = fs::read(&path).map_err(unfinished)?;
         let json: serde_json::Value =
             serde_json::from_slice(&text).map_err(|error| damaged(&error.to_string()))?;
-        match json["version"].as_u64() {
-            Some(version) if (VERSION_MIN.into()..=VERSION.into()).contains(&version) => {}
+        match json["backup_format"].as_u64() {
+            Some(version) if version == u64::from(VERSION) => {}
             Some(version) => {
                 let path = path.display();
                 return Err(format!(
-                    "{path}: unsupported backup version {version}, expected \
-                     {VERSION_MIN} to {VERSION}"
+                    "{path}: unsupported backup format {version}; upgrade Quorate"
+                ));
+            }
+            // Development builds numbered their formats from 1 too, in another field.
+            None if json["version"].is_u64() => {
+                return Err(format!(
+                    "{} was written by an unsupported development build; restore it and run `admin \
+                     export` with that build, and load the file with `admin import`",
+                    path.display()
                 ));
             }
             None => return Err(damaged("missing version")),
@@ -310,25 +314,15 @@ mod tests {
     }
 
     #[test]
-    fn older_version_is_reported_by_number() {
+    fn other_formats_are_refused_with_a_remedy() {
         let dir = TempDir::new().unwrap();
-        let text = r#"{"version": 1, "cluster": "c", "taken_at_ms": 1, "keys": 0, "images": []}"#;
-        fs::write(dir.path().join(MANIFEST), text).unwrap();
-        refused(&dir, "unsupported backup version 1, expected 2 to 3");
-    }
-
-    #[test]
-    fn manifest_of_version_2_is_read() {
-        let dir = TempDir::new().unwrap();
-        fs::write(dir.path().join(image_name(0)), b"ab").unwrap();
-        let backup = concat!(
-            r#"{"cluster":"c","taken_at_ms":5,"keys":7,"bytes":2,"images":[{"file":"#,
-            r#""partition-0000.image","bytes":2,"keys":7,"crc32":9}],"settings":{"timeout":"1"}}"#
-        );
-        let crc32 = crc32fast::hash(backup.as_bytes());
-        let text = format!(r#"{{"version": 2, "crc32": {crc32}, "backup": {backup}}}"#);
-        fs::write(dir.path().join(MANIFEST), text).unwrap();
-        let manifest = Manifest::read(dir.path()).unwrap();
-        assert_eq!((manifest.keys, manifest.settings.len(), manifest.users), (7, 1, None));
+        for (text, remedy) in [
+            (r#"{"version": 1, "images": []}"#, "`admin export`"),
+            (r#"{"version": 3, "crc32": 0, "backup": {}}"#, "`admin import`"),
+            (r#"{"backup_format": 2}"#, "backup format 2; upgrade Quorate"),
+        ] {
+            fs::write(dir.path().join(MANIFEST), text).unwrap();
+            refused(&dir, remedy);
+        }
     }
 }

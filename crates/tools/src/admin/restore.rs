@@ -18,11 +18,9 @@ use clap::Args;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
-use quorate_store::eventual::context::Context;
 use quorate_store::pages::PagedItem;
-use quorate_store::value::Encoding;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 /// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
@@ -58,9 +56,6 @@ pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
     needed: TablesNeeded,
-    /// The files that contain records of eventual tables. They are merged across replicas before
-    /// the restore, even if they come from an older backup without watermarks.
-    eventual: BTreeSet<PathBuf>,
     libraries: usize,
     users: usize,
 }
@@ -73,21 +68,17 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let libraries = manifest.functions.as_deref().map_or(Ok(0), functions::count)?;
     let users = manifest.users.as_deref().map(users::decode).transpose()?.unwrap_or_default().len();
     let progress = Progress::new("verifying", Unit::Bytes, Some(manifest.bytes));
-    let (mut needed, mut eventual) = (TablesNeeded::default(), BTreeSet::new());
+    let mut needed = TablesNeeded::default();
     for image in &manifest.images {
         let path = dir.join(&image.file);
-        let mut has_records = false;
-        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &progress, &mut |item| {
-            needed.note(&item);
-            has_records |= matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces);
-        })?;
+        let BackupFileSummary { bytes, keys, crc32 } =
+            inspect(&path, &progress, &mut |item| needed.note(&item))?;
         let Image { bytes: bytes_then, keys: keys_then, crc32: crc32_then, .. } = *image;
         if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
             return Err(format!("{} is damaged: checksum mismatch", path.display()));
         }
-        eventual.extend(has_records.then_some(path));
     }
-    Ok(Verified { dir, manifest, needed, eventual, libraries, users })
+    Ok(Verified { dir, manifest, needed, libraries, users })
 }
 
 impl Verified<'_> {
@@ -127,14 +118,7 @@ impl Verified<'_> {
         let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for path in images.iter().map(|image| self.dir.join(&image.file)) {
             match ImageFile::watermark(&path)? {
-                Some(mark) => {
-                    copies.entry(Some(mark.group)).or_default().push((path, mark.watermark))
-                }
-                // Older backups do not record a file's partition, so all such files are merged as
-                // one group.
-                None if self.eventual.contains(&path) => {
-                    copies.entry(None).or_default().push((path, Context::default()));
-                }
+                Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
                 None => plain.push(path),
             }
         }
@@ -485,7 +469,10 @@ mod tests {
             record.replace(&seen, value, (writer, Millis(10 + number as u64)));
             let mut tables = Tables::new(KeyHasher::new(1));
             let content = record.to_bytes();
-            let value = quorate_store::value::Value::Encoded(Encoding::Siblings, &content);
+            let value = quorate_store::value::Value::Encoded(
+                quorate_store::value::Encoding::Siblings,
+                &content,
+            );
             let table = TableIndex::default();
             assert!(tables.restore(&PagedItem {
                 table,

@@ -3,7 +3,6 @@
 use super::{Cluster, Node, show};
 use clap::Subcommand;
 use quorate_cluster::map::edit::MapEdit;
-use quorate_cluster::version::OLDEST;
 use quorate_console::health::numbered;
 
 /// The subcommands of `admin upgrade`.
@@ -17,8 +16,7 @@ pub(super) enum UpgradeCommand {
 
 /// Returns the newest version that a node supports, unless it is down.
 fn newest(node: &Node) -> Option<u32> {
-    // Version 25 does not report the field.
-    Some(node.status.as_ref()?["newest_version"].as_u64().map_or(OLDEST, |version| version as u32))
+    node.status.as_ref()?["newest_version"].as_u64().map(|version| version as u32)
 }
 
 /// Returns a line on the upgrade in progress, if any node supports more than the active version.
@@ -26,9 +24,8 @@ pub(super) fn summary(cluster: &Cluster) -> Option<String> {
     let (map, target) = (cluster.map()?, cluster.nodes.iter().filter_map(newest).max()?);
     let behind = cluster.nodes.iter().filter(|node| newest(node) != Some(target));
     let behind: Vec<u16> = behind.map(|node| node.id).collect();
-    // A cluster without a durable table stores no version. Version 25 reports no schema.
-    let has_map =
-        map.schema.range_count() == 0 || map.schema.classes().any(|(_, class)| class.is_logged());
+    // A cluster without a durable table stores no version.
+    let has_map = map.schema.classes().any(|(_, class)| class.is_logged());
     (target > map.version && has_map).then(|| match behind.is_empty() {
         true => {
             format!("All nodes support version {target}: `admin upgrade finalize` activates it.")
@@ -58,8 +55,6 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
             "version {active} is already active, and no node supports a newer one"
         ));
     }
-    // An older node would not understand the request.
-    check_support(&cluster, target)?;
     let revision = cluster.edit(&[MapEdit::Finalize(target)], false)?.revision;
     cluster.wait(revision, |cluster, _| {
         check_support(cluster, target)?;

@@ -53,10 +53,10 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 10\n\
-         cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\ndirectory_format: 1\n\
+         cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\nfounding_version: 0\n\
          layout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
-         replica: 1700000000\nheld: none\nready: yes\nformed: yes\n\
+         replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
     );
 }
@@ -83,14 +83,6 @@ fn abandoned_proposal_takes_readiness_and_seen_incarnations_with_it() {
 }
 
 #[test]
-fn directory_that_formed_without_an_id_has_the_legacy_id() {
-    let mut directory = open(&FaultyDisk::new(1)).expect("a new directory");
-    assert_eq!(directory.cluster_id(), ClusterIdState::Unknown);
-    directory.mark_formed().expect("marked");
-    assert_eq!(directory.cluster_id(), ClusterIdState::Settled(ClusterId::LEGACY));
-}
-
-#[test]
 fn missing_sync_marker_is_rejected_once_recorded() {
     let disk = FaultyDisk::new(7);
     let mut directory = open(&disk).expect("a new directory");
@@ -98,7 +90,7 @@ fn missing_sync_marker_is_rejected_once_recorded() {
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
 
-    // The sync marker is not required yet, as in a directory from an earlier version.
+    // The sync marker is not required yet, because the log had not created it.
     let mut directory = open(&disk).expect("the directory");
     disk.create(&marker).expect("a note");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
@@ -237,20 +229,16 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 10", "format: 12");
-    let (fields, _) = newer.split_once("crc: ").expect("a checksum");
+    // The next write would drop an unknown field.
+    let text = String::from_utf8(whole).expect("text");
+    let (fields, _) = text.split_once("crc: ").expect("a checksum");
+    put_identity(&disk, &format!("{fields}unknown: 1\n"));
+    assert!(matches!(open(&disk), Err(Error::Corrupt(_))));
+}
+
+fn put_identity(disk: &FaultyDisk, fields: &str) {
     let crc = crc32fast::hash(fields.as_bytes());
-    disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 12; upgrade Quorate");
-    assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 12", "format: 3");
-    let crc = crc32fast::hash(fields.as_bytes());
-    disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    assert!(refusal(open(&disk)).contains("has unsupported format 3"));
-    let fields = fields.replace("format: 3", "format: 5");
-    let crc = crc32fast::hash(fields.as_bytes());
-    disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    assert!(open(&disk).is_ok());
+    disk.put(&Path::new(DIR).join("identity"), format!("{fields}crc: {crc:08x}\n").as_bytes());
 }
 
 #[test]
@@ -280,22 +268,30 @@ fn power_loss_leaves_old_or_new_identity() {
 }
 
 #[test]
-fn old_format_is_rejected_with_instructions() {
-    let disk = FaultyDisk::new(1);
-    drop(open(&disk).expect("a directory"));
-    for format in ["1", "2"] {
-        let text = format!(
-            "# Whose data this directory holds. Kept by the node; do not edit.\nformat: {format}\n\
-             cluster: shop\nnode: 2\nreplica: 7\nformed: yes\nboot: boot-1\nstopped: cleanly\n"
-        );
-        let crc = crc32fast::hash(text.as_bytes());
-        disk.put(&Path::new(DIR).join("identity"), format!("{text}crc: {crc:08x}\n").as_bytes());
-        let refused = refusal(open(&disk));
-        for words in [format!("has unsupported format {format}"), "--role admin backup".to_owned()]
-        {
-            assert!(refused.contains(&words), "{refused}");
+fn directory_of_another_format_is_refused_and_left_unchanged() {
+    let old = |format| (format!("format: {format}"), &["`admin export`", "`admin import`"][..]);
+    let newer = ("directory_format: 2".to_owned(), &["unknown format 2; upgrade Quorate"][..]);
+    for (format, remedy) in (1..=11).map(old).chain([newer]) {
+        let (disk, dir) = (FaultyDisk::new(1), Path::new(DIR));
+        disk.make_dir(dir).expect("made");
+        put_identity(&disk, &format!("{HEAD}{format}\ncluster: shop\nnode: 2\nformed: yes\n"));
+        let contents = || (disk.list(dir).expect("listed"), disk.bytes_of(&dir.join("identity")));
+        let before = contents();
+        let inspected = Directory::inspect(&disk, dir, owner("shop", 2), &[]).expect_err("refused");
+        for error in [refusal(open(&disk)), inspected.to_string()] {
+            assert!(remedy.iter().all(|words| error.contains(words)), "{error}");
         }
+        assert_eq!(contents(), before);
     }
+}
+
+#[test]
+fn founding_version_is_fixed_once_the_node_is_ready() {
+    let disk = FaultyDisk::new(1);
+    let version = |newest| open(&disk).expect("opened").founding_version(newest).expect("stored");
+    assert_eq!([2, 1].map(version), [2, 1]);
+    open(&disk).expect("opened").mark_ready().expect("marked");
+    assert_eq!(version(2), 1);
 }
 
 #[test]
@@ -419,36 +415,4 @@ fn unknown_boot_id_counts_as_reboot() {
     assert_eq!(suspects("boot-1", false), 1);
     assert_eq!(suspects("boot-1", false), 0);
     assert_eq!(suspects("", false), 1);
-}
-
-/// An identity file from an earlier build. Never edit it: existing directories contain these bytes.
-const EARLIER_IDENTITY: &str = "\
-# Whose data this directory holds. Kept by the node; do not edit.
-format: 6
-cluster: shop
-node: 2
-layout.partitions: 12
-layout.nodes: 2
-layout.classes: strong,1,disk
-layout.tables: 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0
-layout.placement: 2 2 2 2 2 2 2 2 2 2 2 2
-life: 1798276050775
-segment: 1
-noted: yes
-replica: 1
-ready: yes
-formed: yes
-boot: 539a4067-42ed-4d35-b6c9-b4f87e677808
-stopped: cleanly
-crc: aa61775b
-";
-
-#[test]
-fn identity_file_of_an_earlier_build_is_read_and_upgraded() {
-    assert!(has_valid_checksum(EARLIER_IDENTITY));
-    let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
-    let (fields, _) = EARLIER_IDENTITY.split_once("crc: ").expect("a checksum");
-    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 10")));
-    assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
-    assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }

@@ -19,7 +19,7 @@ pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
     let leads = |member: &&Member| member.state == MemberState::Active && !member.is_dead;
     let eligible: Vec<NodeId> = map.members.values().filter(leads).map(|one| one.node.id).collect();
     for (range, assignments) in map.placement.assignments.chunks_mut(count).enumerate() {
-        if !map.classes[range].is_movable {
+        if map.classes[range].replicas == 0 {
             continue;
         }
         let led = eligible.iter().map(|node| (*node, BTreeSet::new())).collect();
