@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Checks strict serialisability: every read saw a prefix of the final list, and the order
-    /// given by the lists, by real time and by each pipeline has no cycle.
+    /// given by the lists and by real time has no cycle.
     fn check_order(&self, lists: &[Vec<u32>]) -> Result<(), String> {
         let mut after: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
         let mut edge = |one: u32, other: u32| {
@@ -196,21 +196,6 @@ impl World {
             }
             for later in done().filter(|later| later.begun > request.ended) {
                 edge(request.tag, later.tag);
-            }
-        }
-        // Pipelined commands on the same key must take effect in the order in which they were sent.
-        for pipeline in &self.pipelines {
-            let submitted = pipeline.requests.iter().map(|request| &self.requests[*request]);
-            let submitted: Vec<&Request> =
-                submitted.filter(|r| r.outcome == Outcome::Done && !is_lost(r)).collect();
-            for (index, one) in submitted.iter().enumerate() {
-                for later in &submitted[index + 1..] {
-                    let must_survive =
-                        |key: &usize| later.keys.contains(key) && self.must_survive(*key);
-                    if one.keys.iter().any(must_survive) {
-                        edge(one.tag, later.tag);
-                    }
-                }
             }
         }
         let mut entering: BTreeMap<u32, usize> = BTreeMap::new();

@@ -1,7 +1,6 @@
 //! Simulated clients, which send requests and record the replies.
 
 use super::network::{Actor, Message};
-use super::pipelines::SimRequester;
 use super::world::{DATA, World, partition_of};
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::{Batch, OpCode, Replies};
@@ -54,7 +53,7 @@ pub(super) struct Request {
 
 impl Request {
     /// Creates a request that begins in this step.
-    pub(super) fn begun(
+    fn begun(
         tag: u32,
         keys: Vec<usize>,
         code: OpCode,
@@ -106,7 +105,7 @@ fn part_for_key(key: usize) -> (PartitionId, TxnPart) {
 }
 
 /// Builds the transaction that a Session would submit for this request.
-pub(super) fn txn_request(
+fn txn_request(
     keys: &[usize],
     code: OpCode,
     tag: u32,
@@ -217,7 +216,7 @@ impl World {
         let Request { code, keys, tag, .. } = &self.requests[request];
         let batch = batch(*code, partition_of(keys[0]), keys, *tag);
         self.requests[request].node = node;
-        let execute = Message::Execute(SimRequester::Client(request), batch);
+        let execute = Message::Execute(request, batch);
         let to = self.home(node, partition_of(self.requests[request].keys[0]));
         self.send(Actor::Client(request), to, execute);
     }
@@ -245,7 +244,7 @@ impl World {
     }
 
     /// Records the final reply to a single-partition request.
-    pub(super) fn on_reply(&mut self, request: usize, reply: &[u8]) {
+    fn on_reply(&mut self, request: usize, reply: &[u8]) {
         let outcome = match reply {
             b"refused" => Outcome::Refused,
             b"unknown" => Outcome::Unknown,
@@ -281,7 +280,6 @@ impl World {
             }
         };
         self.end(request, outcome);
-        self.on_txn_finished(request);
     }
 
     pub(super) fn end(&mut self, request: usize, outcome: Outcome) {

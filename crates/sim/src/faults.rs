@@ -22,7 +22,7 @@ impl World {
     /// Pauses a node's machine for `ms` milliseconds.
     pub(super) fn pause_machine(&mut self, node: usize, ms: u64, is_virtual: bool) {
         let (since, until) = (self.now, self.now + ms);
-        self.counts[2] += 1;
+        self.counts[1] += 1;
         self.stopped = Some(MachinePause { node, since, until, is_virtual });
     }
 
@@ -79,8 +79,6 @@ impl World {
         }
         self.parked.retain(|(at, ..), _| *at != node);
         self.early.retain(|(at, ..), _| *at != node);
-        self.splits.retain(|_, split| split.node != node);
-        self.end_sessions(node);
         self.topologies[node] = self.topology();
         if node < DATA {
             let unsynced = self.disks[node].log.unsynced();

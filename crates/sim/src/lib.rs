@@ -1,9 +1,13 @@
 //! A deterministic simulator of the commit protocol. It runs the cores of a small cluster, injects
 //! faults, and checks the results from outside.
 //!
-//! Commit protocols fail in rare interleavings that a test with real processes seldom produces and
-//! cannot repeat. Here the simulator controls all messages, clocks and disks, so every failure can
-//! be replayed.
+//! Write a new test as a scenario of the whole-cluster simulator (`tests/simulation`) if you can.
+//! This crate remains for the tests that need control over single messages. A scenario can only
+//! delay or lose everything on a connection, and a node notices a long delay. Here, a test can:
+//!
+//! - deliver one message after later ones, such as a prepare after its abort;
+//! - inject a fault between any two messages of a transaction;
+//! - count the messages of each commit path (`costs`).
 //!
 //! ```text
 //!  clients ── requests ──▶ world: Buckets, LockQueues, Coordinators ──▶ checker
@@ -24,8 +28,7 @@
 //! | `manual` | Hand-written schedules for cases that a seed rarely produces |
 //!
 //! Each node has its own `clocks`, and `faults` crashes or pauses it. A data node has one to three
-//! Buckets, and a `disk` that loses unsynced writes. The `clients` send single requests or
-//! `pipelines`.
+//! Buckets, and a `disk` that loses unsynced writes. The `clients` send the requests.
 //!
 //! Every transaction appends its unique tag to a list in each key that it writes. The lists
 //! therefore record the order of transactions, and `checker` searches that order for cycles. For
@@ -34,10 +37,10 @@
 //!
 //! A world has one of four configurations: unreplicated without data loss, unreplicated with data
 //! loss, replicated, or mixed. A replicated partition must keep every acknowledged write through
-//! any crash. `eventual` is a separate simulation of eventual tables.
+//! any crash. `eventual` has separate schedules for eventual tables.
 //!
-//! To show that the checks can fail, `mutants` breaks each protocol rule in turn and expects a
-//! violation. Run all of the tests with `cargo test -p quorate-sim`.
+//! To show that the checks can fail, `mutants` breaks each rule that no scenario detects, and
+//! expects a violation. Run all of the tests with `cargo test -p quorate-sim`.
 
 #![forbid(unsafe_code)]
 #![cfg(test)]
@@ -53,7 +56,6 @@ mod faults;
 mod manual;
 mod mutants;
 mod network;
-mod pipelines;
 mod schedule;
 mod steps;
 mod world;

@@ -5,7 +5,6 @@
 //! suspected, every third node also forwards the relayable messages, in any order relative to other
 //! traffic.
 
-use super::pipelines::{SessionRequestId, SimRequester};
 use super::world::{NODES, PARTITIONS, World, node_id};
 use bytes::Bytes;
 use quorate_base::ids::Term;
@@ -25,9 +24,7 @@ pub(super) enum Actor {
     /// different streams, so either can overtake the other.
     Router(usize),
     Client(usize),
-    /// The Sessions of a node.
-    Session(usize),
-    /// A node's Peer actors, which receive the requests and relayed messages of other nodes.
+    /// A node's Peer actors, which receive the relayed messages of other nodes.
     Peer(usize),
     Disk(usize),
 }
@@ -36,7 +33,6 @@ impl Actor {
     pub(super) fn node(self) -> Option<usize> {
         match self {
             Actor::Bucket(node, _)
-            | Actor::Session(node)
             | Actor::Peer(node)
             | Actor::Disk(node)
             | Actor::Locks(node)
@@ -55,10 +51,7 @@ pub(super) enum Message {
     Coordinator(ToCoordinator),
     Locks(ToLocks),
     Grant(PartitionId, Ticket),
-    Execute(SimRequester, Batch),
-    /// A Session's batch for another node. `SessionResponse` is the response.
-    RemoteBatch(SessionRequestId, Batch),
-    SessionResponse(SessionRequestId, Replies),
+    Execute(usize, Batch),
     Persisted(Vec<(PartitionId, u64)>),
     Begin(usize, TxnRequest),
     BeginAll(Vec<ClientTxn>),
@@ -234,6 +227,5 @@ impl World {
         let mut effects = Vec::new();
         self.coordinators[node].node_down(node_id(other), now, &mut effects);
         self.txn_effects(node, effects);
-        self.fail_requests_to(node, other);
     }
 }

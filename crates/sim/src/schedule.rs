@@ -34,10 +34,7 @@ impl World {
         while self.requests.len() < requests {
             let open = self.requests.iter().filter(|r| r.outcome == Outcome::Open).count();
             if open < 8 && self.rng.one_in(6) {
-                match self.rng.one_in(4) {
-                    true => self.submit_random_pipeline(),
-                    false => self.submit_random(),
-                }
+                self.submit_random();
             }
             self.faults();
             self.step();
@@ -108,7 +105,7 @@ impl World {
             // Start a sync on a random node that has unsynced writes.
             let node = self.rng.pick(&busy);
             let until = self.now + sync_ms(&mut self.clock_rng);
-            self.counts[1] += u64::from(until > self.now + HUNG_MS);
+            self.counts[0] += u64::from(until > self.now + HUNG_MS);
             self.disks[node].begin_sync(until);
             return;
         }
@@ -200,23 +197,6 @@ impl World {
         self.crash(node, late, None);
     }
 
-    /// Sends a random pipeline to a node. Most of its commands have one key.
-    fn submit_random_pipeline(&mut self) {
-        let node = self.rng.below(NODES);
-        let count = 2 + self.rng.below(11);
-        let has_transactions = self.clock_rng.one_in(2);
-        let requested = (0..count).map(|_| {
-            let code = [READ, APPEND, APPEND, APPEND_IF_EVEN][self.rng.below(4)];
-            let mut keys = vec![self.rng.below(KEYS)];
-            if has_transactions && code != APPEND_IF_EVEN && self.clock_rng.one_in(4) {
-                keys.push((keys[0] + 1 + self.clock_rng.below(KEYS - 1)) % KEYS);
-            }
-            (keys, code)
-        });
-        let requested: Vec<_> = requested.collect();
-        self.submit_pipeline(node, &requested);
-    }
-
     fn submit_random_burst(&mut self) {
         // Each transaction picks one of two keys in each of two partitions, and sometimes adds a
         // third partition.
@@ -258,44 +238,38 @@ impl World {
 const SEEDS: u64 = 400;
 const REPLICATED_SEEDS: u64 = 100;
 
-pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), (u64, String)> {
+pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), String> {
     for seed in seeds {
-        World::new(seed, kind).run(60).map_err(|violation| (seed, violation))?;
+        World::new(seed, kind).run(60).map_err(|violation| format!("seed {seed}: {violation}"))?;
     }
     Ok(())
 }
 
 #[test]
 fn every_schedule_is_strictly_serialisable_and_quiesces() {
-    if let Err((seed, violation)) = run_seeds(seeds(SEEDS), WorldKind::Single) {
-        panic!("seed {seed}: {violation}");
-    }
+    run_seeds(seeds(SEEDS), WorldKind::Single).unwrap();
 }
 
 #[test]
 fn lost_partitions_leave_no_locks_or_partial_writes() {
-    if let Err((seed, violation)) = run_seeds(seeds(SEEDS), WorldKind::Lossy) {
-        panic!("seed {seed}: {violation}");
-    }
+    run_seeds(seeds(SEEDS), WorldKind::Lossy).unwrap();
 }
 
 #[test]
 fn replicated_partitions_survive_any_crash() {
-    let mut counts = [0; 3];
+    let mut counts = [0; 2];
     for seed in seeds(REPLICATED_SEEDS) {
         let mut world = World::new(seed, WorldKind::Replicated);
         world.run(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         counts.iter_mut().zip(world.counts).for_each(|(count, more)| *count += more);
     }
-    // Require truncated batches, hung disks and paused machines to have occurred.
-    assert!(counts.iter().zip([20, 40, 100]).all(|(count, least)| *count >= least), "{counts:?}");
+    // Require hung disks and paused machines to have occurred.
+    assert!(counts.iter().zip([40, 100]).all(|(count, least)| *count >= least), "{counts:?}");
 }
 
 #[test]
 fn mixed_transactions_are_atomic_on_replicated_partitions() {
-    if let Err((seed, violation)) = run_seeds(seeds(REPLICATED_SEEDS), WorldKind::Mixed) {
-        panic!("seed {seed}: {violation}");
-    }
+    run_seeds(seeds(REPLICATED_SEEDS), WorldKind::Mixed).unwrap();
 }
 
 #[test]

@@ -18,7 +18,6 @@ use super::clients::Outcome;
 use super::network::Actor;
 use super::world::{DATA, NODES, World, WorldKind, partition_of};
 use quorate_base::ids::PartitionId;
-use quorate_base::rules::{Rule, broken};
 use quorate_batch::OpCode;
 use quorate_partition::{Partition, RESOLVE_AFTER_MS};
 use quorate_testkit::lists::{
@@ -79,7 +78,7 @@ const FAULTS: [Fault; 6] = [
 
 /// The transaction into which faults are injected at every step, and its circumstances.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TxnScenario {
+struct TxnScenario {
     code: OpCode,
     keys: &'static [usize],
     /// The coordinating node.
@@ -111,11 +110,11 @@ const PLAIN: TxnScenario = TxnScenario {
     rival: Rival::None,
 };
 
-pub(super) const GATHERED: TxnScenario = TxnScenario { code: APPEND_REST_IF_EVEN, ..PLAIN };
+const GATHERED: TxnScenario = TxnScenario { code: APPEND_REST_IF_EVEN, ..PLAIN };
 const DECIDED: TxnScenario = TxnScenario { code: APPEND_AS_ONE, ..PLAIN };
 const READING: TxnScenario = TxnScenario { code: READ, rival: Rival::Transaction, ..PLAIN };
 const WATCHED: TxnScenario = TxnScenario { watched: true, ..PLAIN };
-pub(super) const OVERTAKEN: TxnScenario = TxnScenario { rival: Rival::Append, ..WATCHED };
+const OVERTAKEN: TxnScenario = TxnScenario { rival: Rival::Append, ..WATCHED };
 
 const TXN_KEYS: [usize; 3] = [0, 1, 2];
 
@@ -137,8 +136,6 @@ pub(super) struct Run {
     next_heartbeat: u64,
     taken: usize,
     paused: Option<usize>,
-    /// The node whose disk is hung, if any.
-    pub(super) hung: Option<usize>,
     /// When the faulty node recovers, and which node that is. `silent` and `suspicious` are the
     /// times at which it is considered lost and suspected.
     back: Option<(u64, usize)>,
@@ -170,19 +167,7 @@ impl Run {
 
     /// Returns a run with `placed` partitions.
     pub(super) fn placed(kind: WorldKind, placed: u16) -> Result<Run, String> {
-        Run::in_world(World::placed(1, kind, placed, 1))
-    }
-
-    /// Returns a replicated run whose wall clocks have these offsets, in ms.
-    pub(super) fn with_clocks(ahead: [i64; NODES]) -> Result<Run, String> {
-        let mut world = World::placed(1, WorldKind::Replicated, PLACED, 1);
-        for (clock, ahead) in world.clocks.iter_mut().zip(ahead) {
-            clock.ahead_ms = ahead;
-        }
-        Run::in_world(world)
-    }
-
-    fn in_world(world: World) -> Result<Run, String> {
+        let world = World::placed(1, kind, placed, 1);
         let mut run = Run {
             next_heartbeat: world.now,
             world,
@@ -190,7 +175,6 @@ impl Run {
             heartbeats: 0,
             taken: 0,
             paused: None,
-            hung: None,
             back: None,
             silent: None,
             suspicious: None,
@@ -284,7 +268,7 @@ impl Run {
             }
         }
         for (node, disk) in self.world.disks.iter().enumerate() {
-            if self.paused != Some(node) && self.hung != Some(node) && disk.wants_sync() {
+            if self.paused != Some(node) && disk.wants_sync() {
                 self.round.push_back(Turn::Sync(node));
             }
         }
@@ -464,7 +448,7 @@ fn others(node: usize) -> impl Iterator<Item = usize> {
 
 /// The outcomes of all runs of one scenario.
 #[derive(Debug, Default)]
-pub(super) struct ScenarioStats {
+struct ScenarioStats {
     steps: usize,
     cases: usize,
     done: usize,
@@ -513,7 +497,7 @@ fn case(
     Ok((run.world.requests[BEFORE].outcome.clone(), took))
 }
 
-pub(super) fn inject_faults_at_every_step(scenario: TxnScenario) -> Result<ScenarioStats, String> {
+fn inject_faults_at_every_step(scenario: TxnScenario) -> Result<ScenarioStats, String> {
     let (steps, _) = count(scenario).map_err(|violation| format!("without faults: {violation}"))?;
     let mut stats = ScenarioStats { steps, ..ScenarioStats::default() };
     let coordinates = |node: usize| {
@@ -600,24 +584,6 @@ fn watched_write_is_atomic_under_fault_at_any_step() {
 #[test]
 fn write_is_not_executed_after_watched_key_changes() {
     survives(OVERTAKEN);
-}
-
-#[test]
-#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
-fn broken_fault_tolerance_rules_are_detected() {
-    let guards = [
-        (Rule::LocksAreAuthoritative, READING),
-        (Rule::UnloggedLocksGoWithCoordinator, GATHERED),
-        (Rule::CommitNeedsIntent, DECIDED),
-        (Rule::FirstDecisionIsFinal, DECIDED),
-        (Rule::PrimaryDrives, PLAIN),
-        (Rule::OldIntentsQueryPrimary, PLAIN),
-        (Rule::GrantsWaitForProposed, OVERTAKEN),
-    ];
-    for (rule, scenario) in guards {
-        let injected = broken(rule, || inject_faults_at_every_step(scenario));
-        assert!(injected.is_err(), "no test detected the disabled rule {rule:?}");
-    }
 }
 
 #[test]

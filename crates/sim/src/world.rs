@@ -5,10 +5,9 @@ use super::clocks;
 use super::disk::Disk;
 use super::faults::MachinePause;
 use super::network::{Actor, Message};
-use super::pipelines::{Pipeline, SimRequester, Split};
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TxnId};
-use quorate_base::rules::{Rule, enabled};
+use quorate_base::rules::{Rule, enabled, use_small_limits};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::placement::Placement;
 use quorate_cluster::topology::Topology;
@@ -35,10 +34,6 @@ pub(super) const KEYS: usize = 8;
 pub(super) fn node_id(node: usize) -> NodeId {
     NodeId(node as u16 + 1)
 }
-
-/// The reply size in bytes at which a Bucket truncates a batch, for nodes with one, two and three
-/// Buckets. Long batches that wait expose different bugs from short batches that are truncated.
-const REPLY_BYTES: [usize; 3] = [256, 24, 8];
 
 /// Places each partition on one data node or, if it is replicated, on all of them.
 fn placement(kind: WorldKind) -> Placement {
@@ -119,20 +114,15 @@ pub(super) struct World {
     pub(super) unnoticed: BTreeSet<(usize, usize)>,
     /// The pairs `(node, other)` in which `node` suspects `other`.
     pub(super) suspected: BTreeSet<(usize, usize)>,
-    pub(super) parked: BTreeMap<(usize, usize, Parked), SimRequester>,
+    /// The request of each batch that waits in a Bucket.
+    pub(super) parked: BTreeMap<(usize, usize, Parked), usize>,
     pub(super) early: BTreeMap<(usize, usize, Parked), Replies>,
     pub(super) requests: Vec<Request>,
-    pub(super) pipelines: Vec<Pipeline>,
-    /// The batches from other nodes that are split among a node's Buckets and still await replies,
-    /// by id.
-    pub(super) splits: BTreeMap<u64, Split>,
-    /// The counter that generates ids for Session requests and split batches.
-    pub(super) last_id: u64,
-    /// A violation found during the run: a reply that is malformed or out of order.
+    /// A violation found during the run: a reply that is malformed.
     pub(super) violation: Option<String>,
-    /// The numbers of truncated batches, disk hangs and machine pauses. A test uses them to check
-    /// that the schedules do inject these faults.
-    pub(super) counts: [u64; 3],
+    /// The numbers of disk hangs and machine pauses. A test uses them to check that the schedules
+    /// do inject these faults.
+    pub(super) counts: [u64; 2],
     /// The machine that is currently paused, if any.
     pub(super) stopped: Option<MachinePause>,
     pub(super) kind: WorldKind,
@@ -153,6 +143,7 @@ impl World {
         placed: u16,
         buckets_per_node: usize,
     ) -> World {
+        use_small_limits();
         let mut clock_rng = SeededRng::new(seed ^ 0x0063_6c6f_636b);
         let clocks: [Clock; NODES] = std::array::from_fn(|_| clocks::random(&mut clock_rng));
         let mut world = World {
@@ -188,11 +179,8 @@ impl World {
             parked: BTreeMap::new(),
             early: BTreeMap::new(),
             requests: Vec::new(),
-            pipelines: Vec::new(),
-            splits: BTreeMap::new(),
-            last_id: 0,
             violation: None,
-            counts: [0; 3],
+            counts: [0; 2],
             stopped: None,
             kind,
             disks: (0..DATA).map(|_| Disk::default()).collect(),
@@ -250,11 +238,6 @@ impl World {
         Actor::Bucket(node, self.placement[node][id.index()].unwrap_or(0))
     }
 
-    /// Returns the reply size in bytes at which a Bucket truncates a batch.
-    pub(super) fn reply_bytes(&self) -> usize {
-        REPLY_BYTES[self.buckets_per_node - 1]
-    }
-
     /// Returns a node's replica of a partition.
     pub(super) fn partition(&self, node: usize, id: PartitionId) -> Option<&Partition<Lists>> {
         self.buckets[node].iter().find_map(|bucket| bucket.partition(id))
@@ -287,7 +270,6 @@ impl World {
             tickets,
             20_000,
         );
-        bucket.reply_bytes_max(self.reply_bytes());
         for id in ids().filter(|id| self.kind.is_replicated(*id)).collect::<Vec<_>>() {
             let voters = (0..DATA).map(|node| ReplicaId::new(node_id(node), 1)).collect();
             let seed = self.rng.range(0..1 << 30);
@@ -436,13 +418,7 @@ impl World {
     pub(super) fn deliver(&mut self, to: Actor, message: Message) {
         match (to, message) {
             (Actor::Bucket(node, index), message) => self.deliver_to_bucket(node, index, message),
-            (Actor::Peer(node), Message::RemoteBatch(exchange, batch)) => {
-                self.on_remote_batch(node, exchange, batch);
-            }
             (Actor::Peer(node), Message::Relay(to, message)) => self.forward(node, to, *message),
-            (Actor::Session(_), Message::SessionResponse(exchange, replies)) => {
-                self.on_session_response(exchange, replies);
-            }
             (Actor::Locks(node), Message::Locks(message)) => {
                 let mut effects = Vec::new();
                 self.locks[node].push(message);
@@ -495,29 +471,35 @@ impl World {
             Message::Persisted(numbers) => {
                 numbers.into_iter().for_each(|(id, number)| bucket.persisted(id, number));
             }
-            Message::Execute(requester, batch) => {
+            Message::Execute(request, batch) => {
                 match bucket.execute(batch, Replies::default(), now, out) {
-                    Executed::Done(_, replies) => answered = Some((requester, replies)),
-                    Executed::Parked(parked) => parking = Some((requester, parked)),
+                    Executed::Done(_, replies) => answered = Some((request, replies)),
+                    Executed::Parked(parked) => parking = Some((request, parked)),
                 }
             }
             message => panic!("{message:?} for a Bucket"),
         });
-        if let Some((requester, parked)) = parking {
+        if let Some((request, parked)) = parking {
             match self.early.remove(&(node, index, parked)) {
-                Some(replies) => answered = Some((requester, replies)),
-                None => drop(self.parked.insert((node, index, parked), requester)),
+                Some(replies) => answered = Some((request, replies)),
+                None => drop(self.parked.insert((node, index, parked), request)),
             }
         }
-        if let Some((requester, replies)) = answered {
-            self.answer(node, index, requester, replies);
+        if let Some((request, replies)) = answered {
+            self.answer(node, index, request, replies);
         }
+    }
+
+    /// Returns a Bucket's replies to the client.
+    fn answer(&mut self, node: usize, index: usize, request: usize, replies: Replies) {
+        let replied = Message::Replied(request, replies);
+        self.send(Actor::Bucket(node, index), Actor::Client(request), replied);
     }
 
     fn complete(&mut self, node: usize, index: usize, completed: Vec<(Parked, Batch, Replies)>) {
         for (parked, _, replies) in completed {
             match self.parked.remove(&(node, index, parked)) {
-                Some(requester) => self.answer(node, index, requester, replies),
+                Some(request) => self.answer(node, index, request, replies),
                 // The batch completed in the same call that parked it.
                 None => drop(self.early.insert((node, index, parked), replies)),
             }

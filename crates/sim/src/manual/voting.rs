@@ -4,10 +4,10 @@ use super::{ALL, BOTH, MOMENT_MS, SOON_MS};
 use crate::clients::Outcome;
 use crate::network::{Actor, Message};
 use crate::steps::{BYSTANDER, COORDINATOR, QUIESCE_MS, Run};
-use crate::world::{PARTITIONS, WorldKind, node_id};
+use crate::world::{PARTITIONS, node_id};
 use quorate_base::ids::{PartitionId, TxnId};
 use quorate_testkit::lists::{APPEND, APPEND_IF_EVEN, APPEND_IN_TXN};
-use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition};
+use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use std::collections::VecDeque;
 
 const COORDINATOR_ACTOR: Actor = Actor::Coordinator(COORDINATOR);
@@ -61,19 +61,6 @@ impl Run {
     }
 }
 
-/// A voter is polled after it has proposed the prepare, but before it has applied it.
-pub(crate) fn a_poll_follows_a_prepare_into_the_log() -> Result<(), String> {
-    let id = PartitionId(1);
-    let mut run = Run::indirect()?;
-    run.submit(&BOTH, APPEND, COORDINATOR);
-    run.until(SOON_MS, |run| run.is_locked(1, id))?;
-    run.hold(COORDINATOR_ACTOR, bucket(1));
-    let poll = ToPartition::Poll { txn: run.first_attempt(), requester: Some(PartitionId(0)) };
-    run.world.deliver(bucket(1), Message::Partition(id, poll));
-    run.pass_time(MOMENT_MS);
-    run.finish_and_check()
-}
-
 /// The primary votes, polls the other voter, finds no prepare and aborts. The delayed prepare then
 /// reaches that voter.
 pub(crate) fn prepare_arrives_after_poll() -> Result<(), String> {
@@ -99,44 +86,6 @@ pub(crate) fn a_former_leader_is_polled() -> Result<(), String> {
     run.finish_and_check()
 }
 
-/// The primary has found that all voters prepared. The Coordinator still lacks a vote, and receives
-/// a wound.
-pub(crate) fn wound_arrives_before_last_vote() -> Result<(), String> {
-    let (mut run, writing) = Run::with_a_vote_held()?;
-    run.until(QUIESCE_MS, |run| !run.has_intent(0))?;
-    run.wound();
-    run.release_held();
-    run.until(SOON_MS, |run| run.is_done(writing))?;
-    run.finish_and_check()
-}
-
-/// The Coordinator crashes while the prepare for a participant without a log is in flight.
-pub(crate) fn unlogged_participant_never_receives_prepare() -> Result<(), String> {
-    let mut run = Run::of(WorldKind::Mixed)?;
-    run.hold(COORDINATOR_ACTOR, bucket(1));
-    run.submit(&ALL, APPEND, COORDINATOR);
-    run.pass_time(MOMENT_MS);
-    run.world.crash(COORDINATOR, false, None);
-    run.finish_and_check()
-}
-
-/// A key is written again before the commit that unlocked it is in the log.
-pub(crate) fn a_write_follows_a_commit_at_once() -> Result<(), String> {
-    let mut run = Run::new()?;
-    run.submit_and_wait(&BOTH, APPEND, COORDINATOR, 1)?;
-    run.submit_and_wait(&[1], APPEND, 1, 1)?;
-    run.finish_and_check()
-}
-
-/// The primary misses the commit, and polls later. By then, the Coordinator's next transaction has
-/// advanced the low watermark at the other voter.
-pub(crate) fn a_primary_polls_after_the_next_transaction() -> Result<(), String> {
-    let mut run = Run::with_outcomes_held(&BOTH, &[0])?;
-    run.submit_and_wait(&[1, 2], APPEND, COORDINATOR, 1)?;
-    run.until(QUIESCE_MS, |run| !run.has_intent(0))?;
-    run.finish_and_check()
-}
-
 /// A poll aborts an attempt whose only prepare is delayed. The prepare arrives after the second
 /// attempt and the next transaction have both committed.
 pub(crate) fn prepare_arrives_after_its_refusal_is_forgotten() -> Result<(), String> {
@@ -154,47 +103,8 @@ pub(crate) fn prepare_arrives_after_its_refusal_is_forgotten() -> Result<(), Str
     run.finish_and_check()
 }
 
-/// Two of three leaders have each other's votes. The third prepare is lost when the Coordinator
-/// crashes.
-pub(crate) fn one_of_three_prepares_is_lost() -> Result<(), String> {
-    let mut run = Run::new()?;
-    run.hold(COORDINATOR_ACTOR, bucket(2));
-    run.submit(&ALL, APPEND, COORDINATOR);
-    run.pass_time(MOMENT_MS);
-    run.world.crash(COORDINATOR, false, None);
-    run.finish_and_check()
-}
-
-/// A voter misses one commit but acknowledges later commits of the same Coordinator. It then
-/// queries the outcome of the first.
-pub(crate) fn later_commits_are_confirmed_first() -> Result<(), String> {
-    let mut run = Run::indirect()?;
-    run.world.loses = |message| {
-        matches!(message, Message::Partition(PartitionId(1), ToPartition::Decide(decide))
-            if decide.txn.sequence == 1 && decide.decision == Decision::Commit)
-    };
-    run.submit_and_wait(&BOTH, APPEND, COORDINATOR, 0)?;
-    for _ in 0..4 {
-        run.submit_and_wait(&[PARTITIONS, PARTITIONS + 1], APPEND, COORDINATOR, PARTITIONS)?;
-    }
-    run.pass_time(SOON_MS);
-    run.world.loses = |_| false;
-    run.finish_and_check()
-}
-
 fn is_direct_vote(message: &Message) -> bool {
     matches!(message, Message::Partition(_, ToPartition::Votes { .. }))
-}
-
-#[test]
-fn leaders_commit_and_unlock_without_the_coordinator() {
-    let mut run = Run::new().unwrap();
-    let before = run.length(0, BYSTANDER).unwrap();
-    ALL.iter().for_each(|node| run.hold(bucket(*node), COORDINATOR_ACTOR));
-    run.submit(&ALL, APPEND, COORDINATOR);
-    run.pass_time(MOMENT_MS);
-    assert_eq!(ALL.map(|key| run.length(key, BYSTANDER).unwrap()), [before + 1; 3]);
-    run.finish_and_check().unwrap();
 }
 
 #[test]
