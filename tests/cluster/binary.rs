@@ -2,8 +2,8 @@
 
 use crate::harness::ports::{free_base, is_free};
 use crate::harness::{
-    Client, Cluster, IN_MEMORY, Process, Protocol, REPLICATED, TIMEOUT, eventually, health, http,
-    run,
+    Client, Cluster, IN_MEMORY, PARTITIONS, Process, Protocol, REPLICATED, TIMEOUT, eventually,
+    health, http, run,
 };
 use std::fs;
 use std::fs::File;
@@ -176,7 +176,7 @@ fn local_role_port_conflict_error_names_the_flag() {
 #[test]
 fn check_reads_the_file_and_starts_nothing() {
     let cluster = Cluster::new(3);
-    let file = cluster.write("checked.yaml", &cluster.yaml("checked", 12));
+    let file = cluster.write("checked.yaml", &cluster.yaml("checked", PARTITIONS));
     let file = file.to_str().unwrap();
     let (code, _, error) = run(&["--role", "node", "--id", "2", "--config", file, "--check"]);
     assert_eq!(code, Some(0), "{error}");
@@ -288,7 +288,7 @@ fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
 /// Returns command lines for the roles that print to standard output. Each normally exits with
 /// status 0.
 fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
-    let file = cluster.write("sound.yaml", &cluster.yaml(cluster.name(), 12));
+    let file = cluster.write("sound.yaml", &cluster.yaml(cluster.name(), PARTITIONS));
     let file = file.to_str().expect("a UTF-8 path").to_owned();
     let (first, file) = (cluster.ports(1).client.to_string(), file.as_str());
     let load = ["bench", "--port", &first, "--clients", "1", "--keys", "10"];
@@ -347,7 +347,7 @@ fn roles_report_a_full_output_device() {
 fn check_rejects_the_same_configurations_as_startup() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();
-    let (valid, http) = (cluster.yaml(cluster.name(), 12), cluster.ports(1).http);
+    let (valid, http) = (cluster.yaml(cluster.name(), PARTITIONS), cluster.ports(1).http);
     let file = cluster.write("checked.yaml", "");
     let node = |text: &str, more: &[&str]| {
         fs::write(&file, text).unwrap();
@@ -361,7 +361,7 @@ fn check_rejects_the_same_configurations_as_startup() {
     let taken = format!("http: {}", taken.local_addr().unwrap().port());
     for text in [
         cluster.yaml(cluster.name(), 6),
-        cluster.yaml("another", 12),
+        cluster.yaml("another", PARTITIONS),
         format!("{valid}tables: [{{ index: 1, durability: none }}]\n"),
         format!("{valid}bind: 192.0.2.1\ninsecure: true\n"),
         valid.replace(&format!("http: {http}"), &taken),

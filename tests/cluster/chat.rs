@@ -9,7 +9,9 @@
 //! - The unread counters are correct.
 //! - A user that left a room has received no message sent after leaving.
 
-use crate::harness::{Cluster, Process, StopOnDrop, TIMEOUT, binary, eventually, free_port, http};
+use crate::harness::{
+    Cluster, PARTITIONS, Process, StopOnDrop, TIMEOUT, binary, eventually, free_port, http,
+};
 use crate::http::Api;
 use quorate_testkit::rng::SeededRng;
 use serde_json::{Value, json};
@@ -37,7 +39,7 @@ struct Servers {
 
 impl Servers {
     fn start(cluster: &Cluster, count: usize) -> Servers {
-        let config = cluster.write("chat.yaml", &cluster.yaml(cluster.name(), 12));
+        let config = cluster.write("chat.yaml", &cluster.yaml(cluster.name(), PARTITIONS));
         let log = config.with_file_name("chat.log");
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let config = config.to_str().expect("a UTF-8 path").to_owned();

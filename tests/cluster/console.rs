@@ -1,6 +1,6 @@
 //! Tests of the web console's API. Responses are also validated against `/openapi.json`.
 
-use crate::harness::{Cluster, TIMEOUT, dial, eventually};
+use crate::harness::{Cluster, PARTITIONS, TIMEOUT, dial, eventually};
 use crate::http::{Api, HttpReply, request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -265,7 +265,10 @@ fn browser_pages_through_keys_and_values() {
     let partitions = page.wait("partitions", "all replicas have reported", |view| {
         column(&view["partitions"], "/state").iter().all(|state| state == "healthy")
     });
-    assert_eq!(column(&partitions["partitions"][12]["replicas"], "/role"), ["replica"; 3]);
+    assert_eq!(
+        column(&partitions["partitions"][usize::from(PARTITIONS)]["replicas"], "/role"),
+        ["replica"; 3]
+    );
 
     assert_eq!(page.prompt("MGET n:1 n:2"), "1) \"1\"\n2) \"2\"");
     assert_eq!(page.prompt("EVAL 'return redis.call(\"GET\", KEYS[1])' 1 n:3"), "\"3\"");

@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
+// Only the history tests stall and reset connections.
+#[allow(dead_code)]
 #[path = "network.rs"]
 pub mod network;
 #[path = "ports.rs"]
@@ -412,16 +414,6 @@ impl Cluster {
         Cluster::new(3).started_with_clocks(ahead)
     }
 
-    /// Starts a cluster like [`Cluster::start_with_clocks`], but with one in-memory replica of each
-    /// partition.
-    pub fn start_in_memory_with_clocks(ahead: [i64; 3]) -> Option<Cluster> {
-        let mut cluster = Cluster::new(3);
-        cluster.class = IN_MEMORY;
-        let text = cluster.yaml(&cluster.name, PARTITIONS);
-        cluster.write("cluster.yaml", &text);
-        cluster.started_with_clocks(ahead)
-    }
-
     fn started_with_clocks(self, ahead: [i64; 3]) -> Option<Cluster> {
         let mut cluster = self;
         let library = cluster.dir.path().join("clock.so");
@@ -499,12 +491,6 @@ impl Cluster {
         self.ports.push(Ports { client: free_port(), peer: free_port(), http: free_port() });
         self.processes.push(None);
         self.ports.len() as u16
-    }
-
-    /// Gives a stopped node new ports. No configuration file changes.
-    pub fn change_ports(&mut self, id: u16) {
-        self.ports[usize::from(id) - 1] =
-            Ports { client: free_port(), peer: free_port(), http: free_port() };
     }
 
     /// Returns the cluster's name.
@@ -703,19 +689,6 @@ impl Cluster {
                 std::thread::sleep(POLL);
             }
         }
-    }
-
-    /// Waits until the raft groups on all nodes are quiescent.
-    #[track_caller]
-    pub fn wait_quiescent(&self) {
-        let is_quiescent = |id| {
-            let replicas =
-                self.status(id).and_then(|status| status["replicas"].as_array().cloned());
-            replicas.is_some_and(|all| all.iter().all(|replica| replica["quiescent"] == true))
-        };
-        eventually("all groups are quiescent", TIMEOUT, || {
-            self.ids().all(is_quiescent).then_some(())
-        });
     }
 
     /// Returns the node's log output so far.

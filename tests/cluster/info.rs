@@ -1,7 +1,7 @@
 //! Tests that the fields of `INFO` are real measurements: each one has a known value or changes
 //! with activity.
 
-use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, PARTITIONS, StopOnDrop, TIMEOUT, eventually};
 use std::collections::BTreeSet;
 
 /// Returns the value of an `INFO` field.
@@ -48,7 +48,11 @@ fn info_reports_node_identity_and_uptime() {
     let hex = |name: &String| name.len() == 40 && name.bytes().all(|b| b.is_ascii_hexdigit());
     assert!(names.iter().all(hex) && names[0] != names[1], "{names:?}");
     let led = of_nodes("quorate_partitions_led");
-    assert_eq!(led.iter().map(|led| led.parse::<u32>().unwrap()).sum::<u32>(), 12, "{led:?}");
+    assert_eq!(
+        led.iter().map(|led| led.parse::<u16>().unwrap()).sum::<u16>(),
+        PARTITIONS,
+        "{led:?}"
+    );
 
     let begun = number(&mut clients[0], "server_time_usec");
     let uptime = number(&mut clients[0], "uptime_in_seconds");
@@ -65,7 +69,7 @@ fn info_reports_node_identity_and_uptime() {
     let mut other = cluster.connect(2);
     eventually("the other nodes lead all partitions", TIMEOUT, || {
         let led = [&mut client, &mut other].map(|one| number(one, "quorate_partitions_led"));
-        (led.iter().sum::<f64>() == 12.0).then_some(())
+        (led.iter().sum::<f64>() == f64::from(PARTITIONS)).then_some(())
     });
     cluster.spawn(3);
     cluster.wait_ready(3);

@@ -34,13 +34,6 @@ fn spawn_joining(cluster: &mut Cluster, id: u16, through: u16, more: &str) {
     cluster.spawn_customised(id, |command| _ = command.args(["--join", &address]));
 }
 
-/// Waits until `admin status` exits with 0.
-pub fn wait_healthy(cluster: &Cluster) {
-    eventually("the cluster is healthy", SETTLE_TIMEOUT, || {
-        (admin(cluster, &["status"]).0 == Some(0)).then_some(())
-    });
-}
-
 pub fn fill(client: &mut Client) {
     let writes: Vec<String> = (0..KEYS).map(|key| format!("SET key:{key} {key}")).collect();
     assert!(client.pipeline(&writes).iter().all(|reply| reply == "OK"));

@@ -1,7 +1,7 @@
 //! Tests of `/metrics`, and of the alert rules and the dashboard that depend on it.
 //! `tests/clients/test_monitoring.py` has the tests that need Prometheus.
 
-use crate::harness::{Cluster, TIMEOUT, eventually, http};
+use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually, http};
 use crate::operations::{admin, admin_ok};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,8 +56,10 @@ fn survivors_report_a_dead_node_and_remember_the_last_backup() {
     cluster.kill(1);
     wait_for(&cluster, &survivors, "quorate_peers_up", |sum| sum == 2.0);
     wait_for(&cluster, &survivors, "quorate_peer_up{peer=\"1\"}", |sum| sum == 0.0);
-    wait_for(&cluster, &survivors, "quorate_partitions_led", |sum| sum == 12.0);
-    wait_for(&cluster, &survivors, "quorate_partitions_under_replicated", |sum| sum == 12.0);
+    wait_for(&cluster, &survivors, "quorate_partitions_led", |sum| sum == f64::from(PARTITIONS));
+    wait_for(&cluster, &survivors, "quorate_partitions_under_replicated", |sum| {
+        sum == f64::from(PARTITIONS)
+    });
     wait_for(&cluster, &survivors, "quorate_partitions_leaderless", |sum| sum == 0.0);
     let changes = "quorate_leader_changes_total";
     wait_for(&cluster, &[2], changes, |now| now > before[changes]);
@@ -67,7 +69,9 @@ fn survivors_report_a_dead_node_and_remember_the_last_backup() {
     wait_for(&cluster, &survivors, LAST_BACKUP, |sum| sum == 2.0 * backed_up);
 
     cluster.kill(3);
-    wait_for(&cluster, &[2], "quorate_partitions_leaderless", |count| count == 12.0);
+    wait_for(&cluster, &[2], "quorate_partitions_leaderless", |count| {
+        count == f64::from(PARTITIONS)
+    });
     wait_for(&cluster, &[2], "quorate_ready", |ready| ready == 0.0);
 
     cluster.kill(2);

@@ -12,7 +12,6 @@ use super::Ports;
 use super::tunnel::Tunnel;
 use quorate::net::frame;
 use quorate_cluster::barrier::Hello;
-use quorate_testkit::rng::SeededRng;
 use quorate_wire::Packet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -22,10 +21,6 @@ use std::time::Duration;
 
 /// The interval at which a waiting proxy thread checks whether it can proceed.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The initial TCP retransmission timeout, which doubles after each retry (RFC 6298). The value is
-/// Linux's minimum.
-const RETRANSMISSION: Duration = Duration::from_millis(200);
 
 /// Returns the address that node `id` binds.
 pub fn bind_address(id: u16) -> String {
@@ -68,8 +63,6 @@ struct NetworkState {
     next_serial: AtomicU64,
     /// The number of resets so far. Peer connections opened before the latest reset are closed.
     epoch: AtomicU64,
-    /// The packet loss between nodes, in percent.
-    loss: AtomicU64,
     is_shut_down: AtomicBool,
     /// The TLS tunnel, if the nodes use TLS.
     tunnel: Option<Tunnel>,
@@ -81,7 +74,7 @@ impl Network {
         let nodes = ports.len() + 1;
         let cut = (0..nodes * nodes).map(|_| AtomicBool::new(false)).collect();
         let stalled = (0..nodes * nodes).map(|_| Default::default()).collect();
-        let [next_serial, epoch, loss] = [0; 3].map(AtomicU64::new);
+        let [next_serial, epoch] = [0; 2].map(AtomicU64::new);
         let is_shut_down = AtomicBool::new(false);
         let state = Arc::new(NetworkState {
             nodes,
@@ -89,7 +82,6 @@ impl Network {
             stalled,
             next_serial,
             epoch,
-            loss,
             is_shut_down,
             tunnel,
         });
@@ -118,24 +110,10 @@ impl Network {
         self.state.stall_bound(from, to, connection).store(bound, Ordering::SeqCst);
     }
 
-    /// Cuts a node off from all other nodes, in both directions.
-    pub fn isolate(&self, id: u16) {
-        for other in 1..self.state.nodes as u16 {
-            self.cut(id, other, true);
-            self.cut(other, id, true);
-        }
-    }
-
     /// Heals every cut and stall, and delivers the held bytes.
     pub fn heal(&self) {
         self.state.stalled.iter().flatten().for_each(|bound| bound.store(0, Ordering::SeqCst));
         self.state.cut.iter().for_each(|cut| cut.store(false, Ordering::SeqCst));
-    }
-
-    /// Simulates the loss of `percent` percent of the packets between nodes. Because TCP
-    /// retransmits, a lost packet and all bytes after it are delayed, not dropped.
-    pub fn set_packet_loss(&self, percent: u64) {
-        self.state.loss.store(percent, Ordering::SeqCst);
     }
 
     /// Closes every connection between nodes and discards the held bytes.
@@ -259,19 +237,6 @@ impl NetworkState {
         self.cut_flag(from, to).load(Ordering::SeqCst)
     }
 
-    /// Returns a random retransmission delay for one packet, which may be lost zero or more times
-    /// in a row.
-    fn retransmission_delay(&self, rng: &mut SeededRng) -> Duration {
-        let loss = self.loss.load(Ordering::SeqCst);
-        let mut delay = Duration::ZERO;
-        let mut next = RETRANSMISSION;
-        while rng.range(0..100) < loss {
-            delay += next;
-            next *= 2;
-        }
-        delay
-    }
-
     fn is_over(&self, epoch: u64) -> bool {
         self.is_shut_down.load(Ordering::SeqCst) || self.epoch.load(Ordering::SeqCst) != epoch
     }
@@ -284,7 +249,6 @@ impl NetworkState {
             false => self.is_shut_down.load(Ordering::SeqCst),
         };
         let mut piece = vec![0; 64 << 10];
-        let mut rng = SeededRng::new(u64::from(way.from) << 16 | u64::from(way.to));
         while !is_over() {
             if self.is_held(way) {
                 std::thread::sleep(POLL_INTERVAL);
@@ -293,9 +257,6 @@ impl NetworkState {
             match from.read(&mut piece) {
                 Ok(0) => break,
                 Ok(read) => {
-                    if is_between_nodes {
-                        std::thread::sleep(self.retransmission_delay(&mut rng));
-                    }
                     // Bytes that were read just before a cut are held back too.
                     while self.is_held(way) && !is_over() {
                         std::thread::sleep(POLL_INTERVAL);

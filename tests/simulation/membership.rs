@@ -190,8 +190,7 @@ impl<'a> Operator<'a> {
             let Some(node) = self.random_serving_node() else { continue };
             let Ok(mut status) = status(node).await else { continue };
             map = status["map"].take();
-            let mut edits =
-                remaining_edits(&map, &shape, self.context.plan.membership.machines);
+            let mut edits = remaining_edits(&map, &shape, self.context.plan.membership.machines);
             if map["version"] != NEXT && upgrades {
                 edits.push(MapEdit::Finalize(NEXT));
             }

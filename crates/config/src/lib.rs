@@ -221,8 +221,7 @@ impl Config {
                 u16::MAX - 400 - nodes
             )));
         }
-        let mut text =
-            "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
+        let mut text = "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
         for id in 1..=nodes {
             text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
             for (name, offset) in [

@@ -53,13 +53,7 @@ pub(super) struct Request {
 
 impl Request {
     /// Creates a request that begins in this step.
-    fn begun(
-        tag: u32,
-        keys: Vec<usize>,
-        code: OpCode,
-        step: usize,
-        node: usize,
-    ) -> Request {
+    fn begun(tag: u32, keys: Vec<usize>, code: OpCode, step: usize, node: usize) -> Request {
         Request {
             tag,
             keys,
@@ -105,12 +99,7 @@ fn part_for_key(key: usize) -> (PartitionId, TxnPart) {
 }
 
 /// Builds the transaction that a Session would submit for this request.
-fn txn_request(
-    keys: &[usize],
-    code: OpCode,
-    tag: u32,
-    watched: &[(usize, u64)],
-) -> TxnRequest {
+fn txn_request(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize, u64)]) -> TxnRequest {
     let mode = match code {
         APPEND_STEPWISE => {
             let (mode, parts) = (Mode::Interactive(ReadKind::Shared), vec![part_for_key(keys[0])]);

@@ -44,7 +44,8 @@ fn sum_of_two_accounts_never_changes() {
         let accounts = &accounts[..8];
         assert_eq!(cluster.call(1, &mset(accounts, "100")), "OK");
         let writers = (0..).zip(accounts.chunks(2)).map(|(number, pair)| {
-            let transfer = |sum| format!("MSET {} {} {} {}", pair[0], 100 - sum, pair[1], 100 + sum);
+            let transfer =
+                |sum| format!("MSET {} {} {} {}", pair[0], 100 - sum, pair[1], 100 + sum);
             (number % 3 + 1, (1..=30).map(transfer).collect())
         });
         let readers = (1..=3).map(|node| (node, vec![mget(accounts); 25]));
@@ -72,7 +73,8 @@ fn exactly_one_concurrent_msetnx_succeeds() {
             assert_eq!(replies.iter().filter(|reply| *reply == "0").count(), 5, "{replies:?}");
             let winner = replies.iter().position(|reply| reply == "1").expect("a winner");
             let values = cluster.call(2, &mget(&keys));
-            let counts = [&format!("\"{winner}\""), "nil"].map(|value| values.matches(value).count());
+            let counts =
+                [&format!("\"{winner}\""), "nil"].map(|value| values.matches(value).count());
             assert_eq!(counts, [4, 2], "{values}");
         }
     });
@@ -110,7 +112,8 @@ fn pipeline_takes_effect_and_is_answered_in_order() {
 fn pipelined_increments_through_all_nodes_add_up() {
     Setup::new().run(|cluster| {
         let counters = cluster.keys_everywhere("counter");
-        let lines: Vec<_> = counters.iter().cycle().take(21).map(|key| format!("INCR {key}")).collect();
+        let lines: Vec<_> =
+            counters.iter().cycle().take(21).map(|key| format!("INCR {key}")).collect();
         let mut clients = [1, 2, 3].map(|id| cluster.connect(id));
         for _ in 0..5 {
             clients.iter_mut().for_each(|client| client.send_all(&lines));

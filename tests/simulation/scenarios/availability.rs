@@ -62,12 +62,17 @@ fn status_names_the_partitions_without_a_quorum() {
         let sentence = "Unavailable: node 3 is down, and 4 partitions of table 1 cannot be served;";
         assert!(output.starts_with(&format!("{sentence} data")), "{output}");
         let partitions = rows(&output, "PARTITION");
-        let count = |column: usize, cell| partitions.iter().filter(|row| row[column] == cell).count();
+        let count =
+            |column: usize, cell| partitions.iter().filter(|row| row[column] == cell).count();
         assert_eq!((count(2, "none"), count(1, "unavailable")), (16, 4));
 
         let tables: Vec<_> = rows(&output, "TABLES").iter().map(|row| row[..4].join("|")).collect();
-        let expected =
-            ["0, 4-15|strong|sync|3", "1|strong|none|1", "2|eventual|none|3", "3|strong|interval|3"];
+        let expected = [
+            "0, 4-15|strong|sync|3",
+            "1|strong|none|1",
+            "2|eventual|none|3",
+            "3|strong|interval|3",
+        ];
         assert_eq!(tables, expected);
     });
 }

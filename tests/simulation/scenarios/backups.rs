@@ -60,7 +60,8 @@ fn fill(cluster: &Cluster) {
 #[track_caller]
 fn check(cluster: &Cluster) {
     let mut client = cluster.connect(1);
-    (0..30).for_each(|n| assert_eq!(client.call(&format!("GET filler:{n}")), format!("\"{n:03}\"")));
+    (0..30)
+        .for_each(|n| assert_eq!(client.call(&format!("GET filler:{n}")), format!("\"{n:03}\"")));
     let left: u64 = client.call("PTTL volatile").parse().unwrap();
     assert!((99_900_000..=100_000_000).contains(&left));
     for (command, reply) in [
@@ -134,8 +135,9 @@ fn backup_with_elements_at_the_size_limit_is_restored() {
         let (mut client, longest) = (cluster.connect(1), "x".repeat(4096));
         assert_eq!(client.call(&format!("HSET h {longest} {longest}")), "1");
         // The comment does not compress, so the payload of both libraries exceeds the limit.
-        let noise: String =
-            (1..240u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
+        let noise: String = (1..240u64)
+            .map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+            .collect();
         for name in ["one", "two"] {
             let code = format!("redis.register_function('{name}', function() return 7 end)");
             let library = format!("#!lua name={name}\n{code} --{noise}");
@@ -180,7 +182,9 @@ fn backup_under_writes_is_consistent() {
         let accounts: String = (0..30).map(|n| format!(" account:{n} 100")).collect();
         assert_eq!(cluster.call(2, &format!("MSET{accounts}")), "OK");
         let (transfers, is_stopped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
-        (1..=3).for_each(|id| cluster.spawn(transfer_money(id, transfers.clone(), is_stopped.clone())));
+        (1..=3).for_each(|id| {
+            cluster.spawn(transfer_money(id, transfers.clone(), is_stopped.clone()))
+        });
         let backups = [backup_path(), backup_path()];
         for (_, path) in &backups {
             let goal = transfers.get() + 10;

@@ -188,7 +188,8 @@ fn disconnected_client_with_buffered_input_pops_nothing() {
         client.send_all(&vec![format!("ECHO {}", "x".repeat(8 << 10)); 1 << 10]);
         assert_eq!(blocked(cluster, 2), 1);
         drop(client);
-        cluster.wait_for("the client is gone", ms(200), || (blocked(cluster, 2) == 0).then_some(()));
+        cluster
+            .wait_for("the client is gone", ms(200), || (blocked(cluster, 2) == 0).then_some(()));
         assert_eq!(cluster.call(1, "RPUSH jobs one"), "1");
         assert_eq!(cluster.call(1, "LPOP jobs"), "\"one\"");
     });

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 const KEYS: usize = 60;
 const VALUE: usize = 10_000;
 
-const FREQUENT_SNAPSHOTS: &str = "replication: { segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB }";
+const FREQUENT_SNAPSHOTS: &str =
+    "replication: { segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB }";
 const SNAPSHOT_AFTER: usize = 3 << 20;
 
 fn compacting() -> Setup {
@@ -141,7 +142,8 @@ fn leave_node_3_behind_the_memory(cluster: &Cluster) {
 
 #[test]
 fn node_behind_the_in_memory_log_catches_up_from_disk() {
-    let setup = Setup::new().with("partitions: 3").with("replication: { segment: 1MiB, retain: 0 }");
+    let setup =
+        Setup::new().with("partitions: 3").with("replication: { segment: 1MiB, retain: 0 }");
     setup.run(|cluster| {
         leave_node_3_behind_the_memory(cluster);
         // The missing entries span several segments.
@@ -161,7 +163,8 @@ fn node_behind_the_in_memory_log_catches_up_from_disk() {
 
 #[test]
 fn leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
-    let setup = Setup::new().with("partitions: 3").with("replication: { segment: 2MiB, retain: 0 }");
+    let setup =
+        Setup::new().with("partitions: 3").with("replication: { segment: 2MiB, retain: 0 }");
     setup.run(|cluster| {
         leave_node_3_behind_the_memory(cluster);
         for id in [1, 2] {

@@ -146,7 +146,9 @@ fn count_syncs(cluster: &Cluster, client: &mut Client, repeats: u64, lines: &[&s
     let total = || (1..=3).map(|id| cluster.metric(id, "log_syncs")).sum::<u64>();
     let before = total();
     for _ in 0..repeats {
-        assert!(client.pipeline(lines).iter().all(|reply| reply.contains("OK") || reply == "QUEUED"));
+        assert!(
+            client.pipeline(lines).iter().all(|reply| reply.contains("OK") || reply == "QUEUED")
+        );
     }
     cluster.advance(seconds(1));
     total() - before
@@ -179,7 +181,8 @@ fn unreachable_eventual_replica_leaves_no_transaction_in_doubt() {
         // Otherwise the leader that replaces node 3 would reject the transaction.
         let key = cluster.key_on(3, "led");
         cluster.admin(&format!("transfer-leader {} 2", cluster.partition_of(&key)));
-        cluster.wait_for("node 2 leads", TIMEOUT, || cluster.leader_of(&key, 1).filter(|id| *id == 2));
+        cluster
+            .wait_for("node 2 leads", TIMEOUT, || cluster.leader_of(&key, 1).filter(|id| *id == 2));
         cluster.pause(3);
         let reply = cluster.call(1, "FLUSHALL");
         assert!(reply.starts_with("-CLUSTERDOWN") || reply.starts_with("-TRYAGAIN"));

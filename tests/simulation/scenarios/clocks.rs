@@ -139,7 +139,8 @@ fn node_that_restarts_with_a_wrong_clock_expires_nothing() {
     Setup::new().detects(Rule::NewLeadersUseClockReports).run(|cluster| {
         let keys = [1, 2, 3].map(|id| cluster.keys_on(id, "kept", 10)).concat();
         let mut one = cluster.connect(1);
-        let writes: Vec<String> = keys.iter().map(|key| format!("SET {key} x PX {LONG_MS}")).collect();
+        let writes: Vec<String> =
+            keys.iter().map(|key| format!("SET {key} x PX {LONG_MS}")).collect();
         assert!(one.pipeline(&writes).iter().all(|reply| reply == "OK"));
         let set_at = cluster.now();
         cluster.kill_all(&[2, 3]);

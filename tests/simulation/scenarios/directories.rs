@@ -88,7 +88,8 @@ fn directory_of_another_cluster_or_node_is_refused() {
 #[test]
 fn directory_of_a_cluster_with_the_same_name_is_refused() {
     setup().unstarted().run(|cluster| {
-        let cluster_id = |id| cluster.status(id).unwrap()["cluster_id"].as_str().unwrap().to_owned();
+        let cluster_id =
+            |id| cluster.status(id).unwrap()["cluster_id"].as_str().unwrap().to_owned();
         // The clocks of the other cluster are ahead, so it has seen newer incarnations.
         (1..=3).for_each(|id| cluster.shift_clock(id, 3_600_000));
         cluster.start_all();

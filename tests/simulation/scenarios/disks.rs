@@ -185,7 +185,8 @@ fn node_starts_on_a_full_disk_or_waits_for_space() {
     Setup::new().with("partitions: 6").run(|cluster| {
         fill_disk(cluster, 1);
         cluster.start(1);
-        cluster.wait_for_log(1, &["not enough disk space", "starting with the reserved disk space"]);
+        cluster
+            .wait_for_log(1, &["not enough disk space", "starting with the reserved disk space"]);
 
         fill_disk(cluster, 1);
         cluster.launch(1);

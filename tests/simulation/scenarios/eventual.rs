@@ -218,7 +218,8 @@ fn commands_that_need_a_total_order_are_rejected() {
             assert!(client.call(line).contains("eventual tables"), "{line}");
         }
         let conditional = ["SETNX n 1", "SET n 1 NX", "SET n 1 IFEQ 2", "DELEX n", "MSETEX 1 n 1"];
-        for line in conditional.into_iter().chain(["INCR n", "LPUSH n 1", "RENAME n m", "WATCH n"]) {
+        for line in conditional.into_iter().chain(["INCR n", "LPUSH n 1", "RENAME n m", "WATCH n"])
+        {
             assert!(client.call(line).contains("not supported on eventual tables"), "{line}");
         }
         assert!(client.call("V.SET c nonsense 1").starts_with("-ERR "));
@@ -348,35 +349,40 @@ fn status_reports_replication_lag() {
 
 #[test]
 fn commands_across_strong_and_eventual_tables_are_rejected() {
-    Setup::new().with("partitions: 3").with("tables: [{ index: 2, mode: eventual }]").run(|cluster| {
-        let mut client = cluster.connect(1);
-        assert_eq!(client.call("SET key 1"), "OK");
-        for line in ["COPY key other DB 2", "MOVE key 2"] {
-            assert!(client.call(line).contains("between eventual tables and strong"), "{line}");
-            assert!(client.exec(&[line]).contains("between eventual tables"), "{line}");
-        }
-        // Only `FLUSHALL` reaches all replicas, so nothing else may clear or swap an eventual
-        // table.
-        for lines in ["MULTI;SWAPDB 0 2;EXEC", "MULTI;SELECT 2;FLUSHDB;SELECT 0;EXEC"] {
-            let replies = client.pipeline(&lines.split(';').collect::<Vec<_>>());
-            assert!(replies.concat().contains("eventual tables"), "{replies:?}");
-        }
-        let script = "redis.call('select', 2) return redis.call('flushdb')";
-        assert!(client.call_words(&["EVAL", script, "0"]).contains("eventual tables"));
-        assert_eq!(client.pipeline(&["INCR key", "SELECT 2"]), ["2", "OK"]);
+    Setup::new().with("partitions: 3").with("tables: [{ index: 2, mode: eventual }]").run(
+        |cluster| {
+            let mut client = cluster.connect(1);
+            assert_eq!(client.call("SET key 1"), "OK");
+            for line in ["COPY key other DB 2", "MOVE key 2"] {
+                assert!(client.call(line).contains("between eventual tables and strong"), "{line}");
+                assert!(client.exec(&[line]).contains("between eventual tables"), "{line}");
+            }
+            // Only `FLUSHALL` reaches all replicas, so nothing else may clear or swap an eventual
+            // table.
+            for lines in ["MULTI;SWAPDB 0 2;EXEC", "MULTI;SELECT 2;FLUSHDB;SELECT 0;EXEC"] {
+                let replies = client.pipeline(&lines.split(';').collect::<Vec<_>>());
+                assert!(replies.concat().contains("eventual tables"), "{replies:?}");
+            }
+            let script = "redis.call('select', 2) return redis.call('flushdb')";
+            assert!(client.call_words(&["EVAL", script, "0"]).contains("eventual tables"));
+            assert_eq!(client.pipeline(&["INCR key", "SELECT 2"]), ["2", "OK"]);
 
-        // A quorum that can never be reached is rejected before the command runs.
-        assert_eq!(client.call_words(&["V.SET", "key", "", "x", "WRITE", "3"]), "OK");
-        for words in [
-            &["V.SET", "key", "", "y", "WRITE", "4"][..],
-            &["V.DEL", "key", "", "write", "4"],
-            &["V.GET", "key", "READ", "4"],
-        ] {
-            let reply = client.call_words(words);
-            assert!(reply.starts_with("-ERR") && reply.ends_with("expected at most 3"), "{reply}");
-        }
-        assert_eq!(client.call("GET key"), "\"x\"");
-    });
+            // A quorum that can never be reached is rejected before the command runs.
+            assert_eq!(client.call_words(&["V.SET", "key", "", "x", "WRITE", "3"]), "OK");
+            for words in [
+                &["V.SET", "key", "", "y", "WRITE", "4"][..],
+                &["V.DEL", "key", "", "write", "4"],
+                &["V.GET", "key", "READ", "4"],
+            ] {
+                let reply = client.call_words(words);
+                assert!(
+                    reply.starts_with("-ERR") && reply.ends_with("expected at most 3"),
+                    "{reply}"
+                );
+            }
+            assert_eq!(client.call("GET key"), "\"x\"");
+        },
+    );
 }
 
 /// Node 1 coordinates the flush, so the flush overtakes the messages from node 2 to node 3.
@@ -445,7 +451,11 @@ fn tombstones_of_replaced_writers_are_collected() {
         for loses_disk in [false, true] {
             for_all(cluster, 3, &keys, "SET {} 1", "OK");
             converge(cluster, &keys);
-            if loses_disk { cluster.lose_disk(3) } else { cluster.cut_power(&[3]) }
+            if loses_disk {
+                cluster.lose_disk(3)
+            } else {
+                cluster.cut_power(&[3])
+            }
             cluster.start_all();
             assert_eq!(converge(cluster, &keys), ["1"; 20]);
             for_all(cluster, 1, &keys, "DEL {}", "1");

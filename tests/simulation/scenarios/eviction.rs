@@ -106,9 +106,11 @@ fn hits(cluster: &Cluster, id: u16, keys: &[String], latest: &str) -> usize {
 fn keys_of_a_failed_node_become_misses_and_never_return() {
     let table = "tables: [{ index: 1, replicas: 1, durability: none, failover: true }]";
     Setup::new().with("partitions: 3").with(table).run(|cluster| {
-        let (keys, mut client) = (cluster.keys_everywhere("cached"), cluster.connect_to_table(1, 1));
+        let (keys, mut client) =
+            (cluster.keys_everywhere("cached"), cluster.connect_to_table(1, 1));
         let mut write_all = |value: &str| {
-            keys.iter().for_each(|key| assert_eq!(client.call(&format!("SET {key} {value}")), "OK"));
+            keys.iter()
+                .for_each(|key| assert_eq!(client.call(&format!("SET {key} {value}")), "OK"));
         };
         let wait_for_failback = || {
             cluster.wait_for("each node leads its share", TIMEOUT, || {

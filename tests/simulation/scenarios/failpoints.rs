@@ -75,7 +75,11 @@ fn crash_and_check(crashes: &[Crash], shapes: &[&[u16]]) {
 }
 
 /// Runs one writer per node until all crashes have occurred, and returns the time of the last one.
-fn write_until_crashed(cluster: &Cluster, crashes: &[Crash], groups: &mut [Vec<KeyGroup>]) -> Duration {
+fn write_until_crashed(
+    cluster: &Cluster,
+    crashes: &[Crash],
+    groups: &mut [Vec<KeyGroup>],
+) -> Duration {
     let have_crashed = || crashes.iter().all(|(id, ..)| !cluster.is_running(*id));
     let writers = (1..).zip(groups).map(async |(node, groups)| {
         let mut connection = connect(node).await;
@@ -173,7 +177,10 @@ impl KeyGroup {
             }
             Ok(Value::Array(replies)) => {
                 let lengths = &replies[..self.appended.len()];
-                assert!(lengths.iter().all(|length| matches!(length, Value::Int(_))), "{lengths:?}");
+                assert!(
+                    lengths.iter().all(|length| matches!(length, Value::Int(_))),
+                    "{lengths:?}"
+                );
                 Outcome::Done
             }
             Ok(other) => {
@@ -191,7 +198,8 @@ impl KeyGroup {
     async fn check(&self, connection: &mut Connection) -> Option<()> {
         let KeyGroup { set, appended, outcomes, .. } = self;
         let is_applied = |number: &usize| outcomes[*number] != Outcome::Refused;
-        let done = |first| (first..outcomes.len()).step_by(2).filter(|n| outcomes[*n] == Outcome::Done);
+        let done =
+            |first| (first..outcomes.len()).step_by(2).filter(|n| outcomes[*n] == Outcome::Done);
 
         let value = read_numbers(connection, set).await?.pop();
         let is_valid = value >= done(0).next_back() && value.iter().all(is_applied);
@@ -199,7 +207,8 @@ impl KeyGroup {
 
         let list = read_numbers(connection, appended).await?;
         let is_complete = done(1).all(|number| list.contains(&number));
-        let is_valid = is_complete && list.iter().all(is_applied) && list.is_sorted_by(|a, b| a < b);
+        let is_valid =
+            is_complete && list.iter().all(is_applied) && list.is_sorted_by(|a, b| a < b);
         assert!(is_valid, "{appended:?} have the value {list:?} after {outcomes:?}");
         Some(())
     }
@@ -226,7 +235,8 @@ impl KeyGroup {
 /// Asserts that `keys` have the same value, and returns its numbers. Returns `None` if the read
 /// fails.
 async fn read_numbers(connection: &mut Connection, keys: &[String]) -> Option<Vec<usize>> {
-    let reply = Some(connection.call(&mget(keys)).await.unwrap()).filter(|reply| !reply.is_error())?;
+    let reply =
+        Some(connection.call(&mget(keys)).await.unwrap()).filter(|reply| !reply.is_error())?;
     let values = elements(&reply);
     assert!(values.iter().all(|value| *value == values[0]), "{keys:?} are {}", show(&reply));
     let list = if values[0] == Value::Nil { String::new() } else { text(&values[0]) };

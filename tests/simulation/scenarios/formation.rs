@@ -71,7 +71,8 @@ fn single_node_cluster_forms_immediately() {
 /// have announced readiness but have made no promises as replicas, so they keep their replicas.
 #[test]
 fn power_failure_during_formation_is_not_treated_as_disk_loss() {
-    for (fast, slow, is_recorded) in [(1, &[2, 3][..], true), (2, &[1], true), (1, &[2, 3], false)] {
+    for (fast, slow, is_recorded) in [(1, &[2, 3][..], true), (2, &[1], true), (1, &[2, 3], false)]
+    {
         Setup::new().with("partitions: 6").unstarted().run(|cluster| {
             slow.iter().for_each(|id| cluster.impose(*id, Condition::SlowDisk));
             (1..=3).for_each(|id| cluster.launch(id));

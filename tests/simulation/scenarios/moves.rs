@@ -254,26 +254,28 @@ fn dead_node_with_sole_replicas_is_decommissioned_only_if_the_loss_is_accepted()
 #[test]
 fn node_with_an_empty_disk_and_an_old_map_does_not_found_a_moved_partition_again() {
     // With fewer partitions, node 1 would have no sole replica to spare.
-    Setup::new().with("partitions: 12").with("tables: [{ index: 1, replicas: 1 }]").run(|cluster| {
-        fill(cluster, 1, 1);
-        let before = held(cluster, 1);
-        cluster.kill(3);
-        cluster.launch_joining(4, 1);
-        let moved = cluster.wait_for("a sole replica leaves node 1", TIMEOUT, || {
-            before.difference(&held(cluster, 1)).copied().find(|id| *id >= cluster.partitions())
-        });
-        cluster.kill_all(&[1, 2, 4]);
-        cluster.lose_disk(1);
-        [1, 3].into_iter().for_each(|id| cluster.launch(id));
-        cluster.wait_for("node 1 has its new replicas", TIMEOUT, || {
-            (cluster.status(1)?["formed"] == true).then_some(())
-        });
-        assert!(!held(cluster, 1).contains(&moved));
-        [2, 4].into_iter().for_each(|id| cluster.launch(id));
-        cluster.wait_ready(2);
-        let size = || cluster.connect_to_table(2, 1).call("DBSIZE").parse::<usize>().ok();
-        assert!(cluster.wait_for("all partitions serve again", TIMEOUT, size) > 0);
-    });
+    Setup::new().with("partitions: 12").with("tables: [{ index: 1, replicas: 1 }]").run(
+        |cluster| {
+            fill(cluster, 1, 1);
+            let before = held(cluster, 1);
+            cluster.kill(3);
+            cluster.launch_joining(4, 1);
+            let moved = cluster.wait_for("a sole replica leaves node 1", TIMEOUT, || {
+                before.difference(&held(cluster, 1)).copied().find(|id| *id >= cluster.partitions())
+            });
+            cluster.kill_all(&[1, 2, 4]);
+            cluster.lose_disk(1);
+            [1, 3].into_iter().for_each(|id| cluster.launch(id));
+            cluster.wait_for("node 1 has its new replicas", TIMEOUT, || {
+                (cluster.status(1)?["formed"] == true).then_some(())
+            });
+            assert!(!held(cluster, 1).contains(&moved));
+            [2, 4].into_iter().for_each(|id| cluster.launch(id));
+            cluster.wait_ready(2);
+            let size = || cluster.connect_to_table(2, 1).call("DBSIZE").parse::<usize>().ok();
+            assert!(cluster.wait_for("all partitions serve again", TIMEOUT, size) > 0);
+        },
+    );
 }
 
 /// Restarts each group of nodes in turn, with or without their disks, and checks that the cluster

@@ -73,16 +73,17 @@ fn short_pause_is_only_a_delay() {
 fn locks_of_a_paused_coordinator_are_released_early() {
     Setup::new().run(|cluster| {
         let keys = [1, 2].map(|id| cluster.key_on(id, "frozen"));
-        let load = cluster.empty_load();
-        (0..8).for_each(|_| load.add_writer(3, &keys));
-        for _ in 0..2 {
-            load.wait_for_progress(30, 0);
-            cluster.pause(3);
-            cluster.assert_writable(cluster.now() + FAILOVER, &[1, 2], &keys);
-            assert!([1, 2].iter().all(|id| !cluster.log(*id).contains("lost node 3")));
-            cluster.resume(3);
-        }
-        load.finish();
+        let (mut client, mut reader) = (cluster.connect(3), cluster.connect(1));
+        // Node 2 never receives its prepare, so the leaders cannot commit by direct votes.
+        cluster.cut_one_way(3, 2);
+        client.send(&format!("MSET {} stuck {} stuck", keys[0], keys[1]));
+        cluster.advance(ms(30));
+        cluster.pause(3);
+        let deadline = cluster.now() + FAILOVER;
+        reader.send(&format!("GET {}", keys[0]));
+        assert_eq!(reader.reply_within(ms(100)), None, "the key is not locked");
+        cluster.assert_writable(deadline, &[1, 2], &keys);
+        assert!([1, 2].iter().all(|id| !cluster.log(*id).contains("lost node 3")));
     });
 }
 

@@ -24,7 +24,9 @@ fn captured_hello(cluster: &Cluster, from: u16, to: u16) -> Hello {
         let mut connections = network.connections_to(PEER_PORT).into_iter();
         connections.find_map(|(accepted, dialler, listener)| {
             match frame::first(&mut network.greeting(accepted.other()).to_vec()) {
-                Ok(Some(Packet::Hello(hello))) if [dialler.ip(), listener.ip()] == path => Some(hello),
+                Ok(Some(Packet::Hello(hello))) if [dialler.ip(), listener.ip()] == path => {
+                    Some(hello)
+                }
                 _ => None,
             }
         })
@@ -120,7 +122,8 @@ fn forgeries(known: &Hello) -> Vec<Vec<u8>> {
         Packet::Refused,
     ];
     let (packets, mut all) = (packets.map(framed), Vec::new());
-    for incarnation in [0, known.incarnation.0, known.incarnation.0 + 1, u64::MAX].map(Incarnation) {
+    for incarnation in [0, known.incarnation.0, known.incarnation.0 + 1, u64::MAX].map(Incarnation)
+    {
         for nonce in [0, known.nonce] {
             let hello = framed(Packet::Hello(Hello { incarnation, nonce, ..known.clone() }));
             all.push([&hello[..], &packets.concat()].concat());

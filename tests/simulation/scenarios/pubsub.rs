@@ -17,7 +17,9 @@ fn publish(publishers: &mut [Client], next: &mut u32) -> Vec<(usize, u32)> {
     let numbers = *next..*next + 20;
     *next = numbers.end;
     let messages = numbers.flat_map(|n| (0..3).map(move |node| (node, n))).collect::<Vec<_>>();
-    messages.iter().for_each(|(node, n)| publishers[*node].send(&format!("PUBLISH news {node}:{n}")));
+    messages
+        .iter()
+        .for_each(|(node, n)| publishers[*node].send(&format!("PUBLISH news {node}:{n}")));
     messages
 }
 
@@ -96,7 +98,8 @@ fn keyspace_events_reach_subscribers_on_other_nodes() {
                 Some(format!(r#"["pmessage" "__keyspace@0__:*" "__keyspace@0__:{key}" "{event}"]"#))
             };
             // An expiry is reported within about 1 s.
-            let received = BTreeSet::from_iter(events.iter().map(|_| listener.reply_within(ms(1_200))));
+            let received =
+                BTreeSet::from_iter(events.iter().map(|_| listener.reply_within(ms(1_200))));
             assert_eq!(received, events.iter().map(message).collect(), "{line}");
         }
 

@@ -226,7 +226,10 @@ fn concurrent_transactions_are_not_split_for_broadcast_clients() {
         }
         messages.extend(pushed(&mut client, "PING"));
         for name in names {
-            assert!(messages.iter().any(|text| text.matches(&name).count() == 3), "{name} is split");
+            assert!(
+                messages.iter().any(|text| text.matches(&name).count() == 3),
+                "{name} is split"
+            );
         }
     });
 }

@@ -4,10 +4,11 @@
 use super::membership::{few_partitions, map, wait_balanced, wait_healthy};
 use super::traffic::{Traffic, assert_filled, fill};
 use crate::scripted::{Cluster, TIMEOUT};
+use quorate_cluster::version::NEWEST;
 
 /// The newest versions of the release with which the cluster forms, and of the next release.
-const OLD: u32 = 25;
-const NEW: u32 = 26;
+const OLD: u32 = NEWEST;
+const NEW: u32 = NEWEST + 1;
 
 const EVENTUAL_TABLE: &str = "tables: [{ index: 1, mode: eventual, write: 2, read: 2 }]";
 

@@ -22,7 +22,7 @@ impl Cluster {
         let matches =
             admin::command().get_matches_from(options.into_iter().chain(arguments.split(' ')));
         let (code, output) =
-            capture(|| admin::run(&matches, |_, _, _, _| unimplemented!("recover")));
+            capture(|| admin::run(&matches, |_, _, _, _| panic!("recover needs a process test")));
         let output = output.replace(file.path().to_str().unwrap(), "cluster.yaml");
         output.lines().for_each(|line| trace!("admin", "> {line}"));
         if code == ExitCode::SUCCESS { Ok(output) } else { Err(output) }

@@ -65,7 +65,8 @@ impl Cluster {
             true => format!("{name}{value}\n"),
             false => format!("{line}\n"),
         };
-        let text: String = old.lines().filter(|line| !line.starts_with("crc: ")).map(edit).collect();
+        let text: String =
+            old.lines().filter(|line| !line.starts_with("crc: ")).map(edit).collect();
         let crc = crc32fast::hash(text.as_bytes());
         self.disk(id).put(&path, format!("{text}crc: {crc:08x}\n").as_bytes());
     }

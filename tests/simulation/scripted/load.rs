@@ -68,7 +68,10 @@ impl Cluster {
     #[track_caller]
     pub fn assert_writable(&self, deadline: Duration, nodes: &[u16], keys: &[String]) {
         for node in nodes {
-            assert_eq!(self.retry_until(deadline, &mut self.connect(*node), &mset(keys, "x")), "OK");
+            assert_eq!(
+                self.retry_until(deadline, &mut self.connect(*node), &mset(keys, "x")),
+                "OK"
+            );
         }
     }
 }
@@ -163,7 +166,10 @@ pub fn mget(keys: &[String]) -> String {
 }
 
 /// Checks that all values are equal, and not older than the last one from the same writer.
-fn check_values(values: &[Option<String>], newest: &mut BTreeMap<String, u64>) -> Result<(), String> {
+fn check_values(
+    values: &[Option<String>],
+    newest: &mut BTreeMap<String, u64>,
+) -> Result<(), String> {
     if values.windows(2).any(|pair| pair[0] != pair[1]) {
         return Err(format!("mixed values {values:?}"));
     }
