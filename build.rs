@@ -1,4 +1,5 @@
-//! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` outside a checkout.
+//! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` in a debug build or outside a
+//! checkout.
 
 #![allow(clippy::disallowed_macros, reason = "cargo reads its instructions from stdout")]
 
@@ -7,8 +8,11 @@ use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    // A debug build omits the commit, or each commit would compile the tests' binary again.
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
     // Ignore an enclosing repository: the sources may have been unpacked inside another project.
-    let own = git(&["rev-parse", "--show-prefix"]).is_some_and(|prefix| prefix.is_empty());
+    let own =
+        is_release && git(&["rev-parse", "--show-prefix"]).is_some_and(|prefix| prefix.is_empty());
     let commit = git(&["rev-parse", "--short=12", "HEAD"]).filter(|_| own);
     println!("cargo:rustc-env=QUORATE_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
     // `--version` prints the commit, so a new commit must trigger a rebuild. `HEAD` changes with

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests that need only Rust and a C compiler. CONTRIBUTING.md describes the other tiers.
+# Runs the tests that need only Linux, Rust and a C compiler. CONTRIBUTING.md lists the other tiers.
 #
 #   ./test.sh             all steps
 #   ./test.sh scenarios   only the named steps

@@ -110,6 +110,7 @@ const IO_PATHS: &[(&str, &[&str])] = &[
             "crates/config",
             "crates/loadgen",
             "crates/tools",
+            "crates/transport/src/socket/blocking",
             "crates/wal/src/disk",
         ],
     ),

@@ -119,7 +119,7 @@ fn console_follows_failures_and_works_without_a_quorum() {
     assert_eq!(page.wait("overview", "the cluster is healthy", is_healthy)["keys"], 0);
 
     let mut client = cluster.connect(3);
-    let writes: Vec<String> = (0..100).map(|n| format!("SET key:{n} value")).collect();
+    let writes: Vec<String> = (0..200).map(|n| format!("SET key:{n} value")).collect();
     eventually("the load appears in the partitions", TIMEOUT, || {
         client.pipeline(&writes);
         let loads = column(&page.get("partitions")["partitions"], "/ops_per_s");
@@ -132,7 +132,7 @@ fn console_follows_failures_and_works_without_a_quorum() {
     };
     let load =
         active_seconds(&page.wait("series", "the load is charted", has_load), "/nodes/2/commands");
-    page.wait("overview", "each key counts once", |view| view["keys"] == 100);
+    page.wait("overview", "each key counts once", |view| view["keys"] == 200);
     assert_eq!(page.prompt("CONFIG SET slowlog-max-len 77"), "OK");
     page.wait_for_event("The setting slowlog-max-len changed to '77'");
 

@@ -109,7 +109,9 @@ fn drain_delivers_the_replies_of_a_client_that_keeps_sending() {
     slow.send(&["INCR", "n"]);
     slow.send(&["BLPOP", "missing", "0"]);
     eventually("both commands have run", TIMEOUT, || (idle.call("EXISTS n") == "1").then_some(()));
-    admin_ok(&cluster, &["drain", "1"]);
+    // The node waits 5 s for the slow client. `admin drain` would return later, after the handover.
+    let drain = r#"CLUSTER RECONFIGURE [{"drain":{"node":1,"force":false}}]"#;
+    assert!(!cluster.connect(2).call(drain).starts_with('-'));
     eventually("the idle client is disconnected", TIMEOUT, || idle.query(&["PING"]).err());
     slow.send(&["PING"]);
     assert!(slow.next(TIMEOUT).unwrap().contains('x'));

@@ -118,7 +118,7 @@ fn digests_cover_only_shared_settings() {
     };
     let [shared, founding] = digests(&local(3));
     // Nodes running different builds compare the digests, so they may change only with the protocol.
-    assert_eq!([shared, founding], [2_709_967_915_126_631_179, 3_858_312_685_996_474_821]);
+    assert_eq!([shared, founding], [3_662_887_942_105_609_212, 3_858_312_685_996_474_821]);
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),
@@ -167,7 +167,7 @@ fn layout_covers_only_data_placement() {
     let layout = local(3).layout();
     // These strings are stored on disk, so they may change only with the on-disk format.
     let tables = ["0"; 16].join(" ");
-    let expected = [("partitions", "12"), ("classes", "strong,3,disk"), ("tables", &tables)];
+    let expected = [("partitions", "60"), ("classes", "strong,3,disk"), ("tables", &tables)];
     assert_eq!(layout, expected.map(|(name, value)| (name, value.to_owned())));
 
     let mut moved = local(3);

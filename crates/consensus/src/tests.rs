@@ -1305,7 +1305,7 @@ fn a_damaged_log_is_refused() {
 #[test]
 fn recovery_raises_term_to_last_entry() {
     let setup = GroupConfig::new(replica_id(1), (1..=3).map(replica_id).collect(), 1);
-    let state = Bytes::from([3u64.to_le_bytes(), replica_id(2).0.to_le_bytes()].concat());
+    let state = Bytes::from([3u64.to_le_bytes(), replica_id(2).0.to_le_bytes(), [0; 8]].concat());
     let entries = vec![on_disk(1, 4, 0)];
     let recovered = Recovered { state: Some(state), entries, ..Recovered::default() };
     let group = Group::new(&setup, recovered, 0).unwrap();

@@ -49,6 +49,7 @@ fn replica_golden_tests() {
 
 #[test]
 fn partition_golden_tests() {
+    quorate_base::rules::use_small_limits();
     run_all("tests/golden/partition", nodes::Script::new);
 }
 

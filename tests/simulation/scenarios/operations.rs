@@ -14,14 +14,14 @@ fn rows<'a>(output: &'a str, first: &str) -> Vec<Vec<&'a str>> {
     lines.map(|line| cells(line).collect()).collect()
 }
 
-/// Waits until `admin status` begins with `verdict`. Only a healthy cluster lets it succeed.
+/// Waits until `admin status` begins with `summary`. Only a healthy cluster lets it succeed.
 #[track_caller]
-fn wait_for_verdict(cluster: &Cluster, verdict: &str) -> String {
-    cluster.wait_for(verdict, TIMEOUT, || {
+fn wait_for_summary(cluster: &Cluster, summary: &str) -> String {
+    cluster.wait_for(summary, TIMEOUT, || {
         let result = cluster.try_admin("status");
         let (Ok(output) | Err(output)) = &result;
         assert_eq!(result.is_ok(), output.starts_with("Healthy"));
-        output.starts_with(verdict).then(|| output.clone())
+        output.starts_with(summary).then(|| output.clone())
     })
 }
 
@@ -35,7 +35,7 @@ fn status_reports_leaders_and_followers() {
     Setup::new().run(|cluster| {
         write_keys(cluster, 100);
         cluster.wait_quiescent();
-        let output = wait_for_verdict(cluster, HEALTHY);
+        let output = wait_for_summary(cluster, HEALTHY);
         assert!(output.contains("3 nodes, 60 partitions"));
         assert_eq!(rows(&output, "NODE")[2][2], "ready");
         assert_eq!(rows(&output, "NODE")[2][3], env!("CARGO_PKG_VERSION"));
@@ -64,22 +64,22 @@ fn status_reports_lost_nodes_and_the_risk_to_data() {
     Setup::new().with("partitions: 12").run(|cluster| {
         write_keys(cluster, 30);
         cluster.kill(3);
-        let verdict = "Degraded: node 3 is down; no data is at risk; no more nodes may fail.\n";
-        let output = wait_for_verdict(cluster, verdict);
+        let summary = "Degraded: node 3 is down; no data is at risk; no more nodes may fail.\n";
+        let output = wait_for_summary(cluster, summary);
         assert_eq!(rows(&output, "NODE")[2][2], "unreachable");
         let states: Vec<&str> = rows(&output, "PARTITION").iter().map(|row| row[1]).collect();
         assert_eq!(states, ["under-replicated"; 12]);
         cluster.launch(3);
-        wait_for_verdict(cluster, HEALTHY);
+        wait_for_summary(cluster, HEALTHY);
 
         // Nodes 2 and 3 may have been the only ones with the latest writes.
         cluster.kill_all(&[2, 3]);
         cluster.lose_disk(3);
         cluster.launch(3);
         cluster.wait_for("node 3 responds", TIMEOUT, || cluster.status(3));
-        let verdict =
+        let summary =
             "Unavailable: node 2 is down, and 12 partitions cannot be served; data is at risk";
-        wait_for_verdict(cluster, verdict);
+        wait_for_summary(cluster, summary);
     });
 }
 
@@ -90,9 +90,9 @@ fn status_reports_full_tables_but_not_a_full_cache() {
         for number in 0..30 {
             cluster.call(1, &format!("SET large{number} {}", "x".repeat(100_000)));
         }
-        wait_for_verdict(cluster, "Degraded: nodes 1-3 are rejecting writes for lack of memory;");
+        wait_for_summary(cluster, "Degraded: nodes 1-3 are rejecting writes for lack of memory;");
         assert_eq!(cluster.call(1, "CONFIG SET maxmemory-policy allkeys-lru"), "OK");
-        wait_for_verdict(cluster, HEALTHY);
+        wait_for_summary(cluster, HEALTHY);
     });
 }
 

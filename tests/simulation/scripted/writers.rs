@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 const PAUSE: Duration = ms(20);
 
 /// The time after which a writer abandons its connection. A machine without power closes none.
-const PATIENCE: Duration = ms(12_000);
+const REPLY_TIMEOUT: Duration = ms(12_000);
 
 /// A group of running writers.
 pub struct Writers<'a> {
@@ -143,7 +143,7 @@ async fn write(node: u16, ledger: Rc<RefCell<Ledger>>, is_stopped: Rc<Cell<bool>
     while !is_stopped.get() {
         sleep(PAUSE).await;
         let Ok(mut connection) = Connection::open(node, CLIENT_PORT).await else { continue };
-        let mut call = async |line: String| timeout(PATIENCE, connection.call(&line)).await?;
+        let mut call = async |line: String| timeout(REPLY_TIMEOUT, connection.call(&line)).await?;
         while !is_stopped.get() {
             let n = ledger.borrow().sets.len();
             let reply = call(format!("SET {name}:{n} {n}")).await;

@@ -469,7 +469,7 @@ fn encoded(added: u64, read: u64, consumer: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     let state = [0, 1, 0, 0, 0, added, u64::MAX];
     let group = [1, 1, 1, u64::from(b'g'), 0, 0, 1, read];
-    let consumer = [2, 1, consumer, 1, u64::from(b'g'), 1, u64::from(b'c'), u64::MAX];
+    let consumer = [2, 1, consumer, 1, u64::from(b'g'), 1, u64::from(b'c'), u64::MAX, u64::MAX];
     for number in [&state[..], &group, &consumer, &[4]].concat() {
         put_varint(&mut bytes, number);
     }

@@ -440,7 +440,8 @@ mod tests {
                     for (id, tables) in partitions.iter_mut().enumerate() {
                         let BackupStarted { token, items } =
                             tables.begin_backup(hex(2), TableSet::default()).unwrap();
-                        reply += &format!("*3\r\n$16\r\n{token:016x}\r\n:{items}\r\n:{id}\r\n");
+                        reply +=
+                            &format!("*4\r\n$16\r\n{token:016x}\r\n:{items}\r\n:{id}\r\n:1\r\n");
                     }
                     // Overwrite all keys after the backup's point in time.
                     round += 1;

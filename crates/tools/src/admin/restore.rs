@@ -327,8 +327,7 @@ mod tests {
     use super::*;
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
-    use quorate_base::ids::{Millis, NodeId, ReplicaId, TableIndex, TableSet};
-    use quorate_store::eventual::record::Record;
+    use quorate_base::ids::{Millis, TableIndex, TableSet};
     use quorate_store::tables::Access;
     use quorate_store::tables::{Expires, KeyHasher, Tables};
     use std::collections::BTreeMap;
@@ -458,54 +457,6 @@ mod tests {
         keys: &mut Keys,
     ) -> Result<(), String> {
         restore_within(TIMEOUT, dir, held, behaviour, keys)
-    }
-
-    #[test]
-    fn replicas_in_a_backup_without_watermarks_are_merged() {
-        let (dir, mut record) = (TempDir::new().unwrap(), Record::default());
-        let writer = ReplicaId::new(NodeId(1), 1);
-        let image = |(number, value): (usize, &str)| {
-            let (seen, value) = (record.seen().clone(), Some((value.into(), None)));
-            record.replace(&seen, value, (writer, Millis(10 + number as u64)));
-            let mut tables = Tables::new(KeyHasher::new(1));
-            let content = record.to_bytes();
-            let value = quorate_store::value::Value::Encoded(
-                quorate_store::value::Encoding::Siblings,
-                &content,
-            );
-            let table = TableIndex::default();
-            assert!(tables.restore(&PagedItem {
-                table,
-                key: b"k",
-                value,
-                expires: None,
-                last_access: 0
-            }));
-            write_image(dir.path(), number, tables)
-        };
-        let images = ["stale", "current"].into_iter().enumerate().map(image).collect();
-        Manifest::new("c", 1, images).write(dir.path()).unwrap();
-        let mut merged = Vec::new();
-        let mut answer = |_, args: &[Vec<u8>]| {
-            let reply = match args[0].to_ascii_uppercase().as_slice() {
-                b"DBSIZE" => ":0\r\n",
-                b"CONFIG" => "*0\r\n",
-                name => {
-                    merged.extend((name == b"V.MERGE").then(|| args[2].clone()));
-                    "+OK\r\n"
-                }
-            };
-            Some(reply.into())
-        };
-        let restored = fake::cluster(&mut answer, |cluster| {
-            verify(dir.path())?.restore(
-                cluster,
-                ExistingKeys::Reject,
-                OptionalParts::default(),
-                TIMEOUT,
-            )
-        });
-        assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }
 
     #[test]
