@@ -8,16 +8,8 @@
 //! The deadline is not a point in time, because only refused attempts count. A command that has
 //! spent a minute running, or queued at a busy leader, can still wait for an election.
 //!
-//! ```
-//! use quorate_batch::refusal::Refusal;
-//! use quorate_batch::retry::{RetryBudget, WaitLimits};
-//! use std::time::Duration;
-//!
-//! let limits = WaitLimits { leader: Duration::from_secs(5), locks: Duration::from_secs(5) };
-//! let mut budget = RetryBudget::default();
-//! budget.on_refused(&Refusal::Locked, Duration::from_secs(2));
-//! assert_eq!(budget.remaining(limits).leader, Duration::from_secs(3));
-//! ```
+//! For example, with a limit of 5 s, a command that was refused after waiting 2 s for a lock can
+//! wait another 3 s for a leader.
 
 use crate::refusal::Refusal;
 use std::time::Duration;

@@ -6,13 +6,12 @@
 //! ```text
 //!  actors, command line ──▶ clock   ──▶ libc: clock_gettime
 //!                       ──▶ memory  ──▶ mimalloc
-//!                       ──▶ process ──▶ libc: resource limits, signals
+//!                       ──▶ process ──▶ libc: resource limits, disk space
 //! ```
 //!
 //! - [`clock`] reads the wall clock, the monotonic clock and per-thread CPU time.
 //! - [`memory`] provides the global allocator and returns free memory to the operating system.
-//! - [`process`] raises the open file limit, reads the free disk space, disables core dumps and
-//!   kills the process.
+//! - [`process`] raises the open file limit, reads the free disk space and disables core dumps.
 //!
 //! # Example
 //!

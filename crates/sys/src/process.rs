@@ -64,11 +64,3 @@ pub fn forbid_core_dumps() {
         libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0)
     };
 }
-
-/// Sends `SIGKILL` to this process, so that a failpoint can simulate a crash. All threads stop at
-/// once, and no buffer is flushed.
-pub fn kill_self() -> ! {
-    // SAFETY: neither call takes a pointer.
-    unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
-    std::process::abort()
-}
