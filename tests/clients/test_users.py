@@ -229,7 +229,8 @@ def test_no_secret_is_shown_anywhere(protected):
                   "users: [{ name: a, rules: on 4711 }]", "users: [{ name: a, password:4711 }]"):
         cluster.configure(lines)
         checked = cluster.tool("node", "--check")
-        assert checked.returncode == 2 and "cluster.yaml:11:" in checked.stderr
+        line = len(cluster.head.splitlines()) + 1
+        assert checked.returncode == 2 and f"cluster.yaml:{line}:" in checked.stderr
         assert "4711" not in checked.stderr
 
 

@@ -224,6 +224,8 @@ fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() 
         std::thread::scope(|scope| {
             for mut client in (0..clients).map(|_| dial(cluster.ports(1).client)) {
                 scope.spawn(move || {
+                    // The last client waits for all the others.
+                    client.set_read_timeout(Some(TIMEOUT * 20)).unwrap();
                     client.write_all(request.as_bytes()).unwrap();
                     let mut reply = vec![0; expected.len()];
                     client.read_exact(&mut reply).unwrap();
