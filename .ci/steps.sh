@@ -5,6 +5,10 @@
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$target/tools/bin:$PATH
 
+# Incremental state speeds up later builds, but slows down the first. A fresh checkout that is tested
+# once does better without it, and CI services set this variable.
+[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=0
+
 # The seed of the property tests. Only .ci/extended changes it.
 export PROPTEST_RNG_SEED=1
 
@@ -27,12 +31,6 @@ scenario_test() { cargo_test --features simulation --example simulate "$@"; }
 simulate() {
     cargo build --locked --workspace --features simulation --example simulate
     "$target/debug/examples/simulate" "$@"
-}
-
-# Builds the binary that the process tests use, unless QUORATE_BINARY names another one.
-use_test_binary() {
-    [[ -n ${QUORATE_BINARY:-} ]] || cargo_test --no-run --test tidy
-    export QUORATE_BINARY=${QUORATE_BINARY:-$target/debug/quorate}
 }
 
 # Usage: run_steps "ALL STEPS" [CHOSEN STEP...]

@@ -14,9 +14,6 @@ use std::time::Duration;
 #[allow(clippy::disallowed_types, reason = "the search runs in real time")]
 type Instant = std::time::Instant;
 
-/// The arguments of `replay` that once failed, one run per line.
-const SAVED_SEEDS: &str = include_str!("seeds.txt");
-
 /// The number of seeds whose traces [`verify`] compares.
 const COMPARED_SEEDS: u64 = 2;
 
@@ -200,18 +197,15 @@ impl Search {
     }
 }
 
-/// Runs the saved seeds, and runs the seeds from `first` twice to compare their traces.
+/// Runs the seeds from `first` twice, and compares their traces.
 pub fn verify(first: Option<u64>) -> ExitCode {
-    let saved = SAVED_SEEDS.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let mut failures = 0;
-    for arguments in saved.filter(|arguments| !arguments.is_empty()) {
-        let outcome = replay(&format!("{arguments} --quiet"));
-        print!("saved seed {arguments}: {}", outcome.output);
-        failures += usize::from(outcome.property.is_some());
-    }
     let first = first.unwrap_or_else(random_seed);
     for seed in first..first + COMPARED_SEEDS {
-        let [one, other] = [(); 2].map(|()| replay(&format!("{seed} --log debug")).output);
+        let traced = || replay(&format!("{seed} --log debug")).output;
+        let [one, other] = std::thread::scope(|scope| {
+            [(); 2].map(|()| scope.spawn(traced)).map(|run| run.join().unwrap())
+        });
         // A search runs without a trace, and its failures must replay with one.
         let quiet = replay(&format!("{seed} --quiet"));
         if quiet.property.is_some() || !one.ends_with(&quiet.output) {

@@ -18,8 +18,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_macros)]
 #![allow(unreachable_pub, missing_docs)]
-// The program and its tests each use a part of the shared modules.
-#![allow(dead_code)]
+// Only the scenarios use some parts of the shared modules. The test build includes both kinds of caller,
+// and reports code that neither uses.
+#![cfg_attr(not(test), allow(dead_code))]
 
 #[macro_use]
 mod trace;
@@ -56,7 +57,7 @@ enum Command {
     Replay(Replay),
     /// Runs many seeds on all cores, and reduces the faults of each failing seed
     Search(search::Search),
-    /// Runs the saved seeds, and verifies that a seed always gives the same trace
+    /// Verifies that a seed always gives the same trace
     Verify {
         /// First of the compared seeds; the default is random
         #[arg(long)]

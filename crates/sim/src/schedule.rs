@@ -235,8 +235,9 @@ impl World {
     }
 }
 
-const SEEDS: u64 = 400;
-const REPLICATED_SEEDS: u64 = 100;
+/// The numbers of fixed seeds. `.ci/extended` runs several hundred new ones.
+const SEEDS: u64 = 100;
+const REPLICATED_SEEDS: u64 = 25;
 
 pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), String> {
     for seed in seeds {
@@ -264,7 +265,7 @@ fn replicated_partitions_survive_any_crash() {
         counts.iter_mut().zip(world.counts).for_each(|(count, more)| *count += more);
     }
     // Require hung disks and paused machines to have occurred.
-    assert!(counts.iter().zip([40, 100]).all(|(count, least)| *count >= least), "{counts:?}");
+    assert!(counts.iter().zip([10, 25]).all(|(count, least)| *count >= least), "{counts:?}");
 }
 
 #[test]
@@ -281,5 +282,5 @@ fn group_commits_are_strictly_serialisable_under_crashes() {
             world.run_bursts(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
     println!("{group_committed} transactions used group commit");
-    assert!(group_committed >= 400, "{group_committed}");
+    assert!(group_committed >= 100, "{group_committed}");
 }

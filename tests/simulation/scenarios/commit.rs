@@ -4,7 +4,7 @@
 //! of `a` is the primary. A cut that lasts only a few [`MOMENT`]s delays messages, and no node
 //! notices it. A reset loses the delayed messages.
 
-use crate::scripted::{Client, Cluster, Condition, IN_MEMORY, Rule, Setup, ms, seconds};
+use crate::scripted::{Client, Cluster, Condition, IN_MEMORY, Point, Rule, Setup, ms, seconds};
 use std::time::Duration;
 
 /// Enough time for any step that waits for no timeout.
@@ -317,5 +317,23 @@ fn participant_answers_a_query_only_when_no_commit_can_reach_it() {
         cluster.kill(4);
         cluster.heal();
         assert_eq!(cluster.call(2, &format!("MGET {b} {c}")), r#"["1" "1"]"#);
+    });
+}
+
+/// The other leaders cannot know that the prepare is logged, so the transaction may end either way.
+#[test]
+fn transaction_is_atomic_although_a_leader_pauses_after_logging_its_prepare() {
+    replicated().run(|cluster| {
+        let (mut client, [a, b, c]) = (cluster.connect(1), keys(cluster));
+        assert_eq!(client.call("MULTI"), "OK");
+        [&a, &b, &c].iter().for_each(|key| drop(client.call(&format!("INCR {key}"))));
+        client.send_words(&["EXEC"]);
+        cluster.pause_at(2, Point::PrepareLogged);
+        let reply = client.reply();
+        cluster.resume(2);
+        cluster.wait_idle();
+        let values = cluster.call(2, &format!("MGET {a} {b} {c}"));
+        let is_aborted = reply.starts_with('-') && values == "[nil nil nil]";
+        assert!(is_aborted || values == r#"["1" "1" "1"]"#, "{reply}, {values}");
     });
 }
