@@ -6,10 +6,11 @@
 //! events depend on their arguments or differ between keys.
 
 use super::call::Call;
-use super::codes;
 use super::command::{Data, READONLY, SCRIPTING, Spec, same};
+use super::keys::expiry_argument;
 use super::strings::{self, msetex};
-use quorate_base::ids::TableIndex;
+use super::{codes, hashes};
+use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::{Args, Op};
 use quorate_store::events::{CHANGED, EVENTS, EventCode, KeyEventLog, MISSED, event};
 use quorate_store::stream::Stream;
@@ -93,6 +94,8 @@ pub(super) const fn default_event(command: &str) -> EventCode {
 
 const DEL: EventCode = event("del");
 const EXPIRE: EventCode = event("expire");
+const HPERSIST: EventCode = event("hpersist");
+const HSET: EventCode = event("hset");
 const NEW: EventCode = event("new");
 
 /// The events of commands that store a result. An empty result deletes the destination and emits
@@ -236,7 +239,7 @@ fn record_events(
     call: &mut Call<'_>,
     keys: &[KeyBefore<'_>],
 ) {
-    let (now, hasher) = (call.now, call.tables.hasher());
+    let (now, hasher, cutoff) = (call.now, call.tables.hasher(), call.expiry_time());
     let is_replication = matches!(op.head.code, codes::MERGE | codes::COLLECT);
     if is_replication || spec.doc.syntax.is_empty() && default_event == CHANGED {
         // Replication between eventual replicas emits no named event, because the replica that
@@ -285,7 +288,9 @@ fn record_events(
         if is_new {
             recorder.record(*table, key, NEW);
         }
-        let mut events = special_events(spec, op.args, index, exists).unwrap_or_else(|| {
+        let special = field_expiry_events(spec, op, now, cutoff)
+            .or_else(|| special_events(spec, op.args, index, exists));
+        let mut events = special.unwrap_or_else(|| {
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
             smallvec![if deletes { DEL } else { default_event }]
         });
@@ -326,11 +331,27 @@ fn keys_read(spec: &Spec, args: Args<'_>, keys: usize) -> Range<usize> {
     }
 }
 
+/// Returns the events of a command that can set the expiry of hash fields, and `None` for others. An
+/// expiry at or before `cutoff` deletes the fields.
+fn field_expiry_events(spec: &Spec, op: &Op<'_>, now: Millis, cutoff: Millis) -> Option<KeyEvents> {
+    let time = || expiry_argument(spec.name, op);
+    let change = || match time().is_some_and(|time| hashes::has_passed(time, now, cutoff)) {
+        true => const { event("hdel") },
+        false => const { event("hexpire") },
+    };
+    Some(match spec.name {
+        "hsetex" if time().is_some() => smallvec![HSET, change()],
+        "hsetex" => smallvec![HSET],
+        "hgetex" if time().is_none() => smallvec![HPERSIST],
+        "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => smallvec![change()],
+        _ => return None,
+    })
+}
+
 /// Returns the events for the key at `index`, for commands whose events depend on the key's role or
 /// on the arguments. Returns `None` if the default event applies.
 fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Option<KeyEvents> {
     let has = |argument: &[u8]| args.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(argument));
-    let expires = || [&b"ex"[..], b"px", b"exat", b"pxat"].into_iter().any(has);
     let end = |at: usize, left: EventCode, right: EventCode| {
         if args.get(at).eq_ignore_ascii_case(b"left") { left } else { right }
     };
@@ -360,12 +381,6 @@ fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Op
         "lmpop" | "blmpop" => const { event("rpop") },
         "zmpop" | "bzmpop" if has(b"min") => const { event("zpopmin") },
         "zmpop" | "bzmpop" => const { event("zpopmax") },
-        "hsetex" if expires() => {
-            return Some(SmallVec::from_buf([const { event("hset") }, const { event("hexpire") }]));
-        }
-        "hsetex" => const { event("hset") },
-        "hgetex" if has(b"persist") => const { event("hpersist") },
-        "hgetex" => const { event("hexpire") },
         "zadd" if has(b"incr") => const { event("zincr") },
         _ => return None,
     };

@@ -20,6 +20,7 @@ use quorate_batch::Args;
 use quorate_store::hash::HashMut;
 use quorate_store::number::parse_int;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 doc_of_group!(Hash);
 
@@ -379,25 +380,89 @@ fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> CommandResul
     }
 }
 
-/// Parses `FIELDS numfields field ...` starting at argument index `at`, and returns the fields.
-fn named_fields<'a>(
-    args: Args<'a>,
-    at: usize,
-    not_positive: impl Into<CommandError>,
-) -> CommandResult<impl Iterator<Item = &'a [u8]> + Clone> {
-    if !args.get(at).eq_ignore_ascii_case(b"fields") {
+/// Parses the arguments `key FIELDS numfields field ...`, and returns the fields.
+fn named_fields<'a>(args: Args<'a>) -> CommandResult<impl Iterator<Item = &'a [u8]> + Clone> {
+    if !args.get(1).eq_ignore_ascii_case(b"fields") {
         return Err("ERR Mandatory argument FIELDS is missing or not at the right position".into());
     }
-    let number = parse_int(args.get(at + 1)).filter(|number| *number > 0);
-    let number = number.ok_or_else(|| not_positive.into())?;
-    if usize::try_from(number).ok() != args.len().checked_sub(at + 2) {
+    let number = parse_int(args.get(2)).filter(|number| *number > 0);
+    let number = number.ok_or(NOT_POSITIVE)?;
+    if usize::try_from(number).ok() != args.len().checked_sub(3) {
         return Err("ERR The `numfields` parameter must match the number of arguments".into());
     }
-    Ok((at + 2..args.len()).map(move |at| args.get(at)))
+    Ok((3..args.len()).map(move |at| args.get(at)))
+}
+
+/// The commands that accept options both before and after `FIELDS numfields ...`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldSyntax {
+    /// `HEXPIRE` and its variants, whose options follow the time.
+    Expire,
+    /// `HGETEX`.
+    Get,
+    /// `HSETEX`, whose fields have values.
+    Set,
+}
+
+/// Returns the argument indexes of the fields and their values. Calls `option` with the index of each
+/// option. That returns the number of arguments which the option occupies, or `None` if it is unknown.
+fn parse_options(
+    args: Args<'_>,
+    syntax: FieldSyntax,
+    mut option: impl FnMut(usize) -> CommandResult<Option<usize>>,
+) -> CommandResult<Range<usize>> {
+    let is_expire = syntax == FieldSyntax::Expire;
+    let (mut at, mut fields) = (1 + usize::from(is_expire), None);
+    while at < args.len() {
+        let arg = args.get(at);
+        if !arg.eq_ignore_ascii_case(b"fields") {
+            let name = arg.split(|byte| *byte == 0).next().unwrap_or(arg);
+            let unknown = || format!("ERR unknown argument: {}", String::from_utf8_lossy(name));
+            at += option(at)?.ok_or_else(unknown)?;
+            continue;
+        }
+        if fields.is_some() {
+            return Err("ERR FIELDS keyword specified multiple times".into());
+        }
+        if is_expire && at + 2 >= args.len() {
+            return Err("ERR FIELDS requires at least numfields and one field argument".into());
+        }
+        let number = parse_int(args.get(at + 1)).and_then(|number| i32::try_from(number).ok());
+        let number = number.filter(|number| *number > 0).ok_or(match is_expire {
+            true => "ERR Parameter `numFields` should be greater than 0",
+            false => "ERR invalid number of fields",
+        })?;
+        let first = at + 2;
+        at = first + number as usize * if syntax == FieldSyntax::Set { 2 } else { 1 };
+        if at > args.len() {
+            return Err("ERR wrong number of arguments".into());
+        }
+        fields = Some(first..at);
+    }
+    fields.ok_or_else(|| "ERR missing FIELDS argument".into())
+}
+
+/// Returns the unit and the unparsed time of the expiry option of `HGETEX` or `HSETEX`. A field or value
+/// named `EX` does not count.
+pub(super) fn expiry_option<'a>(command: &str, args: Args<'a>) -> Option<(Unit, &'a [u8])> {
+    let syntax = if command == "hsetex" { FieldSyntax::Set } else { FieldSyntax::Get };
+    let mut found = None;
+    let parsed = parse_options(args, syntax, |at| {
+        let Some(unit) = Unit::named(args.get(at)) else { return Ok(Some(1)) };
+        found = Some((unit, args.get(at + 1)));
+        Ok(Some(2))
+    });
+    parsed.ok().and(found)
+}
+
+/// Returns whether a field expiry is `cutoff` or earlier, so that setting it deletes the field. A relative
+/// time counts from `now`.
+pub(super) fn has_passed((unit, time): (Unit, &[u8]), now: Millis, cutoff: Millis) -> bool {
+    moment(time, unit, now, "").is_ok_and(|at| at <= cutoff)
 }
 
 /// The condition under which a field's expiry is set.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum ExpiryCondition {
     /// `NX`: the field has no expiry.
     Absent,
@@ -453,10 +518,18 @@ fn hpexpireat(call: &mut Call<'_>) -> CommandResult {
 fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> CommandResult {
     let (key, now) = (call.key(), call.expiry_time());
     call.tables.hash(key)?;
-    let moment = moment(call.args.get(1), unit, call.now, command)?;
-    let condition = ExpiryCondition::named(call.args.get(2));
-    let at = if condition.is_some() { 3 } else { 2 };
-    let fields = named_fields(call.args, at, "ERR Parameter `numFields` should be greater than 0")?;
+    let args = call.args;
+    let moment = moment(args.get(1), unit, call.now, command)?;
+    let (mut condition, mut is_ambiguous) = (None, false);
+    let fields = parse_options(args, FieldSyntax::Expire, |at| {
+        let Some(named) = ExpiryCondition::named(args.get(at)) else { return Ok(None) };
+        is_ambiguous |= condition.replace(named).is_some_and(|earlier| earlier != named);
+        Ok(Some(1))
+    })?;
+    if is_ambiguous {
+        return Err("ERR Multiple condition flags specified".into());
+    }
+    let fields = fields.map(|at| args.get(at));
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
@@ -506,7 +579,7 @@ fn hpexpiretime(call: &mut Call<'_>) -> CommandResult {
 fn reply_expiry(call: &mut Call<'_>, unit: Unit) -> CommandResult {
     let (args, now) = (call.args, call.now);
     let hash = call.tables.hash(call.key())?;
-    let fields = named_fields(args, 1, NOT_POSITIVE)?;
+    let fields = named_fields(args)?;
     call.reply.array(fields.clone().count());
     for field in fields {
         let expiry = match hash.get_with_expiry(field) {
@@ -532,7 +605,7 @@ fn reply_expiry(call: &mut Call<'_>, unit: Unit) -> CommandResult {
 fn hpersist(call: &mut Call<'_>) -> CommandResult {
     let key = call.key();
     call.tables.hash(key)?;
-    let fields = named_fields(call.args, 1, NOT_POSITIVE)?;
+    let fields = named_fields(call.args)?;
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
@@ -571,7 +644,7 @@ fn read_and<'a>(
 
 fn hgetdel(call: &mut Call<'_>) -> CommandResult {
     call.tables.hash(call.key())?;
-    let fields = named_fields(call.args, 1, NOT_POSITIVE)?;
+    let fields = named_fields(call.args)?;
     read_and(call, fields, |hash, field| {
         hash.remove(field);
     })
@@ -580,91 +653,79 @@ fn hgetdel(call: &mut Call<'_>) -> CommandResult {
 fn hgetex(call: &mut Call<'_>) -> CommandResult {
     let (args, now) = (call.args, call.expiry_time());
     call.tables.hash(call.key())?;
-    if args.get(1).eq_ignore_ascii_case(b"persist") {
-        let fields = named_fields(args, 2, NOT_POSITIVE)?;
-        return read_and(call, fields, |hash, field| {
-            if hash.as_ref().get_with_expiry(field).is_some_and(|(_, expires)| expires.is_some()) {
-                hash.set_expiry(field, None);
-            }
-        });
-    }
-    let Some(unit) = Unit::named(args.get(1)) else {
-        let fields = named_fields(args, 1, NOT_POSITIVE)?;
-        return read_and(call, fields, |_, _| {});
-    };
-    let moment = moment(args.get(2), unit, call.now, "hgetex")?;
-    let fields = named_fields(args, 3, NOT_POSITIVE)?;
-    read_and(call, fields, |hash, field| {
-        expire_field(hash, field, moment, now);
+    let options = FieldOptions::parse(args, FieldSyntax::Get, call.now)?;
+    read_and(call, options.fields.map(|at| args.get(at)), |hash, field| match options.expiry {
+        Some(NewExpiry::At(moment)) => _ = expire_field(hash, field, moment, now),
+        Some(NewExpiry::Persist)
+            if hash.as_ref().get_with_expiry(field).is_some_and(|(_, at)| at.is_some()) =>
+        {
+            hash.set_expiry(field, None);
+        }
+        _ => {}
     })
 }
 
-/// The options that precede the fields of `HSETEX`.
-#[derive(Default)]
-struct SetFieldsOptions {
-    /// `Some(true)` if all fields must exist (`FXX`), and `Some(false)` if none may exist (`FNX`).
-    if_present: Option<bool>,
-    expires: Option<Millis>,
-    keep_ttl: bool,
-    /// The argument index of the first field.
-    first: usize,
+/// The expiry option of `HGETEX` or `HSETEX`.
+#[derive(Clone, Copy)]
+enum NewExpiry {
+    At(Millis),
+    Persist,
+    Keep,
 }
 
-fn set_fields_options(args: Args<'_>, now: Millis) -> CommandResult<SetFieldsOptions> {
-    const COMMAND: &str = "hsetex";
-    let mut options = SetFieldsOptions::default();
-    let mut at = 1;
-    while at < args.len() {
-        let arg = args.get(at);
-        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
-        let unit = Unit::named(arg);
-        if is(b"fields") {
-            if at + 3 >= args.len() {
-                break;
-            }
-            let number = parse_int(args.get(at + 1)).and_then(|number| i32::try_from(number).ok());
-            let number =
-                number.filter(|number| *number > 0).ok_or("ERR invalid number of fields")?;
-            options.first = at + 2;
-            if args.len() - options.first != number as usize * 2 {
-                break;
-            }
-            return Ok(options);
-        }
-        if unit.is_some() || is(b"keepttl") {
-            if options.expires.is_some() || options.keep_ttl {
-                let text =
-                    "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified";
-                return Err(text.into());
-            }
-            match unit {
-                None => options.keep_ttl = true,
-                Some(_) if at + 1 == args.len() => return Err("ERR missing expire time".into()),
-                Some(unit) => {
-                    at += 1;
-                    options.expires = Some(moment(args.get(at), unit, now, COMMAND)?);
+/// The arguments of `HGETEX` or `HSETEX`.
+struct FieldOptions {
+    /// `Some(true)` if all fields must exist (`FXX`), and `Some(false)` if none may exist (`FNX`).
+    if_present: Option<bool>,
+    expiry: Option<NewExpiry>,
+    /// The argument indexes of the fields and their values.
+    fields: Range<usize>,
+}
+
+impl FieldOptions {
+    fn parse(args: Args<'_>, syntax: FieldSyntax, now: Millis) -> CommandResult<FieldOptions> {
+        let sets = syntax == FieldSyntax::Set;
+        let (command, keyword, timeless) = match sets {
+            true => ("hsetex", "KEEPTTL", NewExpiry::Keep),
+            false => ("hgetex", "PERSIST", NewExpiry::Persist),
+        };
+        let (mut if_present, mut expiry) = (None, None);
+        let fields = parse_options(args, syntax, |at| {
+            let is = |name: &str| args.get(at).eq_ignore_ascii_case(name.as_bytes());
+            let unit = Unit::named(args.get(at));
+            if unit.is_some() || is(keyword) {
+                expiry = Some(match unit {
+                    _ if expiry.is_some() => {
+                        return Err(format!(
+                            "ERR Only one of EX, PX, EXAT, PXAT or {keyword} arguments can be \
+                             specified"
+                        )
+                        .into());
+                    }
+                    None => timeless,
+                    Some(_) if at + 1 == args.len() => return Err("ERR missing expire time".into()),
+                    Some(unit) => NewExpiry::At(moment(args.get(at + 1), unit, now, command)?),
+                });
+                Ok(Some(1 + usize::from(unit.is_some())))
+            } else if sets && (is("fxx") || is("fnx")) {
+                match if_present.replace(is("fxx")) {
+                    Some(_) => Err("ERR Only one of FXX or FNX arguments can be specified".into()),
+                    None => Ok(Some(1)),
                 }
+            } else if sets && (is("nx") || is("xx")) {
+                Err(super::unsupported::HSETEX_CONDITION.into())
+            } else {
+                Ok(None)
             }
-        } else if is(b"fxx") || is(b"fnx") {
-            if options.if_present.is_some() {
-                return Err("ERR Only one of FXX or FNX arguments can be specified".into());
-            }
-            options.if_present = Some(is(b"fxx"));
-        } else if is(b"nx") || is(b"xx") {
-            return Err(super::unsupported::HSETEX_CONDITION.into());
-        } else {
-            let arg = String::from_utf8_lossy(arg.split(|byte| *byte == 0).next().unwrap_or(arg));
-            return Err(format!("ERR unknown argument: {arg}").into());
-        }
-        at += 1;
+        })?;
+        Ok(FieldOptions { if_present, expiry, fields })
     }
-    Err(wrong_arity_text(COMMAND).into())
 }
 
 fn hsetex(call: &mut Call<'_>) -> CommandResult {
     let (args, now) = (call.args, call.expiry_time());
-    let options = set_fields_options(args, call.now)?;
-    let pairs = (options.first..args.len()).step_by(2);
+    let options = FieldOptions::parse(args, FieldSyntax::Set, call.now)?;
+    let pairs = options.fields.step_by(2);
     let set = call.tables.edit_hash(call.key(), |hash| {
         if let Some(present) = options.if_present
             && pairs.clone().any(|at| hash.as_ref().get(args.get(at)).is_some() != present)
@@ -673,20 +734,16 @@ fn hsetex(call: &mut Call<'_>) -> CommandResult {
         }
         for at in pairs {
             let (field, value) = (args.get(at), args.get(at + 1));
-            match options.expires {
-                // The expiry has passed, so behave as if the field were set and expired
-                // immediately.
-                Some(expires) if expires <= now => {
-                    hash.remove(field);
+            let expires = match options.expiry {
+                Some(NewExpiry::At(moment)) => Some(moment),
+                Some(NewExpiry::Keep) => {
+                    hash.as_ref().get_with_expiry(field).and_then(|(_, at)| at)
                 }
-                None if options.keep_ttl => {
-                    let expires =
-                        hash.as_ref().get_with_expiry(field).and_then(|(_, expires)| expires);
-                    hash.set_with_expiry(field, value, expires);
-                }
-                expires => {
-                    hash.set_with_expiry(field, value, expires);
-                }
+                Some(NewExpiry::Persist) | None => None,
+            };
+            match options.expiry {
+                Some(NewExpiry::At(moment)) if moment <= now => _ = hash.remove(field),
+                _ => _ = hash.set_with_expiry(field, value, expires),
             }
         }
         true

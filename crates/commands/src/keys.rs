@@ -221,15 +221,15 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) -> 
 pub(super) fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
     let args = op.args;
     let option = || {
-        let options = (1..args.len().saturating_sub(1))
-            .take_while(|at| !args.get(*at).eq_ignore_ascii_case(b"fields"));
-        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).last()
+        let options = 1..args.len().saturating_sub(1);
+        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).next_back()
     };
     let unit = match name {
         "set" if args.len() <= 2 => return None,
         "set" => return strings::expiry_option(args),
         "msetex" => return strings::msetex::expiry_option(args),
-        "getex" | "hgetex" | "hsetex" => return option(),
+        "getex" => return option(),
+        "hgetex" | "hsetex" => return super::hashes::expiry_option(name, args),
         "setex" | "expire" | "hexpire" => Unit::Seconds,
         "expireat" | "hexpireat" => Unit::UnixSeconds,
         "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,

@@ -143,6 +143,24 @@ pub const fn event(name: &str) -> EventCode {
 pub const CHANGED: EventCode = event("");
 const EXPIRED: EventCode = event("expired");
 const FIELDS_EXPIRED: EventCode = event("hexpired");
+
+/// The part of an item that an expiry has removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expired {
+    /// The key itself.
+    Key,
+    /// Some fields of a hash, which still has others.
+    Fields,
+    /// The last fields of a hash, and therefore its key.
+    LastFields,
+}
+
+impl Expired {
+    /// Returns whether the key no longer exists.
+    pub(crate) fn is_gone(self) -> bool {
+        self != Expired::Fields
+    }
+}
 /// The event for a read of a missing key.
 pub const MISSED: EventCode = event("keymiss");
 
@@ -255,20 +273,18 @@ impl KeyEventLog {
         self.events.push(KeyEvent { table, key: Some(key.into()), event, repeats, txn: None });
     }
 
-    /// Records the expiry of a key (`is_gone`) or of some of its hash fields.
+    /// Records the expiry of a key or of some of its hash fields.
     ///
     /// In an eventual table this records only an unnamed change, because deleted keys count as
     /// expired there and each replica detects expiry independently.
-    pub fn expire(&mut self, table: TableIndex, key: &[u8], is_gone: bool, is_eventual: bool) {
-        self.record(
-            table,
-            key,
-            match is_gone {
-                _ if is_eventual => CHANGED,
-                true => EXPIRED,
-                false => FIELDS_EXPIRED,
-            },
-        );
+    pub fn expire(&mut self, table: TableIndex, key: &[u8], expired: Expired, is_eventual: bool) {
+        let events: &[EventCode] = match expired {
+            _ if is_eventual => &[CHANGED],
+            Expired::Key => &[EXPIRED],
+            Expired::Fields => &[FIELDS_EXPIRED],
+            Expired::LastFields => &[FIELDS_EXPIRED, const { event("del") }],
+        };
+        events.iter().for_each(|event| self.record(table, key, *event));
     }
 
     /// Turns the current operation's `expired` events into unnamed changes, as an eventual table needs.

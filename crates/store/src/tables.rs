@@ -313,12 +313,12 @@ impl Tables {
         if items.at(place).is_due(self.now) && !self.expiry.is_held() {
             let is_gone = match self.access {
                 Access::Write => {
-                    let is_gone = expiry::remove_due(items, place, self.now, &mut self.garbage);
-                    self.counts.expirations += u64::from(is_gone);
+                    let expired = expiry::remove_due(items, place, self.now, &mut self.garbage);
+                    self.counts.expirations += u64::from(expired.is_gone());
                     let rule = self.eventual.as_ref().and_then(|copy| copy.rule(table));
                     let key = KeyRef { table, hash, name: key };
-                    self.observers.on_expiry(key, is_gone, rule.is_some());
-                    is_gone
+                    self.observers.on_expiry(key, expired, rule.is_some());
+                    expired.is_gone()
                 }
                 Access::Read => {
                     self.expiry.record(table, key);
@@ -603,9 +603,9 @@ impl Tables {
         if !items.at(place).is_due(now) {
             return false;
         }
-        let is_gone = expiry::remove_due(items, place, now, &mut self.garbage);
-        self.counts.expirations += u64::from(is_gone);
-        self.observers.on_expiry(KeyRef { table, hash, name: key }, is_gone, is_eventual);
+        let expired = expiry::remove_due(items, place, now, &mut self.garbage);
+        self.counts.expirations += u64::from(expired.is_gone());
+        self.observers.on_expiry(KeyRef { table, hash, name: key }, expired, is_eventual);
         true
     }
 

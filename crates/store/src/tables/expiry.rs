@@ -13,6 +13,7 @@
 //! Nothing expires while the partition has a [hold](super::Tables::add_hold).
 
 use super::garbage::Garbage;
+use crate::events::Expired;
 use crate::item::ItemRef;
 use crate::large::Large;
 use crate::table::{CellPosition, Table};
@@ -132,24 +133,25 @@ impl Expiries {
 }
 
 /// Removes an item that is due at `now`, or some of its expired hash fields if live ones remain.
-/// Returns whether the item was removed.
 #[cold]
 pub(super) fn remove_due(
     items: &mut Table,
     place: CellPosition,
     now: Millis,
     garbage: &mut Garbage,
-) -> bool {
-    let is_gone = items.at(place).is_expired(now)
-        || items.edit(place, |item| {
-            let Some(Large::Hash(fields)) = item.large_mut() else { return false };
+) -> Expired {
+    let expired = match items.at(place).is_expired(now) {
+        true => Expired::Key,
+        false => items.edit(place, |item| {
+            let Some(Large::Hash(fields)) = item.large_mut() else { return Expired::Fields };
             fields.expire(now, FIELDS_EXPIRED_MAX);
-            !fields.has_live(now)
-        });
-    if is_gone {
+            if fields.has_live(now) { Expired::Fields } else { Expired::LastFields }
+        }),
+    };
+    if expired.is_gone() {
         garbage.add(items.remove(place).take_large());
     }
-    is_gone
+    expired
 }
 
 /// Returns how many calls to [`remove_due`] the item needs, up to the limit for one cycle.

@@ -1,5 +1,6 @@
 //! The observers of a partition's keys. Every change of a key is reported here.
 
+use crate::events::Expired;
 use crate::events::{KeyEvent, KeyEventLog, MISSED};
 use crate::key::KeyRef;
 use crate::waiters::Waiters;
@@ -95,12 +96,12 @@ impl Observers {
         }
     }
 
-    /// Records the removal of an expired key (`is_gone`) or of some of its hash fields.
-    pub(super) fn on_expiry(&mut self, key: KeyRef<'_>, is_gone: bool, is_eventual: bool) {
+    /// Records the removal of an expired key or of some of its hash fields.
+    pub(super) fn on_expiry(&mut self, key: KeyRef<'_>, expired: Expired, is_eventual: bool) {
         self.watches.remove(key.table, key.hash);
         self.waiters.touch(key.table, key.hash);
         if let Some(events) = &mut self.events {
-            events.expire(key.table, key.name, is_gone, is_eventual);
+            events.expire(key.table, key.name, expired, is_eventual);
         }
     }
 
