@@ -142,7 +142,9 @@ impl StreamDecoder<'_, '_, '_> {
 
     fn read_metadata(&mut self) -> Option<()> {
         let (input, part) = (&mut *self.decoder.input, &mut self.part);
-        let (entries, latest) = (input.length()?, part.last);
+        // Redis 7.0 loads a stream whose length counter is wrong, and such files exist. The entries
+        // themselves decide the length here.
+        let (_length, latest) = (input.length()?, part.last);
         part.last = read_id(input)?;
         if self.layout >= StreamLayout::Counted {
             // Skip the id of the first entry, which can be derived from the entries.
@@ -151,11 +153,9 @@ impl StreamDecoder<'_, '_, '_> {
             part.max_deleted = read_id(input)?;
             part.added = input.length()?;
         }
-        // The entries of a skipped block have not been counted.
-        let is_counted = entries == self.entries || self.decoder.unsupported.is_some();
         let (added, is_ordered) = (part.added, latest <= part.last);
         self.check_counter("entries-added", added);
-        (is_counted && added >= self.entries && is_ordered).then_some(())
+        (added >= self.entries && is_ordered).then_some(())
     }
 
     /// Marks the stream as unsupported if a counter has overflowed, which Redis allows.

@@ -231,6 +231,17 @@ fn streams_of_all_versions_are_read() {
     assert_eq!(read(sample("6.2 stream")), Some(Dumped::Stream(Box::new(old))));
 }
 
+#[test]
+fn stream_with_a_wrong_length_counter_is_read() {
+    // The counter of 3 entries precedes the last id, 8-0.
+    let mut body = sample("7.0 stream").to_vec();
+    let at = body.windows(3).rposition(|bytes| bytes == [3, 8, 0]).unwrap();
+    for counter in [0, 2, 4] {
+        body[at] = counter;
+        assert_eq!(read(&body), Some(Dumped::Stream(Box::new(sampled_stream()))));
+    }
+}
+
 /// Payloads without footers in the formats that follow Redis 7.4 or preceded its release, each with
 /// its version.
 #[rustfmt::skip]
