@@ -102,6 +102,11 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns the two tables whose contents the operation exchanges, if it does so.
+    fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
+        None
+    }
+
     /// Estimates the size of the reply in bytes, ignoring a small constant overhead. `values`
     /// returns the total size of the keys' values, and is not called if the reply is always short.
     fn reply_bytes(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {

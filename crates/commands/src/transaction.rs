@@ -268,6 +268,11 @@ impl Queue {
         operations.any(|data| data.code == codes::CLUSTER_CHECKPOINT)
     }
 
+    /// Returns whether a command could not be queued, so that `EXEC` will fail.
+    pub fn is_aborted(&self) -> bool {
+        self.is_aborted
+    }
+
     /// Returns the queued commands in order.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, Argv<'_>)> {
         self.commands.iter().map(|(spec, args)| (*spec, args.argv()))
@@ -379,9 +384,9 @@ struct KeyCountTracker {
     /// The tables that a queued `DBSIZE` has counted since their last flush. The next `DBSIZE` on
     /// such a table starts from the previous result.
     counted: BTreeSet<TableIndex>,
-    /// Whether a `SWAPDB` is queued. Any later `DBSIZE` then runs after the commit, because its
-    /// count cannot be corrected.
-    swapped: bool,
+    /// The tables of the queued `SWAPDB` commands. Any later `DBSIZE` runs after the commit, because
+    /// its count cannot be corrected.
+    swapped: BTreeSet<TableIndex>,
 }
 
 /// The location of an `EXISTS` check for one key. `DBSIZE` compares two such checks to learn
@@ -463,7 +468,7 @@ impl ExecBuilder {
             return DraftStep::Ready(refused);
         }
         if spec.scope() == Scope::PartitionRead {
-            return match data.split == COUNTS && !self.touched.swapped {
+            return match data.split == COUNTS && self.touched.swapped.is_empty() {
                 true => self.count(spec, data, argv_buf, place),
                 false => DraftStep::Deferred(spec, argv_buf),
             };
@@ -574,24 +579,16 @@ impl ExecBuilder {
         watching: &WatchedKeys,
         slot_map: &SlotMap,
     ) -> BTreeMap<PartitionId, TxnPart> {
-        let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
-        for (id, mut locks) in std::mem::take(&mut self.locks) {
-            if self.touched.swapped {
-                // After `SWAPDB`, a key name may refer to another table's key, so lock the name in
-                // every table that could be swapped in.
-                locks = locks
-                    .iter()
-                    .flat_map(|lock_request| in_all_tables(lock_request, slot_map))
-                    .collect();
-            }
-            parts.insert(id, TxnPart { locks, ..TxnPart::default() });
-        }
         for (id, watched) in watching.watched() {
             let key = LockKey::Key(watched.table, watched.key);
-            parts.entry(id).or_default().locks.push(LockRequest { key, access: Access::Read });
+            self.locks.entry(id).or_default().push(LockRequest { key, access: Access::Read });
         }
-        for part in parts.values_mut() {
-            part.locks = merge(std::mem::take(&mut part.locks));
+        let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
+        for (id, locks) in std::mem::take(&mut self.locks) {
+            let locks = locks
+                .into_iter()
+                .flat_map(|one| in_swapped_tables(one, &self.touched.swapped, slot_map));
+            parts.insert(id, TxnPart { locks: merge(locks.collect()), ..TxnPart::default() });
         }
         for (id, batch) in std::mem::take(&mut self.whole) {
             parts.entry(id).or_default().batch = batch;
@@ -685,17 +682,24 @@ impl ExecBuilder {
     }
 }
 
-/// Returns write lock requests for the same key name in every table that shares its table's
-/// partitions. After a `SWAPDB`, the name may refer to a key of any of those tables.
-fn in_all_tables(lock_request: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
-    let LockKey::Key(own, key) = &lock_request.key else { return Vec::new() };
-    if *own == TableIndex::CATALOG {
-        return vec![lock_request.clone()];
+/// Returns the lock requests that a key needs in a transaction that swaps tables. If its table is one of
+/// them, its name may refer to the key of any other.
+fn in_swapped_tables(
+    request: LockRequest,
+    swapped: &BTreeSet<TableIndex>,
+    slot_map: &SlotMap,
+) -> Vec<LockRequest> {
+    match &request.key {
+        LockKey::Key(own, key) if swapped.contains(own) => swapped
+            .iter()
+            .filter(|table| slot_map.share_partitions(*own, **table))
+            .map(|table| LockRequest {
+                key: LockKey::Key(*table, key.clone()),
+                access: Access::Write,
+            })
+            .collect(),
+        _ => vec![request],
     }
-    let tables = TableIndex::all().filter(|table| slot_map.share_partitions(*own, *table));
-    let lock_request =
-        |table| LockRequest { key: LockKey::Key(table, key.clone()), access: Access::Write };
-    tables.map(lock_request).collect()
 }
 
 /// Returns the header of an `EXISTS` operation on the key.
@@ -741,7 +745,7 @@ impl KeyCountTracker {
             "flushdb" if flushes(argv) => self.empty(table),
             "flushall" if flushes(argv) => TableIndex::all().for_each(|table| self.empty(table)),
             "flushdb" | "flushall" => {}
-            _ => self.swapped = true,
+            _ => self.swapped.extend(argv.from(1).filter_map(|arg| table_index(arg).ok())),
         }
     }
 }

@@ -39,13 +39,20 @@ pub struct UndeclaredKeys {
 
 /// The lookup key for predictions. Calls to the same script with the same first key are likely to
 /// use the same other keys.
+///
+/// The last field is the digest of the caller's ACL rules, if it has any. A predicted key is locked
+/// without an ACL check, so it must come from a call with the same rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PredictionKey(u64, TableIndex, Sha);
+struct PredictionKey(u64, TableIndex, Sha, Option<Sha>);
 
 impl PredictionKey {
     fn of(op: &Op<'_>) -> Option<PredictionKey> {
         let call = ScriptCall::read(op).filter(|call| call.kind != CallKind::Command)?;
-        Some(PredictionKey(op.head.hash, op.head.table, call.sha))
+        let rules = match ScriptCall::restrictions(op) {
+            [] => None,
+            rules => Some(Sha::of(rules)),
+        };
+        Some(PredictionKey(op.head.hash, op.head.table, call.sha, rules))
     }
 }
 
@@ -408,7 +415,7 @@ mod tests {
     #[test]
     fn key_is_predicted_while_every_call_uses_it() {
         let (mut predicted, of) =
-            (PredictedKeys::default(), PredictionKey(1, TableIndex::default(), Sha::of(b"")));
+            (PredictedKeys::default(), PredictionKey(1, TableIndex::default(), Sha::of(b""), None));
         let mut expected_after = |keys: &[&str]| {
             predicted.learn(UndeclaredKeys {
                 of,

@@ -106,6 +106,11 @@ impl StateMachine for Redis {
         })
     }
 
+    fn swapped_tables(op: &Op<'_>) -> Option<[TableIndex; 2]> {
+        let table = |at| crate::argv::table_index(op.args.get(at)).ok();
+        (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
+    }
+
     fn has_dynamic_keys(op: &Op<'_>) -> bool {
         by_code(op.head.code).is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
     }

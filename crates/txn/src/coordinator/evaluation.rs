@@ -3,7 +3,7 @@
 
 use super::interactive::{LockedRead, NextStep, PartitionWrites};
 use crate::protocol::{LockKey, LockRequest, Prepared, TxnPart, TxnRequest};
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::{Answered, Scope, StateMachine, TxnCost, TxnReplyBytes, cost_of};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
@@ -68,7 +68,16 @@ pub(super) fn evaluate<M: StateMachine>(
     let missed = overlay.take_missed();
     if let Some(slot_map) = slot_map.filter(|_| !missed.is_empty()) {
         let mut more: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
-        for (table, key) in missed {
+        // After a `SWAPDB`, a name refers to the key that another table had when it was locked.
+        let swaps = request.coordinator_ops.iter().filter_map(|op| M::swapped_tables(&op));
+        let swapped: BTreeSet<TableIndex> = swaps.flatten().collect();
+        let mut keys = BTreeSet::new();
+        for (own, key) in missed {
+            let others = swapped.iter().filter(|_| swapped.contains(&own));
+            keys.extend(others.map(|table| (*table, key.clone())));
+            keys.insert((own, key));
+        }
+        for (table, key) in keys {
             let part = more.entry(slot_map.partition_of_key(table, &key)).or_default();
             part.locks.push(LockRequest { key: LockKey::Key(table, key), access: Access::Read });
         }
