@@ -135,9 +135,12 @@ impl UserStore {
     pub fn read(config: &Config, node: NodeId, declared: &UserMap) -> Result<Users> {
         let file = config.data_dir(node).join(USERS);
         let known = private::read_checksummed(&NodeDisk, &file, Users::parse)?.unwrap_or_default();
+        let mut effective = known.clone();
+        effective.declare(node, declared);
+        if has_back_door(config, node, &effective) {
+            return Err(Error::Config(format!("the stored users need a password, {BACK_DOOR}")));
+        }
         if config.node(node).is_some_and(|own| config.is_exposed(own)) {
-            let mut effective = known.clone();
-            effective.declare(node, declared);
             check_single_node(config, node, &effective)?;
         }
         Ok(known)
@@ -328,6 +331,14 @@ impl UserStore {
 /// Returns whether these users would let anyone who can connect administer the node.
 fn is_open(config: &Config, node: NodeId, users: &Users) -> bool {
     config.node(node).is_some_and(|own| !config.missing_protection(own, users.all()).is_empty())
+}
+
+const BACK_DOOR: &str = "but any local process could copy the data through the peer port: restart \
+     all nodes with a `secret` or QUORATE_SECRET, or set `insecure` on a trusted machine";
+
+/// Returns whether these users need credentials that a process could bypass by posing as a node.
+fn has_back_door(config: &Config, node: NodeId, users: &Users) -> bool {
+    config.node(node).is_some_and(|own| config.has_back_door(own, users.all()))
 }
 
 /// Rejects users that leave a single exposed node open. A node of a cluster must keep running,

@@ -80,7 +80,7 @@ def test_frozen_node_distinguishes_a_recreated_user_from_the_deleted_one(protect
 
 
 def test_stale_node_without_authentication_cannot_create_users(protected):
-    cluster = protected("").start_all()
+    cluster = protected("insecure: true").start_all()
     cluster.kill(3)
     assert cluster.wire(1).call("CONFIG SET requirepass pw") == "+OK"
     cluster.kill(1)
@@ -102,7 +102,7 @@ def test_stale_node_without_authentication_cannot_create_users(protected):
 
 def test_a_node_without_a_majority_keeps_its_users_and_checks_logins_again(protected):
     carts = "tables: [{ index: 2, mode: eventual, replicas: 3 }]\nlimits: { failover_wait: 1s }\n"
-    cluster = protected(carts).start_all()
+    cluster = protected(carts + "insecure: true").start_all()
     admin = cluster.wire(1)
     assert admin.call("CONFIG SET requirepass old") == "+OK"
     cluster.kill(3)

@@ -111,8 +111,10 @@ fn active_seconds(series: &Value, pointer: &str) -> BTreeSet<u64> {
 
 #[test]
 fn console_follows_failures_and_works_without_a_quorum() {
-    let mut cluster =
-        Cluster::start_with_clocks([0, 3_600_000, -3_600_000]).unwrap_or_else(Cluster::start);
+    // Without a cluster secret, only this setting allows the password that the test sets.
+    let more = "insecure: true\n";
+    let mut cluster = Cluster::start_with_clocks([0, 3_600_000, -3_600_000], more)
+        .unwrap_or_else(|| Cluster::start_with(more));
     let page = Page::open(&cluster, 1);
     cluster.wait_log(1, &[&format!("console: http://127.0.0.1:{}/", cluster.ports(1).http)]);
     let is_healthy = |view: &Value| view["health"]["level"] == "healthy";

@@ -374,7 +374,7 @@ fn incomplete_exports_fail_visibly() {
 
 #[test]
 fn wall_clocks_that_are_ahead_do_not_remove_live_keys() {
-    let Some(cluster) = Cluster::start_with_clocks([0; 3]) else { return };
+    let Some(cluster) = Cluster::start_with_clocks([0; 3], "") else { return };
     let dir = TempDir::new().unwrap();
     run_all(&mut cluster.connect(1), &["SET session 1 EX 3600"]);
     for id in cluster.ids() {

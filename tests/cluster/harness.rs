@@ -410,12 +410,9 @@ impl Cluster {
     ///
     /// Prints a notice and returns `None` if there is no C compiler to build the library that
     /// shifts the clocks.
-    pub fn start_with_clocks(ahead: [i64; 3]) -> Option<Cluster> {
-        Cluster::new(3).started_with_clocks(ahead)
-    }
-
-    fn started_with_clocks(self, ahead: [i64; 3]) -> Option<Cluster> {
-        let mut cluster = self;
+    pub fn start_with_clocks(ahead: [i64; 3], more: &str) -> Option<Cluster> {
+        let mut cluster = Cluster::new(3);
+        cluster.write("cluster.yaml", &(cluster.yaml(&cluster.name, PARTITIONS) + more));
         let library = cluster.dir.path().join("clock.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/clock.c");
         let compiler = std::env::var_os("CC").unwrap_or_else(|| "cc".into());

@@ -2,7 +2,7 @@
 //! secret, the kernel's sockets and an unwritable file. The scenarios cover all others.
 
 use crate::harness::{
-    Client, Cluster, PARTITIONS, TIMEOUT, dial, eventually, free_port, read_some,
+    Client, Cluster, PARTITIONS, TIMEOUT, dial, eventually, free_port, read_some, run,
 };
 use crate::operations::{admin, admin_ok};
 use std::collections::BTreeSet;
@@ -119,6 +119,20 @@ fn drain_delivers_the_replies_of_a_client_that_keeps_sending() {
 }
 
 #[test]
+fn peers_must_authenticate_if_clients_must() {
+    let cluster = Cluster::start_in_memory();
+    let mut client = cluster.connect(1);
+    assert_eq!(client.call("ACL SETUSER admin on >pw ~* +@all"), "OK");
+    for line in ["CONFIG SET requirepass pw", "ACL SETUSER default off", "ACL SETUSER default -get"]
+    {
+        assert!(client.call(line).contains("restart all nodes with a `secret`"), "{line}");
+    }
+
+    let (code, _, error) = run(&["server", "--requirepass", "pw", "--peer-port", "7101"]);
+    assert!(code == Some(2) && error.contains("set QUORATE_SECRET"), "{error}");
+}
+
+#[test]
 fn join_needs_the_secret() {
     let secret = "secret: correct-horse-battery-staple\n";
     let mut cluster = Cluster::start_with(secret);
@@ -140,7 +154,10 @@ fn join_needs_the_secret() {
 #[test]
 fn replacement_that_restarts_while_it_joins_does_not_change_the_password() {
     let mut cluster = Cluster::new(3);
-    cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], "requirepass: current\n"));
+    cluster.write(
+        "cluster.yaml",
+        &yaml_of(&cluster, &[1, 2, 3], "requirepass: current\nsecret: a-secret-of-all-nodes\n"),
+    );
     (1..=3).for_each(|id| cluster.spawn(id));
     (1..=3).for_each(|id| cluster.wait_ready(id));
     let login = |cluster: &Cluster, id, password: &str| {
@@ -155,7 +172,10 @@ fn replacement_that_restarts_while_it_joins_does_not_change_the_password() {
     // Without node 3, the catalog cannot record the declarations of the new node 2.
     (2..=3).for_each(|id| cluster.kill(id));
     fs::remove_dir_all(cluster.data(2)).unwrap();
-    cluster.write("node-2.yaml", &yaml_of(&cluster, &[1, 2, 3], "requirepass: revoked\n"));
+    cluster.write(
+        "node-2.yaml",
+        &yaml_of(&cluster, &[1, 2, 3], "requirepass: revoked\nsecret: a-secret-of-all-nodes\n"),
+    );
     cluster.spawn(2);
     eventually("node 2 has stored the users", TIMEOUT, || exists(&cluster, "users").then_some(()));
     cluster.kill(2);
@@ -177,6 +197,6 @@ fn replacement_that_restarts_while_it_joins_does_not_change_the_password() {
 
     // From now on, an edit of its file takes effect.
     cluster.kill(2);
-    spawn_joining(&mut cluster, 2, 1, "requirepass: next\n");
+    spawn_joining(&mut cluster, 2, 1, "requirepass: next\nsecret: a-secret-of-all-nodes\n");
     eventually("the password changes", TIMEOUT, || login(&cluster, 1, "next").then_some(()));
 }

@@ -21,7 +21,8 @@ impl Pair {
             eprintln!("SKIPPED: redis-server-8 is not installed");
             return None;
         }
-        let (cluster, (port, redis)) = (Cluster::start_in_memory(), start_redis());
+        let (cluster, (port, redis)) =
+            (Cluster::start_in_memory_with("insecure: true\n"), start_redis());
         let pair = |id| {
             Pair([
                 cluster.connect(id),

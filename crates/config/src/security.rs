@@ -135,6 +135,11 @@ impl Security {
         self.has_users() || self.tls.is_some() || self.secret.is_some() || self.http_token.is_some()
     }
 
+    /// Returns whether other nodes must present the secret or a certificate.
+    fn authenticates_peers(&self) -> bool {
+        self.secret.is_some() || self.tls.as_ref().is_some_and(|tls| tls.peers)
+    }
+
     fn has_users(&self) -> bool {
         !self.users.is_empty() || self.acl_file.is_some()
     }
@@ -223,6 +228,20 @@ impl Config {
         addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
+    /// Returns whether clients need credentials for full access, but peers need none. A peer receives all
+    /// data, so this matters on loopback too. `insecure: true` disables the check.
+    pub fn has_back_door(&self, node: &Node, users: &UserMap) -> bool {
+        let security = &self.security;
+        let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_everything();
+        let needs_password = !users.get(DEFAULT).is_none_or(is_open)
+            && users.values().any(|user| !user.accepts(None));
+        let needs_certificate = security.tls.as_ref().is_some_and(|tls| tls.client_certificates);
+        (needs_password || needs_certificate)
+            && node.peer != 0
+            && !security.authenticates_peers()
+            && !security.insecure
+    }
+
     /// Returns the settings that an exposed node with these users lacks, one per line.
     pub fn missing_protection(&self, node: &Node, users: &UserMap) -> String {
         let (security, tls) = (&self.security, self.security.tls.as_ref());
@@ -239,20 +258,21 @@ impl Config {
             missing += &format!("\n  a password, or the rule -@admin, for the user {name}");
         }
         // A single node admits other nodes through its peer port too.
-        if node.peer != 0 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
+        if node.peer != 0 && !security.authenticates_peers() {
             missing += "\n  secret: { file: secret.txt }          authenticates peers (or `tls`)";
         }
         missing
     }
 
     /// Rejects a node that would listen beyond loopback while peers, or clients with administrative
-    /// rights, need no authentication. `insecure: true` disables the check.
+    /// rights, need no authentication. Also rejects a node with a [back door](Config::has_back_door).
+    /// `insecure: true` disables the check.
     ///
     /// # Errors
     /// The error lists the settings to add.
     pub fn check_protection(&self, node: &Node, users: &UserMap) -> Result<()> {
         let missing = self.missing_protection(node, users);
-        if missing.is_empty() || !self.is_exposed(node) {
+        if missing.is_empty() || !self.has_back_door(node, users) && !self.is_exposed(node) {
             return Ok(());
         }
         Err(Error::Config(format!(

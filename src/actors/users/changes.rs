@@ -2,7 +2,7 @@
 //! applies the edit, and writes the result with a compare-and-swap. The client receives its reply
 //! once the change is in force on all nodes.
 
-use super::{UserStore, is_open};
+use super::{BACK_DOOR, UserStore, has_back_door, is_open};
 use crate::actors::catalog::query_catalog;
 use crate::actors::messages::users::{Change, Outcome, Reload, Save};
 use crate::actors::router::Router;
@@ -58,8 +58,9 @@ struct PendingRollout {
 struct Attempt {
     router: Arc<Router>,
     until: Instant,
-    /// The node's configuration, if the node is exposed and its users protect it.
-    protected: Option<Arc<Config>>,
+    config: Arc<Config>,
+    /// Whether the node is exposed and its users protect it.
+    is_protected: bool,
     /// Whether an unanswered attempt of the last request may have been applied.
     is_in_doubt: bool,
 }
@@ -79,8 +80,11 @@ impl Attempt {
             if revision == before.revision() {
                 return Ok((after, deleted));
             }
-            if self.protected.as_ref().is_some_and(|own| is_open(own, self.router.node, &after)) {
+            if self.is_protected && is_open(&self.config, self.router.node, &after) {
                 return Err(UNPROTECTED.into());
+            }
+            if has_back_door(&self.config, self.router.node, &after) {
+                return Err(format!("ERR clients would need a password, {BACK_DOOR}"));
             }
             before = self
                 .query(CatalogQuery::PutUsers(revision.number, &after.text().0))
@@ -129,8 +133,8 @@ impl UserStore {
         let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else { return };
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
-        let protected = is_protected.then(|| self.config.clone());
-        let attempt = Attempt { router, until, protected, is_in_doubt: false };
+        let config = self.config.clone();
+        let attempt = Attempt { router, until, config, is_protected, is_in_doubt: false };
         let committed = attempt.commit(edit, self.known.clone(), self.declared.clone());
         ctx.spawn(committed.into_actor(self).map(|committed, store, ctx| {
             store.changes.is_busy = false;
