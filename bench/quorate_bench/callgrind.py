@@ -213,8 +213,9 @@ class _Cluster:
 
     def read_leaders(self):
         """Returns the client port of each slot's leader."""
-        ranges = resp.call(self.server.port, "CLUSTER", "SLOTS")
-        return {slot: leader[1] for first, last, leader, *_ in ranges
+        clients = {node.ports["cluster_client"]: node.port for node in self.server.nodes}
+        ranges = resp.call(next(iter(clients)), "CLUSTER", "SLOTS")
+        return {slot: clients[leader[1]] for first, last, leader, *_ in ranges
                 for slot in range(first, last + 1)}
 
     def batches(self, operations, pipeline):

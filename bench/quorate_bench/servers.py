@@ -310,7 +310,7 @@ class Fleet:
             sentinel.wait_ready(lambda: knows_all(sentinel))
 
     def _start_quorate(self, server, topology, wrapper):
-        purposes = ["client", "peer", "http"] + ["tls_client"] * topology.tls
+        purposes = ["client", "peer", "http", "cluster_client"] + ["tls_client"] * topology.tls
         ports = [self.reserve_ports(*purposes) for _ in range(topology.nodes)]
         self._write_config(server, topology, ports)
         for number, node_ports in enumerate(ports, 1):

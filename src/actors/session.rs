@@ -198,6 +198,7 @@ struct State {
     /// Whether the client uses tracking or cluster mode. One test for both keeps the path of other
     /// clients short.
     has_modes: bool,
+    redirects: cluster_mode::Redirects,
     /// The keys that the gathered requests access, if tracking is enabled.
     reads: Reads,
     output: Rc<OutputBuffer>,
@@ -227,6 +228,7 @@ impl Session {
             stalled: None,
             state: State {
                 has_modes: client.is_cluster_mode,
+                redirects: cluster_mode::Redirects::default(),
                 client,
                 info_changed: false,
                 queue: None,

@@ -190,6 +190,10 @@ impl WorkerState {
         self.scripts.configure(&settings);
         self.statistics.configure(&settings);
         self.slow.configure(&settings);
+        if settings.is_read_only() && !self.node.is_read_only() {
+            // A waiting `BLPOP` would otherwise take the first element that the follower copies.
+            self.blocked.unblock_all();
+        }
         self.node.configure(settings, limits);
     }
 

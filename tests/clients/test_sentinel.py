@@ -53,7 +53,7 @@ def test_sentinels_send_clients_to_available_nodes():
                 sentinel.sentinels.append(sentinel.sentinels.pop(0))
                 client.connection_pool.get_master_address()
                 assert client.client_id() == first
-        assert len(sentinel.discover_slaves("mymaster")) == 2
+        assert sentinel.discover_slaves("mymaster") == []
         with redis.Redis(*addresses[0], protocol=3) as client:
             assert client.execute_command("SENTINEL", "MASTER", "mymaster")[b"flags"] == b"master"
         hello = dial(cluster.sentinel_ports[0]).call("HELLO 2")
@@ -69,7 +69,7 @@ def test_sentinels_send_clients_to_available_nodes():
             assert wire.reply()[2:] == ["+sdown", f"master mymaster {address(1)}"]
             assert wire.reply()[2:] == ["+switch-master", f"mymaster {address(1)} {address(master(asker))}"]
         # Hosts whose last choice is node 1 are not switched.
-        unmoved = [wire for wire in bystanders if wire.reply()[3].startswith("slave")]
+        unmoved = [wire for wire in bystanders if wire.reply()[3].startswith("sentinel")]
         assert unmoved[0].call("PING") == ["pong", ""]
         assert cluster.processes.pop(1).wait(TIMEOUT) == 0
         assert subscriber(2, sources[1]).reply()[2] == "+sdown"
@@ -81,11 +81,11 @@ def test_sentinels_send_clients_to_available_nodes():
         try:
             assert rest_of(client.stream) == b""
             asker = dial(cluster.sentinel_ports[1], sources[2])
-            assert master(asker) is None
             assert "s_down,master" in asker.call("SENTINEL masters")[0]
+            assert master(asker) is None
         finally:
             cluster.processes[3].send_signal(signal.SIGCONT)
-        eventually("node 2 is offered again", lambda: master(asker) == 2)
+        eventually("node 2 is offered again", lambda: master(dial(cluster.sentinel_ports[1], sources[2])) == 2)
         cluster.start(1)
         asker = dial(cluster.sentinel_ports[1], sources[1])
         eventually("node 1 is offered again", lambda: master(asker) == 1)

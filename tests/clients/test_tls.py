@@ -49,10 +49,6 @@ def test_tls_on_a_dedicated_or_shared_port(protected):
     for port, tls in [(own, True), (first, False), (second, True), (second, False)]:
         assert Wire(cluster.dial(port, tls and cluster.context())).call("PING").startswith("-NOAUTH")
     assert Wire(cluster.dial(own)).call("PING") == "-ERR this port requires TLS"
-    for port, context in [(own, cluster.context()), (first, None)]:
-        wire = Wire(cluster.dial(port, context))
-        assert wire.call(f"AUTH admin {PASSWORD}") == "+OK"
-        assert f":{port}@" in wire.call("CLUSTER NODES")
 
 
 def test_a_renewal_keeps_names_users_and_permissions(protected):

@@ -470,50 +470,6 @@ fn memory_usage_reflects_the_value_size() {
 }
 
 #[test]
-fn cluster_commands_report_key_locations() {
-    let mut cluster = Cluster::start();
-    let mut client = cluster.connect(1);
-    assert_eq!(client.call("CLUSTER KEYSLOT somekey"), "11058");
-    assert_eq!(client.call("CLUSTER KEYSLOT {user1000}.following"), "3443");
-    for id in [1, 2, 3] {
-        let key = cluster.key_on(id, "slot");
-        let slot = client.call(&format!("CLUSTER KEYSLOT {key}"));
-        assert_eq!(client.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}")), "0");
-        client.call(&format!("MSET {key} 1 {{{key}}}b 2"));
-        assert_eq!(client.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}")), "2");
-        let keys = client.call(&format!("CLUSTER GETKEYSINSLOT {slot} 10"));
-        assert!(keys.contains(&format!("\"{key}\"")) && keys.contains("}b\""), "{keys}");
-        let one = client.call(&format!("CLUSTER GETKEYSINSLOT {slot} 1"));
-        assert_eq!(one.matches('"').count(), 2, "{one}");
-        // `CLUSTER SLOTS` names the slot's leader.
-        let port = cluster.ports(id).client;
-        let slots = client.call("CLUSTER SLOTS");
-        let slot: u64 = slot.parse().unwrap();
-        let entry = slots.trim_matches(['[', ']']).split("]] [").find(|entry| {
-            // A fragment that starts with two numbers holds a slot range and its leader. Other
-            // fragments list followers.
-            let mut words = entry.split(' ').map(|word| word.trim_matches(['[', ']']));
-            let mut next = || words.next().and_then(|word| word.parse::<u64>().ok());
-            let (Some(first), Some(last)) = (next(), next()) else { return false };
-            (first..=last).contains(&slot)
-        });
-        assert!(entry.unwrap().contains(&format!(" {port} ")), "{slots}");
-    }
-    assert_eq!(client.call("CLUSTER COUNTKEYSINSLOT 16384"), "-ERR Invalid slot");
-    let myid = client.call("CLUSTER MYID");
-    let nodes = cluster.connect(2).call("CLUSTER NODES");
-    assert!(nodes.contains(myid.trim_matches('"')), "node 2 knows node 1 by its name: {nodes}");
-    assert!(client.call("CLUSTER INFO").contains("cluster_state:ok"));
-    cluster.kill(3);
-    eventually("node 3 is reported as failed", TIMEOUT, || {
-        client.call("CLUSTER NODES").contains("master,fail").then_some(())
-    });
-    eventually("other nodes take over its partitions", TIMEOUT, || {
-        client.call("CLUSTER INFO").contains("cluster_state:ok").then_some(())
-    });
-}
-
-#[test]
 fn small_commands_answer_as_redis_does() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);

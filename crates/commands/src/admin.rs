@@ -137,7 +137,15 @@ fn role(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(3);
     reply.bulk(b"master");
     reply.int(call.stats.applied_entries as i64);
-    reply.array(0);
+    let replicas = call.stats.reported_replicas();
+    reply.array(replicas.clone().count());
+    for replica in replicas {
+        reply.array(3);
+        reply.bulk(replica.host.as_bytes());
+        // As in Redis, port 0 stands for a replica that clients cannot connect to.
+        reply.bulk(b"0");
+        reply.bulk(call.stats.applied_entries.to_string().as_bytes());
+    }
     Ok(())
 }
 

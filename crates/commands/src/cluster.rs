@@ -1,9 +1,9 @@
 //! The `CLUSTER` command: the slot map for cluster-aware clients, and backup and maintenance
 //! subcommands.
 //!
-//! The slot map names the leaders of table 0. If the nodes have cluster ports, it directs clients
-//! to those ([`super::cluster_mode`]), whichever port they asked on. It is built from fresh
-//! statistics, because a client that follows `MOVED` expects the map to agree at once.
+//! Only the cluster port ([`super::cluster_mode`]) serves the subcommands of Redis Cluster. The slot
+//! map names the leaders of table 0. It is built from fresh statistics, because a client that follows
+//! `MOVED` expects the map to agree at once.
 
 use super::argv::{Argv, ArgvBuf, integer, table_index};
 use super::call::Call;
@@ -11,13 +11,13 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
-    NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE, data,
-    data_with_keys, help,
+    ADMIN, CLUSTER_MODE, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS,
+    NO_MULTI, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope,
+    WRITE, data, data_with_keys, help,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::reply::Reply;
-use super::stats::{NodeInfo, NodeStats, PartitionInfo};
+use super::stats::{NodeInfo, NodeStats};
 use super::{checkpoint, codes, fence, holds};
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
 use quorate_cluster::slots::slot_of;
@@ -32,10 +32,10 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "cluster", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLUSTER, bare: None },
         doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", "") },
-    Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
-        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Makes the cluster port forward reads to their leader instead of redirecting them.", "") } },
-    Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
-        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Ends the effect of READONLY.", "") } },
+    Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Has no effect, because only leaders serve reads.", "") } },
+    Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Reverts READONLY.", "") } },
 ];
 
 /// The flags of the backup subcommands. A backup exposes all keys, so these are in the `@admin` and
@@ -54,9 +54,9 @@ const LIST_HOLDS: Split =
 const CLUSTER: &[Spec] = &[
     Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(codes::CLUSTER_CHECKPOINT, checkpoint::run, Split::Gather, checkpoint::visit_keys),
         doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") } },
-    Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
+    Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
         doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot") },
-    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
+    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
         doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count") },
     Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]") },
@@ -78,17 +78,17 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
-    Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(info)),
+    Spec { name: "info", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(info)),
         doc: doc("3.0.0", "Returns the cluster's status.", "") },
-    Spec { name: "keyslot", arity: 3, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(keyslot),
+    Spec { name: "keyslot", arity: 3, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(keyslot),
         doc: doc("3.0.0", "Returns the hash slot of a key.", "key") },
-    Spec { name: "myid", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(myid),
+    Spec { name: "myid", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(myid),
         doc: doc("3.0.0", "Returns this node's ID.", "") },
-    Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(nodes)),
+    Spec { name: "nodes", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(nodes)),
         doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
     Spec { name: "reconfigure", arity: -3, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(reconfigure),
         doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]") },
-    Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
+    Spec { name: "shards", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
         doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
         doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
@@ -96,7 +96,9 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
     Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
         doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
-    Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
+    Spec { name: "writable", arity: 2, flags: MIGRATION | LOADING, keys: NO_KEYS, run: Run::Session(writable),
+        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write although quorate-read-only is on.", "") } },
+    Spec { name: "slots", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
         doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
 ];
 
@@ -271,6 +273,12 @@ fn set_readonly<const IS_ON: bool>(call: SessionCall<'_>, reply: &mut Reply<'_>)
     Ok(())
 }
 
+fn writable(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    call.client.is_writable = true;
+    reply.ok();
+    Ok(())
+}
+
 fn keyslot(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.int(slot_of(call.argv.get(2)).0.into());
     Ok(())
@@ -299,10 +307,9 @@ fn info(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", text.as_bytes());
 }
 
-/// Returns the port of `node` for the client that asked: the cluster port, or else the TLS port for
-/// a TLS connection, or else the client port.
-fn port_for(stats: &NodeStats, node: &NodeInfo) -> u16 {
-    node.cluster_port.or(node.tls_port.filter(|_| stats.is_encrypted)).unwrap_or(node.port)
+/// Returns the cluster port of `node`, or else its client port.
+fn port_for(node: &NodeInfo) -> u16 {
+    node.cluster_port.unwrap_or(node.port)
 }
 
 fn nodes(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
@@ -314,7 +321,7 @@ fn nodes(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
             (false, false) => "master,fail",
         };
         let link = if node.linked { "connected" } else { "disconnected" };
-        let (NodeInfo { name, host, peer_port, .. }, port) = (node, port_for(stats, node));
+        let (NodeInfo { name, host, peer_port, .. }, port) = (node, port_for(node));
         // Writing to a `String` cannot fail.
         let _ = write!(text, "{name} {host}:{port}@{peer_port} {flags} - 0 0 0 {link}");
         for (first, last) in &node.slots {
@@ -328,92 +335,55 @@ fn nodes(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", text.as_bytes());
 }
 
-/// Returns the slot ranges, merging adjacent ranges that have the same leader and followers.
-///
-/// With cluster ports, followers are omitted. Clients give each address one role, and would skip a
-/// master in `SCAN` after seeing it listed as a replica.
-fn runs(stats: &NodeStats) -> Vec<PartitionInfo> {
-    let has_cluster_ports = stats.cluster.iter().any(|node| node.cluster_port.is_some());
-    let mut runs: Vec<PartitionInfo> = Vec::new();
-    for mut one in stats.partitions.iter().cloned() {
-        if has_cluster_ports {
-            one.followers.clear();
-        }
-        match runs.last_mut() {
-            Some(last) if last.leader == one.leader && last.followers == one.followers => {
-                last.slots.1 = one.slots.1;
-            }
-            _ => runs.push(one),
-        }
-    }
-    runs
-}
-
-/// Returns the nodes that replicate a slot range, leader first.
-fn replica_nodes<'a>(stats: &'a NodeStats, run: &PartitionInfo) -> Vec<&'a NodeInfo> {
-    let ids = std::iter::once(&run.leader).chain(&run.followers);
-    ids.filter_map(|id| stats.cluster.iter().find(|node| node.node == *id)).collect()
-}
-
+/// Implements `CLUSTER SLOTS`. Like `CLUSTER SHARDS`, it omits the followers: clients give each address
+/// one role, and would skip a master in `SCAN` after seeing it listed as a replica.
 fn slots(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
-    let runs = runs(stats);
-    reply.array(runs.len());
-    for run in &runs {
-        let nodes = replica_nodes(stats, run);
-        reply.array(2 + nodes.len());
-        reply.int(run.slots.0.into());
-        reply.int(run.slots.1.into());
-        for node in nodes {
-            reply.array(4);
-            reply.bulk(node.host.as_bytes());
-            reply.int(port_for(stats, node).into());
-            reply.bulk(node.name.as_bytes());
-            reply.array(0);
-        }
+    let mut ranges: Vec<((u16, u16), &NodeInfo)> = Vec::new();
+    for node in &stats.cluster {
+        ranges.extend(node.slots.iter().map(|range| (*range, node)));
+    }
+    ranges.sort_by_key(|(range, _)| *range);
+    reply.array(ranges.len());
+    for ((first, last), node) in ranges {
+        reply.array(3);
+        reply.int(first.into());
+        reply.int(last.into());
+        reply.array(4);
+        reply.bulk(node.host.as_bytes());
+        reply.int(port_for(node).into());
+        reply.bulk(node.name.as_bytes());
+        reply.array(0);
     }
 }
 
-/// Implements `CLUSTER SHARDS`. A shard consists of the slot ranges with the same leader and
-/// followers, so a node can belong to several shards.
+/// Implements `CLUSTER SHARDS`. A shard consists of the slot ranges that one node leads.
 fn shards(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
-    let mut shards: Vec<(PartitionInfo, Vec<(u16, u16)>)> = Vec::new();
-    for run in runs(stats) {
-        let same = |shard: &&mut (PartitionInfo, Vec<_>)| {
-            shard.0.leader == run.leader && shard.0.followers == run.followers
-        };
-        match shards.iter_mut().find(same) {
-            Some((_, slots)) => slots.push(run.slots),
-            None => shards.push((run.clone(), vec![run.slots])),
-        }
-    }
-    reply.array(shards.len());
-    for (run, slots) in &shards {
+    let masters = stats.cluster.iter().filter(|node| !node.slots.is_empty());
+    reply.array(masters.clone().count());
+    for node in masters {
         reply.map(2);
         reply.bulk(b"slots");
-        reply.array(slots.len() * 2);
-        for (first, last) in slots {
+        reply.array(node.slots.len() * 2);
+        for (first, last) in &node.slots {
             reply.int((*first).into());
             reply.int((*last).into());
         }
         reply.bulk(b"nodes");
-        let nodes = replica_nodes(stats, run);
-        reply.array(nodes.len());
-        for node in nodes {
-            reply.map(7);
-            reply.bulk(b"id");
-            reply.bulk(node.name.as_bytes());
-            reply.bulk(b"port");
-            reply.int(port_for(stats, node).into());
-            reply.bulk(b"ip");
-            reply.bulk(node.host.as_bytes());
-            reply.bulk(b"endpoint");
-            reply.bulk(node.host.as_bytes());
-            reply.bulk(b"role");
-            reply.bulk(if node.node == run.leader { b"master" } else { b"replica" });
-            reply.bulk(b"replication-offset");
-            reply.int(0);
-            reply.bulk(b"health");
-            reply.bulk(if node.linked { b"online" } else { b"fail" });
-        }
+        reply.array(1);
+        reply.map(7);
+        reply.bulk(b"id");
+        reply.bulk(node.name.as_bytes());
+        reply.bulk(b"port");
+        reply.int(port_for(node).into());
+        reply.bulk(b"ip");
+        reply.bulk(node.host.as_bytes());
+        reply.bulk(b"endpoint");
+        reply.bulk(node.host.as_bytes());
+        reply.bulk(b"role");
+        reply.bulk(b"master");
+        reply.bulk(b"replication-offset");
+        reply.int(0);
+        reply.bulk(b"health");
+        reply.bulk(if node.linked { b"online" } else { b"fail" });
     }
 }

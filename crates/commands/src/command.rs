@@ -145,6 +145,8 @@ pub(crate) const PUBSUB: Flags = 1 << 23;
 pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 /// The command may be called without keys.
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
+/// Only the cluster port accepts the command. Hidden from `COMMAND`.
+pub const CLUSTER_MODE: Flags = 1 << 26;
 /// The command needs memory in another table, although Redis does not flag it as `DENYOOM`.
 pub(crate) const MOVES_VALUE: Flags = 1 << 29;
 

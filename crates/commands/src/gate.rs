@@ -6,10 +6,12 @@
 //! | --- | --- | --- |
 //! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
 //! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
-//! | The node has not joined its cluster | Commands that access keys or lack the `LOADING` flag | [`Rejection::Loading`] |
+//! | The client is not on the cluster port | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
+//! | The node has not joined its cluster | Commands that access keys, need the subscribers of other nodes, or lack the `LOADING` flag | [`Rejection::Loading`] |
+//! | The setting `quorate-read-only` is on | Writes, except those of a client that has sent `CLUSTER WRITABLE` | [`Rejection::ReadOnly`] |
 
 use super::command::client::Client;
-use super::command::{ADMIN, LOADING, NO_AUTH, Run, Spec};
+use super::command::{ADMIN, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE};
 use super::pubsub::is_allowed_while_subscribed;
 use super::spec::full_name;
 use quorate_base::ids::NodeId;
@@ -22,8 +24,13 @@ pub enum Rejection {
     Monitoring,
     /// The client could not distinguish the reply from a published message.
     Subscribed,
+    /// Some clients switch to cluster mode if such a command succeeds. JuiceFS then even uses other
+    /// key names.
+    NoClusterMode,
     /// The node is starting, and waits for these nodes.
     Loading(Vec<NodeId>),
+    /// The cluster is a copy of another server, from which a write would make it diverge.
+    ReadOnly,
 }
 
 impl Rejection {
@@ -36,6 +43,10 @@ impl Rejection {
                  RESET are allowed in this context",
                 full_name(spec)
             ),
+            Rejection::NoClusterMode => "ERR This instance has cluster support disabled".into(),
+            Rejection::ReadOnly => "READONLY You can't write against a cluster that follows \
+                 another server: run `admin cutover`, or CONFIG RESET quorate-read-only"
+                .into(),
             Rejection::Loading(missing) => {
                 let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
                 format!("LOADING waiting for nodes {}", missing.join(", "))
@@ -44,12 +55,16 @@ impl Rejection {
     }
 }
 
-/// Checks that a client may run a command now. Once the cluster has formed, a client that is
-/// neither a monitor nor a subscriber may run every command.
+/// Checks that a client may run a command now. `is_read_only` is the setting `quorate-read-only`.
 ///
 /// # Errors
 /// The first matching row of the module's table.
-pub fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), Rejection> {
+pub fn check(
+    spec: &Spec,
+    client: &Client,
+    readiness: Readiness,
+    is_read_only: bool,
+) -> Result<(), Rejection> {
     let has_keys = spec.data().is_some();
     if client.monitor && has_keys {
         return Err(Rejection::Monitoring);
@@ -57,12 +72,27 @@ pub fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), R
     if client.topics.any() && !client.resp3 && !is_allowed_while_subscribed(spec) {
         return Err(Rejection::Subscribed);
     }
+    if spec.flags & CLUSTER_MODE != 0 && !client.is_cluster_mode {
+        return Err(Rejection::NoClusterMode);
+    }
+    // `SUBSCRIBE` stays allowed, because clients that resubscribe after a reconnection do not expect
+    // it to fail, and would not repeat it.
+    let needs_peers =
+        has_keys || matches!(spec.run, Run::PubSub(PubSubCall::Publish(_) | PubSubCall::Query(_)));
     match readiness {
-        Readiness::Waiting(missing) if has_keys || spec.flags & LOADING == 0 => {
+        Readiness::Waiting(missing) if needs_peers || spec.flags & LOADING == 0 => {
             Err(Rejection::Loading(missing))
         }
+        _ if is_read_only && !client.is_writable && changes_data(spec) => Err(Rejection::ReadOnly),
         _ => Ok(()),
     }
+}
+
+/// Returns whether a command may change keys or functions. Administrative commands without keys, such
+/// as `CLUSTER UNHOLD`, have the `WRITE` flag only because they are logged.
+pub fn changes_data(spec: &Spec) -> bool {
+    let is_maintenance = spec.flags & ADMIN != 0 && spec.keys.first == 0;
+    spec.flags & WRITE != 0 && !is_maintenance || spec.callee().is_some() && spec.may_write()
 }
 
 /// Returns whether monitors see a command, given the result of [`check`].
@@ -86,6 +116,10 @@ mod tests {
         Client::new(1, String::new(), String::new(), Millis(0))
     }
 
+    fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), Rejection> {
+        super::check(spec, client, readiness, false)
+    }
+
     fn named(name: &str) -> &'static Spec {
         spec::lookup(name.as_bytes()).unwrap()
     }
@@ -104,8 +138,23 @@ mod tests {
 
     /// A Session relies on this to skip the check.
     #[test]
-    fn ordinary_client_may_run_every_command() {
-        assert_eq!(names(|spec| check(spec, &client(), Readiness::Formed).is_err()), "");
+    fn ordinary_client_may_run_every_command_without_the_cluster_mode_flag() {
+        let is_rejected = |spec: &Spec| check(spec, &client(), Readiness::Formed).is_err();
+        assert_eq!(names(is_rejected), names(|spec| spec.flags & CLUSTER_MODE != 0));
+    }
+
+    #[test]
+    fn read_only_cluster_rejects_writes_and_scripts_that_may_write() {
+        let check = |name, client| super::check(named(name), client, Readiness::Formed, true);
+        let (ordinary, follower) = (client(), Client { is_writable: true, ..client() });
+        for name in ["set", "blpop", "xreadgroup", "flushall", "swapdb", "eval", "fcall", "fenced"]
+        {
+            assert_eq!(check(name, &ordinary), Err(Rejection::ReadOnly), "{name}");
+            assert_eq!(check(name, &follower), Ok(()), "{name}");
+        }
+        for name in ["get", "eval_ro", "publish", "pfcount", "multi", "watch"] {
+            assert_eq!(check(name, &ordinary), Ok(()), "{name}");
+        }
     }
 
     #[test]
@@ -117,7 +166,7 @@ mod tests {
             "ping psubscribe punsubscribe quit reset ssubscribe subscribe sunsubscribe unsubscribe"
         );
         assert_eq!(check(named("get"), &client, starting()), Err(Rejection::Subscribed));
-        client.resp3 = true;
+        (client.resp3, client.is_cluster_mode) = (true, true);
         assert_eq!(names(|spec| check(spec, &client, Readiness::Formed).is_err()), "");
     }
 
@@ -132,7 +181,7 @@ mod tests {
     fn starting_node_names_the_missing_nodes() {
         assert_eq!(check(named("info"), &client(), starting()), Ok(()));
         // `WATCH` has the `LOADING` flag, but reads its keys' versions.
-        for spec in ["get", "eval", "watch"].map(named) {
+        for spec in ["get", "eval", "watch", "publish", "spublish"].map(named) {
             let rejection = check(spec, &client(), starting()).unwrap_err();
             assert_eq!(rejection.error(spec), "LOADING waiting for nodes 2, 3");
         }

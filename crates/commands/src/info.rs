@@ -188,7 +188,8 @@ fn persistence(stats: &NodeStats, section: &mut InfoSection) {
 fn replication(stats: &NodeStats, section: &mut InfoSection) {
     // To clients, the cluster appears as a single writable server.
     section.field("role", "master");
-    section.field("connected_slaves", 0);
+    // There are no `slaveN` fields, because clients such as Predis would send reads to their addresses.
+    section.field("connected_slaves", stats.reported_replicas().count());
     section.field("master_repl_offset", stats.applied_entries);
     let Some(class) = stats.classes.first() else { return };
     section.field("quorate_replicas", class.replicas);

@@ -19,6 +19,18 @@
 //!  10.0.0.6   1, 2, 3    node 1           node 1
 //! ```
 //!
+//! # Replicas
+//!
+//! The master appears as a Redis server whose replicas have `replica-announced no`: they are counted,
+//! but `SENTINEL REPLICAS` lists none. Listing the other nodes would fail clients such as Predis, which
+//! check that a replica's `ROLE` is not `master`.
+//!
+//! # A Sentinel without a quorum
+//!
+//! A Sentinel that knows no available node closes the connection when it is asked for an address.
+//! Every client then tries the next Sentinel. No reply achieves that: Predis takes a null for an
+//! unknown master name, and redis-rb gives up after any error.
+//!
 //! # Events
 //!
 //! When a node becomes unavailable, all subscribers receive `+sdown`. Only those that may be using
@@ -120,13 +132,13 @@ pub struct SentinelConnection {
 pub enum SentinelAction {
     /// Sends the reply and continues.
     Continue,
-    /// Sends the reply and closes the connection.
+    /// Sends the reply, if there is one, and closes the connection.
     Close,
     /// Executes `AUTH` or `HELLO` as on the data port. No reply has been written.
     LogIn(AclCommand),
 }
 
-/// The description of a master, replica or Sentinel, as pairs of field and value.
+/// The description of a master or Sentinel, as pairs of field and value.
 type InstanceFields = Vec<(&'static str, String)>;
 
 impl SentinelConnection {
@@ -141,11 +153,12 @@ impl SentinelConnection {
         reply: &mut Reply<'_>,
     ) -> SentinelAction {
         let is = |name: &&str| argv.name().eq_ignore_ascii_case(name.as_bytes());
+        let replicas = stats.reported_replicas().count();
         client.last = None;
         if client.user.is_none() && !["auth", "hello", "quit"].iter().any(is) {
             reply.error("NOAUTH Authentication required.");
         } else if is(&"sentinel") {
-            view.answer(client, argv, reply);
+            return view.answer(client, replicas, argv, reply);
         } else if !SHARED.iter().any(is) {
             unknown_command(argv, reply);
         } else if let Some(spec) = resolve(argv, reply) {
@@ -158,7 +171,7 @@ impl SentinelConnection {
                         spec.name
                     ));
                 }
-                _ if is(&"info") => reply.verbatim("txt", view.info(client).as_bytes()),
+                _ if is(&"info") => reply.verbatim("txt", view.info(client, replicas).as_bytes()),
                 _ if is(&"role") => {
                     reply.array(2);
                     reply.bulk(b"sentinel");
@@ -203,9 +216,10 @@ impl SentinelConnection {
                 self.unswitched.insert(node.id);
                 self.publish("+sdown", &format!("master {name} {}", args(node)), reply);
             } else if self.available.remove(&node.id) {
-                let replica = address(&node.host, node.port_for(client));
+                let (host, port) = (&node.host, node.sentinel_port.unwrap_or_default());
                 let master = master.map(args).unwrap_or_default();
-                let event = format!("slave {replica} {} @ {name} {master}", args(node));
+                let event =
+                    format!("sentinel {} {host} {port} @ {name} {master}", address(host, port));
                 self.publish("+sdown", &event, reply);
             }
             if let Some(new) = master.filter(|master| master.is_available)
@@ -272,46 +286,47 @@ impl SentinelView {
         others.filter_map(|node| Some((node, node.sentinel_port?)))
     }
 
-    /// Executes `SENTINEL`.
-    fn answer(&self, client: &Client, argv: Argv<'_>, reply: &mut Reply<'_>) {
-        let Some(master) = self.master(client) else { return reply.error(NO_QUORUM) };
+    /// Executes `SENTINEL`. `replicas` is the number of replicas that the master reports.
+    fn answer(
+        &self,
+        client: &Client,
+        replicas: usize,
+        argv: Argv<'_>,
+        reply: &mut Reply<'_>,
+    ) -> SentinelAction {
+        let Some(master) = self.master(client) else { return SentinelAction::Close };
         let subcommand = clip(argv.get(1), ECHOED_BYTES_MAX).to_ascii_lowercase();
         let subcommand = String::from_utf8_lossy(&subcommand);
         let arity = match &*subcommand {
-            "" => return reply.error(&wrong_arity_text("sentinel")),
-            "masters" => 2,
-            "ckquorum" | "get-master-addr-by-name" | "master" => 3,
-            "replicas" | "sentinels" | "slaves" => 3,
-            _ => {
-                return reply.error(&format!(
-                    "ERR unsupported subcommand '{subcommand}': Quorate fails over by itself; use \
-                     GET-MASTER-ADDR-BY-NAME, MASTERS, MASTER, REPLICAS, SENTINELS or CKQUORUM"
-                ));
-            }
+            "masters" => Some(2),
+            "ckquorum" | "get-master-addr-by-name" | "master" => Some(3),
+            "replicas" | "sentinels" | "slaves" => Some(3),
+            _ => None,
         };
         let is_known = argv.get(2) == self.name.as_bytes();
         match &*subcommand {
-            _ if argv.len() != arity => {
+            "" => reply.error(&wrong_arity_text("sentinel")),
+            _ if arity.is_none() => reply.error(&format!(
+                "ERR unsupported subcommand '{subcommand}': Quorate fails over by itself; use \
+                 GET-MASTER-ADDR-BY-NAME, MASTERS, MASTER, REPLICAS, SENTINELS or CKQUORUM"
+            )),
+            _ if arity != Some(argv.len()) => {
                 reply.error(&wrong_arity_text(&format!("sentinel|{subcommand}")))
             }
-            "masters" => write_instances(&[self.describe_master(master, client)], reply),
-            "get-master-addr-by-name" if is_known && master.is_available => {
+            "masters" => write_instances(&[self.describe_master(master, client, replicas)], reply),
+            "get-master-addr-by-name" if !is_known => reply.nil_array(),
+            _ if !is_known => reply.error("ERR No such master with that name"),
+            "master" => write_instance(&self.describe_master(master, client, replicas), reply),
+            "ckquorum" if !master.is_available => reply.error(NO_QUORUM),
+            // This includes `SENTINELS`: node-redis ignores the other Sentinels for as long as the
+            // first one answers all of its questions, even if the master is flagged as down.
+            _ if !master.is_available => return SentinelAction::Close,
+            "get-master-addr-by-name" => {
                 reply.array(2);
                 reply.bulk(master.host.as_bytes());
                 reply.bulk(master.port_for(client).to_string().as_bytes());
             }
-            // Clients try the next Sentinel after a null reply, but not all do after an error.
-            "get-master-addr-by-name" => reply.nil_array(),
-            _ if !is_known => reply.error("ERR No such master with that name"),
-            "master" => write_instance(&self.describe_master(master, client), reply),
-            "replicas" | "slaves" => {
-                let others = self.nodes.iter().filter(|node| node.id != master.id);
-                let replicas = others.map(|node| describe_replica(node, master, client));
-                write_instances(&replicas.collect::<Vec<_>>(), reply);
-            }
-            // node-redis ignores the other Sentinels for as long as the first one answers all of
-            // its questions, even if the master is flagged as down.
-            _ if !master.is_available => reply.error(NO_QUORUM),
+            "replicas" | "slaves" => reply.array(0),
             "sentinels" => {
                 let sentinels = self
                     .sentinels()
@@ -323,14 +338,20 @@ impl SentinelView {
                 reply.simple(&format!("OK {available} of {} nodes can serve", self.nodes.len()));
             }
         }
+        SentinelAction::Continue
     }
 
-    fn describe_master(&self, master: &SentinelNode, client: &Client) -> InstanceFields {
+    fn describe_master(
+        &self,
+        master: &SentinelNode,
+        client: &Client,
+        replicas: usize,
+    ) -> InstanceFields {
         let mut fields = master.describe(self.name.clone(), master.port_for(client), "master");
         fields.extend([
             ("role-reported", "master".to_owned()),
             ("config-epoch", "0".to_owned()),
-            ("num-slaves", (self.nodes.len() - 1).to_string()),
+            ("num-slaves", replicas.to_string()),
             ("num-other-sentinels", self.sentinels().count().to_string()),
             ("quorum", self.quorum.to_string()),
         ]);
@@ -338,16 +359,15 @@ impl SentinelView {
     }
 
     /// Returns the text of `INFO`, which clients use to recognise a Sentinel.
-    fn info(&self, client: &Client) -> String {
+    fn info(&self, client: &Client, replicas: usize) -> String {
         let Some(master) = self.master(client) else { return String::new() };
         format!(
             "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n\
              # Sentinel\r\nsentinel_masters:1\r\n\
-             master0:name={},status={},address={},slaves={},sentinels={}\r\n",
+             master0:name={},status={},address={},slaves={replicas},sentinels={}\r\n",
             self.name,
             if master.is_available { "ok" } else { "sdown" },
             address(&master.host, master.port_for(client)),
-            self.nodes.len() - 1,
             self.sentinels().count() + 1,
         )
     }
@@ -358,7 +378,7 @@ impl SentinelNode {
         if client.is_encrypted { self.tls_port } else { self.port }
     }
 
-    /// Returns the fields that masters, replicas and Sentinels share.
+    /// Returns the fields that masters and Sentinels share.
     fn describe(&self, name: String, port: u16, role: &str) -> InstanceFields {
         let down = if self.is_available { "" } else { "s_down," };
         vec![
@@ -369,20 +389,6 @@ impl SentinelNode {
             ("flags", format!("{down}{role}")),
         ]
     }
-}
-
-fn describe_replica(node: &SentinelNode, master: &SentinelNode, client: &Client) -> InstanceFields {
-    let port = node.port_for(client);
-    let mut fields = node.describe(address(&node.host, port), port, "slave");
-    fields.extend([
-        ("role-reported", "slave".to_owned()),
-        ("master-link-status", if node.is_available { "ok" } else { "err" }.to_owned()),
-        ("master-host", master.host.clone()),
-        ("master-port", master.port_for(client).to_string()),
-        ("slave-priority", "100".to_owned()),
-        ("slave-repl-offset", "0".to_owned()),
-    ]);
-    fields
 }
 
 fn write_instances(instances: &[InstanceFields], reply: &mut Reply<'_>) {

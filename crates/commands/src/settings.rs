@@ -164,6 +164,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("notify-keyspace-events", "", Events),
     ("port", "0", Immutable),
     ("proto-max-bulk-len", "536870912", UpTo(&Bytes(1 << 20, i64::MAX), 512 << 20)),
+    (READ_ONLY, "no", Switch),
     ("repl-backlog-size", "1048576", Fixed(NO_REPLICAS, &Bytes(1, i64::MAX))),
     ("replica-read-only", "yes", Fixed(NO_REPLICAS, &Switch)),
     ("replicaof", "", Immutable),
@@ -195,6 +196,9 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
 /// The setting that changes the password of the user `default`. Its value is not stored here, so
 /// `CONFIG GET` never reveals it.
 const REQUIREPASS: &str = "requirepass";
+
+/// The setting with which `admin follow` keeps clients from writing until the cut-over.
+pub const READ_ONLY: &str = "quorate-read-only";
 
 /// Pairs of a setting's legacy name and current name. Both names refer to the same value.
 const ALIASES: &[(&str, &str)] = &[
@@ -386,6 +390,11 @@ impl Settings {
     /// Returns whether the durations of commands are recorded in histograms.
     pub fn tracks_latency(&self) -> bool {
         self.get("latency-tracking") == Some("yes")
+    }
+
+    /// Returns whether clients' writes are rejected.
+    pub fn is_read_only(&self) -> bool {
+        self.get(READ_ONLY) == Some("yes")
     }
 
     /// Returns the percentiles that `INFO latencystats` reports.

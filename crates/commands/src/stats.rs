@@ -35,8 +35,6 @@ pub struct NodeStats {
     pub port: u16,
     /// Whether the client that requested these statistics connected to the cluster port.
     pub is_cluster_mode: bool,
-    /// Whether the client that requested these statistics uses TLS.
-    pub is_encrypted: bool,
     /// The absolute path of the configuration file, or an empty string if there is none.
     pub config_file: String,
     /// The number of connected clients.
@@ -184,6 +182,15 @@ pub struct NodeInfo {
     pub linked: bool,
     /// The inclusive slot ranges that the node leads.
     pub slots: Vec<(u16, u16)>,
+}
+
+impl NodeStats {
+    /// Returns the nodes that `ROLE`, `INFO` and Sentinel count as this node's replicas: as many as
+    /// `WAIT` reports after a write to table 0.
+    pub(crate) fn reported_replicas(&self) -> impl Iterator<Item = &NodeInfo> + Clone {
+        let others = self.cluster.iter().filter(|node| node.node != self.node && node.linked);
+        others.take(self.guarantees[0].followers.into())
+    }
 }
 
 /// The slot range of a partition and the nodes that replicate it.

@@ -48,7 +48,7 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     (
         "CLUSTER REPLICAS, CLUSTER SLAVES, CLUSTER MYSHARDID, CLUSTER LINKS, \
          CLUSTER COUNT-FAILURE-REPORTS, CLUSTER SLOT-STATS",
-        "use CLUSTER SHARDS, or `quorate --role admin status`",
+        "use CLUSTER SHARDS on the cluster port, or `quorate --role admin status`",
     ),
     ("CLUSTERSCAN", "use SCAN, which covers the cluster"),
     ("SENTINEL", "connect to the `sentinel` port that cluster.yaml gives a node"),

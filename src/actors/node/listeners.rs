@@ -9,6 +9,7 @@ use crate::net::listen::{Acceptor, Listener, TcpListener, listen};
 use crate::net::unix::SocketFile;
 use futures::future::join_all;
 use quorate_base::error::{Error, ListenError, Result};
+use quorate_commands::client::client_id;
 use quorate_config::{Config, Conflict, Encryption, Service, Table};
 use std::cell::Cell;
 use std::sync::Arc;
@@ -108,7 +109,7 @@ pub(super) async fn accept_clients(
     join_all(ports.into_iter().map(|port| accept_at(port, &router, &limiter, &last))).await;
 }
 
-/// Accepts clients on one port. `last` is the most recent client id, shared by all ports.
+/// Accepts clients on one port. `last` counts the clients of all ports.
 async fn accept_at(
     ClientPort { listener, encryption, kind }: ClientPort,
     router: &Router,
@@ -143,7 +144,7 @@ async fn accept_at(
             Ok(stream) => {
                 let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
                 last.set(last.get() + 1);
-                let client = last.get();
+                let client = client_id(router.node, last.get());
                 bucket.do_send(bucket::Connect { stream, encryption, kind, client });
             }
             Err(error) => {

@@ -13,7 +13,7 @@ use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::gate;
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec};
+use quorate_commands::spec::{ADMIN, CLUSTER_MODE, NO_AUTH, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_config::Encryption;
 use quorate_resp::Limits;
@@ -249,14 +249,41 @@ pub(super) fn authorise(
     }
     state.client.last = Some(spec);
     // Outside these states, the check passes every command and has no effect.
-    if (is_subscribed || worker.monitors.any() || !worker.node.serves())
-        && let Err(error) = check_state(spec, argv, &state.client, worker)
-    {
-        reply.error(&error);
-        state.queue.iter_mut().for_each(Queue::mark_aborted);
-        return Err(Denied::Answered);
+    let is_unusual = is_subscribed
+        || worker.monitors.any()
+        || !worker.node.serves()
+        || worker.node.is_read_only()
+        || spec.flags & CLUSTER_MODE != 0;
+    match is_unusual {
+        true => check_connection(spec, argv, state, worker, reply),
+        false => Ok(()),
     }
-    Ok(())
+}
+
+/// Applies [`check_state`] to a connection that may have an open `MULTI`.
+#[cold]
+fn check_connection(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    reply: &mut Reply<'_>,
+) -> Result<(), Denied> {
+    let checked = check_state(spec, argv, &state.client, worker);
+    if let Some(queue) = &mut state.queue {
+        // The cluster may have become read-only since the commands were queued.
+        let is_too_late = spec.is_exec()
+            && worker.node.is_read_only()
+            && !state.client.is_writable
+            && queue.commands().any(|(spec, _)| gate::changes_data(spec));
+        if checked.is_err() || is_too_late {
+            queue.mark_aborted();
+        }
+    }
+    checked.map_err(|error| {
+        reply.error(&error);
+        Denied::Answered
+    })
 }
 
 /// Checks a command against the state of its client and of the node, and shows it to the monitors.
@@ -270,7 +297,7 @@ pub(super) fn check_state(
     client: &Client,
     worker: &WorkerState,
 ) -> Result<(), String> {
-    let checked = gate::check(spec, client, worker.node.readiness());
+    let checked = gate::check(spec, client, worker.node.readiness(), worker.node.is_read_only());
     if worker.monitors.any() && gate::is_monitored(spec, &checked) {
         worker.monitors.feed(client, argv);
     }

@@ -13,7 +13,6 @@ use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::client::Client;
 use quorate_commands::latency::SlowArgs;
 use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
@@ -317,8 +316,7 @@ impl Session {
             Some(stats) => self.worker.node.with_settings(&stats),
             None => self.worker.node.stats().as_ref().clone(),
         };
-        let Client { is_cluster_mode, is_encrypted, .. } = self.state.client;
-        let stats = NodeStats { is_cluster_mode, is_encrypted, ..stats };
+        let stats = NodeStats { is_cluster_mode: self.state.client.is_cluster_mode, ..stats };
         show(&stats, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }

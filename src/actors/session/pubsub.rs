@@ -83,7 +83,6 @@ pub(super) fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
 pub(super) fn publish(
     kind: TopicKind,
     argv: Argv<'_>,
-    state: &State,
     worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) {
@@ -93,10 +92,6 @@ pub(super) fn publish(
         return reply.error(&text);
     }
     reply.int(worker.pubsub.publish(kind, channel, payload).cast_signed());
-    if state.client.topics.any() {
-        // A client that subscribes to the channel receives its own message before the reply.
-        state.output.send_messages();
-    }
 }
 
 /// Removes all of a client's subscriptions and disables tracking. If there are many topics,
@@ -160,7 +155,7 @@ impl Session {
         match call {
             PubSubCall::Publish(kind) => {
                 self.catch_up().await?;
-                publish(kind, argv, &self.state, &self.worker, &mut reply);
+                publish(kind, argv, &self.worker, &mut reply);
             }
             PubSubCall::Query(query) => {
                 self.worker.pubsub.with_subscriptions(|all| {

@@ -162,7 +162,10 @@ fn request(
     if state.has_modes
         && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
     {
-        return next.or_else(|| answered(worker, None, gathered));
+        if matches!(next, None | Some(Next::Close)) {
+            answered(worker, None, gathered);
+        }
+        return next;
     }
     worker.statistics.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
@@ -333,9 +336,12 @@ fn plan_local(
                 return Some(Next::Run(Barrier::Query(query)));
             }
         }
-        // Earlier commands must take effect before subscribers receive the message.
-        Plan::PubSub(PubSubCall::Publish(kind)) if is_answered && is_awake(state, worker) => {
-            publish(kind, argv, state, worker, &mut reply);
+        // Earlier commands must take effect before subscribers receive the message. A subscriber's own
+        // `PUBLISH` runs alone, so that its reply precedes the message, as in Redis.
+        Plan::PubSub(PubSubCall::Publish(kind))
+            if is_answered && !state.client.topics.any() && is_awake(state, worker) =>
+        {
+            publish(kind, argv, worker, &mut reply);
         }
         plan => return Some(Next::Run(Barrier::Plan(plan, argv.from(0).collect()))),
     }

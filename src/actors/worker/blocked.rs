@@ -80,6 +80,11 @@ impl BlockedClients {
         waiting.is_some()
     }
 
+    /// Releases all blocked clients, as if their timeouts had expired.
+    pub(super) fn unblock_all(&self) {
+        self.clients.for_each(|entry| entry.waker.wake(WakeReason::Unblocked { by_error: false }));
+    }
+
     /// Handles a new link to a node. That node has dropped all of this node's blocked clients from
     /// its queues, so they are woken to rejoin.
     pub(super) fn relinked(&self, node: NodeId) {

@@ -23,6 +23,7 @@ use std::time::Duration;
 pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
+    is_read_only: Cell<bool>,
     stats: RefCell<Arc<NodeStats>>,
     /// The peers to which this node is connected. Unlike the statistics, this is not sampled.
     linked: RefCell<BTreeSet<NodeId>>,
@@ -39,6 +40,7 @@ impl NodeView {
     pub(super) fn new(router: Arc<Router>, setup: &WorkerSetup) -> NodeView {
         NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
+            is_read_only: Cell::new(setup.settings.is_read_only()),
             router,
             stats: RefCell::default(),
             linked: RefCell::default(),
@@ -54,6 +56,12 @@ impl NodeView {
     #[inline]
     pub fn serves(&self) -> bool {
         *self.readiness.borrow() == Readiness::Formed
+    }
+
+    /// Returns whether clients' writes are rejected.
+    #[inline]
+    pub fn is_read_only(&self) -> bool {
+        self.is_read_only.get()
     }
 
     /// Returns the node's readiness, including the nodes that it is waiting for.
@@ -115,6 +123,7 @@ impl NodeView {
         let is_unchanged = idle == limits.idle.as_millis().div_ceil(1000) as u64;
         self.idle.set(if is_unchanged { limits.idle } else { Duration::from_secs(idle) });
         self.limits.set(limits);
+        self.is_read_only.set(settings.is_read_only());
         self.stream_block.set(settings.collections().stream_block());
         let stats = NodeStats { settings, ..NodeStats::clone(&self.stats.borrow()) };
         self.stats.replace(Arc::new(stats));

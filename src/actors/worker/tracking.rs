@@ -233,7 +233,7 @@ impl Tracking<'_> {
         let max = self.trackers.keys_max.get();
         let forgotten = self.trackers.keys.borrow_mut().track(key, client, max);
         if let Some((key, clients)) = forgotten {
-            clients.iter().for_each(|client| self.invalidate(*client, Some(&[&key])));
+            clients.iter().for_each(|client| self.invalidate_read(*client, &key));
         }
     }
 
@@ -242,7 +242,7 @@ impl Tracking<'_> {
         let max = self.trackers.keys_max.get();
         let evicted = self.trackers.keys.borrow_mut().shrink(max, EVICTED_KEYS_MAX);
         for (key, clients) in evicted {
-            clients.iter().for_each(|client| self.invalidate(*client, Some(&[&key])));
+            clients.iter().for_each(|client| self.invalidate_read(*client, &key));
         }
     }
 
@@ -289,7 +289,7 @@ impl Tracking<'_> {
                     // Keep tracking the key: other clients may change it before this write
                     // finishes.
                     true => self.note_read(client, key),
-                    false => self.invalidate(client, Some(&[key])),
+                    false => self.invalidate_read(client, key),
                 }
             }
             if self.trackers.broadcast.get() > 0 {
@@ -383,6 +383,14 @@ impl Tracking<'_> {
     /// this thread and clients cannot safely cache reads.
     pub fn may_miss_changes(&self) -> bool {
         !self.trackers.unreachable.borrow().is_empty()
+    }
+
+    /// Invalidates a key that a client has read, unless the client has switched to broadcast mode since.
+    fn invalidate_read(&self, client: u64, key: &[u8]) {
+        let is_broadcast = |tracker: &Tracker| tracker.mode.is_broadcast;
+        if !self.trackers.clients.borrow().get(&client).is_some_and(is_broadcast) {
+            self.invalidate(client, Some(&[key]));
+        }
     }
 
     /// Sends an invalidation of `keys`, or of all keys, to a client or to the target of its

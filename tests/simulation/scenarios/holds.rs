@@ -69,3 +69,26 @@ fn hold_suspends_eviction_and_affects_only_its_storage_class() {
         assert_eq!(other.pipeline(&["SET a 1 PXAT 5", "EXISTS a"]), ["OK", "0"]);
     });
 }
+
+#[test]
+fn read_only_cluster_accepts_only_the_writes_of_its_follower() {
+    Setup::new().run(|cluster| {
+        let [mut follower, mut worker, mut client] = [1, 2, 3].map(|id| cluster.connect(id));
+        worker.send("BLPOP jobs 0");
+        assert_eq!(client.pipeline(&["MULTI", "LPOP jobs"]), ["OK", "QUEUED"]);
+        let lines = ["CONFIG SET quorate-read-only yes", "CLUSTER WRITABLE", "RPUSH jobs a"];
+        assert_eq!(follower.pipeline(&lines), ["OK", "OK", "1"]);
+        assert_eq!(worker.reply(), "nil");
+        assert!(client.call("EXEC").starts_with("-EXECABORT"));
+        for line in ["LPOP jobs", "BLPOP jobs 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"] {
+            assert!(client.call(line).starts_with("-READONLY"), "{line}");
+        }
+
+        cluster.kill(3);
+        cluster.start(3);
+        assert!(cluster.call(3, "LPOP jobs").starts_with("-READONLY"));
+        assert_eq!(cluster.call(3, "LLEN jobs"), "1");
+        assert_eq!(cluster.call(3, "CONFIG RESET quorate-read-only"), "OK");
+        assert_eq!(worker.call("LPOP jobs"), "\"a\"");
+    });
+}

@@ -1,6 +1,5 @@
 //! The operator's interfaces: `admin status`, the HTTP endpoints, `INFO` and `CLUSTER`.
 
-use crate::plan::{CLIENT_PORT, CLUSTER_PORT, host};
 use crate::scripted::{Cluster, Setup, TIMEOUT};
 use serde_json::Value as Json;
 
@@ -124,11 +123,8 @@ fn transferred_leadership_stays_on_its_target() {
 }
 
 #[test]
-fn clients_see_topology_and_durability_settings() {
-    Setup::new().unstarted().run(|cluster| {
-        // With cluster ports, `CLUSTER SLOTS` would list only the leaders.
-        cluster.set_yaml(&cluster.yaml().replace(&format!(", cluster_client: {CLUSTER_PORT}"), ""));
-        cluster.start_all();
+fn clients_see_durability_settings() {
+    Setup::new().run(|cluster| {
         let mut client = cluster.connect(1);
         let info = cluster.wait_for("the statistics are available", TIMEOUT, || {
             Some(client.call("INFO persistence")).filter(|info| info.contains("quorate_log_syncs:"))
@@ -147,13 +143,6 @@ fn clients_see_topology_and_durability_settings() {
         ] {
             assert_eq!(client.call(command), reply);
         }
-
-        // Each of the three ranges of slots lists every node.
-        let slots = client.call("CLUSTER SLOTS");
-        let count = |id| slots.matches(&format!("[\"{}\" {CLIENT_PORT}", host(id))).count();
-        assert_eq!([1, 2, 3].map(count), [3; 3]);
-        let shards = client.call("CLUSTER SHARDS");
-        assert_eq!(["\"master\"", "\"replica\""].map(|role| shards.matches(role).count()), [3, 6]);
     });
 }
 

@@ -1,6 +1,7 @@
 //! Pub/sub and keyspace notifications across nodes, under faults.
 
 use crate::machine::Exit;
+use crate::plan::CLIENT_PORT;
 use crate::scripted::{Client, Cluster, Setup, ms, seconds};
 use std::collections::BTreeSet;
 
@@ -122,5 +123,56 @@ fn write_to_an_eventual_table_emits_one_event() {
             assert!(listener.reply().ends_with(&format!(":{event}\" \"key\"]")), "{line}");
         }
         assert_eq!(listener.reply_within(seconds(2)), None);
+    });
+}
+
+#[test]
+fn joining_node_publishes_to_all_subscribers_or_rejects_the_message() {
+    Setup::new().with("partitions: 4").run(|cluster| {
+        let _subscribers = [1, 2, 3].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
+        cluster.cut(3, cluster.machine(4).id);
+        cluster.launch_joining(4, 1);
+        let connect = || cluster.try_connect(4, CLIENT_PORT).ok();
+        let mut publisher = cluster.wait_for("node 4 listens", seconds(1), connect);
+        cluster.after(ms(200), Cluster::heal);
+        let mut replies = std::iter::repeat_with(|| publisher.call("PUBLISH news hello"));
+        assert!(replies.next().unwrap().starts_with("-LOADING"));
+        assert_eq!(replies.find(|reply| !reply.starts_with("-LOADING")).unwrap(), "3");
+    });
+}
+
+#[test]
+fn reply_to_publish_precedes_the_clients_own_message() {
+    Setup::new().run(|cluster| {
+        let mut client = cluster.connect(1);
+        client.pipeline(&["HELLO 3", "SUBSCRIBE news"]);
+        let message = r#"["message" "news" "hello"]"#;
+        assert_eq!(client.call("PUBLISH news hello"), "1");
+        assert!(client.reply().ends_with(message));
+        assert_eq!(client.exec(&["PING", "PUBLISH news hello"]), "[PONG 1]");
+        assert!(client.reply().ends_with(message));
+    });
+}
+
+#[test]
+fn hash_fields_that_expire_emit_the_events_of_redis() {
+    Setup::new().run(|cluster| {
+        assert_eq!(cluster.call(1, "CONFIG SET notify-keyspace-events KA"), "OK");
+        let mut listener = subscriber(cluster, 2, "SUBSCRIBE __keyspace@0__:h");
+        for (line, expected) in [
+            ("HSETEX h FIELDS 2 ex 1 f v", &["hset"][..]),
+            ("HEXPIRE h 0 FIELDS 1 ex", &["hdel"]),
+            ("HGETEX h FIELDS 1 f EX 60", &["hexpire"]),
+            ("HGETEX h PERSIST FIELDS 1 f", &["hpersist"]),
+            ("HGETEX h PXAT 1 FIELDS 1 f", &["hdel", "del"]),
+            ("HSETEX h FIELDS 1 f v PX 50", &["hset", "hexpire", "hexpired", "del"]),
+            ("HSETEX h FIELDS 2 f v g w", &["hset"]),
+            ("HSETEX h EX 0 FIELDS 1 f v", &["hset", "hdel"]),
+        ] {
+            assert!(!cluster.call(1, line).starts_with('-'), "{line}");
+            let messages = std::iter::from_fn(|| listener.reply_within(ms(500)));
+            let events = messages.map(|message| message.rsplit('"').nth(1).unwrap().to_owned());
+            assert_eq!(events.collect::<Vec<_>>(), expected, "{line}");
+        }
     });
 }

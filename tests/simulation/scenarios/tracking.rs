@@ -233,3 +233,15 @@ fn concurrent_transactions_are_not_split_for_broadcast_clients() {
         }
     });
 }
+
+#[test]
+fn client_that_switches_to_broadcast_mode_forgets_the_keys_that_it_has_read() {
+    Setup::new().run(|cluster| {
+        let mut client = cluster.connect(1);
+        client.pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET old"]);
+        client.pipeline(&["CLIENT TRACKING OFF", "CLIENT TRACKING ON BCAST PREFIX new"]);
+        assert_eq!(cluster.connect(2).pipeline(&["SET old 1", "SET new 1"]), ["OK"; 2]);
+        assert!(client.reply().ends_with(r#"["invalidate" ["new"]]"#));
+        assert_eq!(client.reply_within(ms(100)), None);
+    });
+}

@@ -8,13 +8,12 @@ use crate::run::Context;
 use quorate_resp::Value;
 use std::time::Duration;
 
-const COMMANDS: [&str; 15] = [
+const COMMANDS: [&str; 14] = [
     "ACL LIST",
     "ACL LOG",
     "FUNCTION STATS",
     "CLUSTER SNAPSHOT",
-    "CLUSTER SHARDS",
-    "CLUSTER INFO",
+    "ROLE",
     "INFO everything",
     "CLIENT LIST",
     "CLIENT PAUSE 50 WRITE",
@@ -89,8 +88,7 @@ async fn migrate(context: &Context) -> Checked {
 /// Uses the Sentinel and cluster ports. After the repairs, all Sentinels must name the same node, and
 /// exactly one cluster port must serve a key.
 async fn discover(context: &Context) -> Checked {
-    let master =
-        || Request::new("SENTINEL get-master-addr-by-name mymaster").allowing(&["NOQUORUM"]);
+    let master = || Request::new("SENTINEL get-master-addr-by-name mymaster");
     let read = || Request::new("GET discovered").allowing(&["MOVED"]);
     let sentinel = || Client::new(context, "sentinel client").on_port(SENTINEL_PORT);
     let cluster = || Client::new(context, "cluster client").on_port(CLUSTER_PORT);

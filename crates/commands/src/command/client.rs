@@ -7,6 +7,17 @@ use quorate_base::ids::{Millis, TableIndex};
 use quorate_pubsub::{TopicCounts, TrackingMode};
 use std::sync::Arc;
 
+/// The number of client ids that each node has. All ids stay below 2^53, so JavaScript reads them exactly.
+pub const CLIENT_IDS_PER_NODE: u64 = 100_000_000_000;
+
+/// Returns the id of a node's `number`th client, such as 200000000007 for the seventh of node 2.
+///
+/// Ids are unique in the cluster, so `CLIENT KILL ID` or `REDIRECT` with an id from another node
+/// cannot hit an unrelated client.
+pub fn client_id(node: quorate_base::ids::NodeId, number: u64) -> u64 {
+    u64::from(node.0) * CLIENT_IDS_PER_NODE + number
+}
+
 /// The per-connection state that commands such as `SELECT` and `CLIENT` read and modify.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -46,6 +57,8 @@ pub struct Client {
     pub is_cluster_mode: bool,
     /// Whether `READONLY` is in effect, so that reads on the cluster port are not redirected.
     pub is_readonly: bool,
+    /// Whether the client may write although the setting `quorate-read-only` is on.
+    pub is_writable: bool,
     /// The options that `REPLCONF` has set for a later `SYNC`.
     pub sync: SyncOptions,
     /// Whether `CLIENT NO-EVICT` is on.
@@ -138,6 +151,7 @@ impl Client {
             is_sentinel: false,
             is_cluster_mode: false,
             is_readonly: false,
+            is_writable: false,
             sync: SyncOptions::default(),
             no_evict: false,
             blocked: false,
@@ -166,6 +180,7 @@ impl Client {
         }
         self.monitor = false;
         self.is_readonly = false;
+        self.is_writable = false;
         self.sync = SyncOptions::default();
         self.no_evict = false;
     }

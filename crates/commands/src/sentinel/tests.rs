@@ -74,7 +74,7 @@ fn replies_describe_the_cluster() {
     let (view, client) = (&view(2, &[1, 2]), &mut ascending_client());
     let master = format!(
         "name m ip h1 port 7001 runid {:040} flags master role-reported master config-epoch 0 \
-         num-slaves 2 num-other-sentinels 2 quorum 2",
+         num-slaves 0 num-other-sentinels 2 quorum 2",
         1
     );
     assert_eq!(ask(view, client, "SENTINEL masters"), format!("*1 *20 {master}"));
@@ -82,8 +82,8 @@ fn replies_describe_the_cluster() {
         ("sentinel GET-MASTER-ADDR-BY-NAME m", "*2 h1 7001"),
         ("sentinel get-master-addr-by-name other", "*-1"),
         ("sentinel master other", "-ERR No such master"),
-        ("sentinel replicas m", "*2 *22 name h2:7002 ip h2 port 7002"),
-        ("sentinel slaves m", "flags s_down,slave role-reported slave master-link-status err"),
+        ("sentinel replicas m", "*0"),
+        ("sentinel slaves m", "*0"),
         ("sentinel sentinels m", "*2 *10 name h1:7301 ip h1 port 7301"),
         ("sentinel sentinels m", "flags sentinel *10 name h3:7303"),
         ("sentinel ckquorum m", "+OK 2 of 3"),
@@ -114,10 +114,11 @@ fn replies_describe_the_cluster() {
 #[test]
 fn isolated_sentinel_offers_no_master() {
     let (view, client) = (&view(1, &[]), &mut ascending_client());
-    assert_eq!(ask(view, client, "sentinel get-master-addr-by-name m"), "*-1");
+    for question in ["get-master-addr-by-name", "replicas", "sentinels"] {
+        assert_eq!(ask(view, client, &format!("sentinel {question} m")), "");
+    }
     assert!(ask(view, client, "sentinel masters").contains("flags s_down,master"));
     assert!(ask(view, client, "sentinel master m").contains("flags s_down,master"));
-    assert!(ask(view, client, "sentinel sentinels m").starts_with("-NOQUORUM"));
     assert!(ask(view, client, "sentinel ckquorum m").starts_with("-NOQUORUM"));
 }
 
@@ -129,7 +130,7 @@ fn late_subscriber_learns_of_a_failed_node_but_is_not_switched() {
     run(state, view, client, "subscribe +sdown +switch-master");
     assert!(state.has_changes(view));
     state.publish_changes(view, client, &mut Reply::new(&mut out, false));
-    assert_eq!(words(&out), "*3 message +sdown slave h1:7001 h1 7001 @ m h2 7002");
+    assert_eq!(words(&out), "*3 message +sdown sentinel h1:7301 h1 7301 @ m h2 7002");
     assert!(!state.has_changes(view));
 }
 
@@ -188,13 +189,13 @@ fn only_possible_users_of_a_failed_node_are_switched() {
     };
     let steps: [(&[u16], String); 9] = [
         (&[1, 2, 3], String::new()),
-        (&[1, 2], down("slave h3:7003 h3 7003 @ m h1 7001".into())),
+        (&[1, 2], down("sentinel h3:7303 h3 7303 @ m h1 7001".into())),
         (&[1, 2, 3], String::new()),
         (&[2, 3], switch(1, 2)),
         (&[1, 2, 3], String::new()),
         // The client may still be on node 2, although node 1 is its master again.
         (&[1, 3], switch(2, 1)),
-        (&[1], down("slave h3:7003 h3 7003 @ m h1 7001".into())),
+        (&[1], down("sentinel h3:7303 h3 7303 @ m h1 7001".into())),
         (&[], down("master m h1 7001".into())),
         (&[2, 3], "*3 message +switch-master m h1 7001 h2 7002".into()),
     ];
