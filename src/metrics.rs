@@ -140,10 +140,33 @@ pub struct Usage {
 pub struct DiskUsage {
     /// The space that the data directory occupies.
     pub used: u64,
+    /// The size of the largest snapshot.
+    pub largest_snapshot: u64,
     /// The space that an unprivileged process may still use.
     pub available: u64,
     /// The size of the file system.
     pub capacity: u64,
+}
+
+impl DiskUsage {
+    /// The free space in bytes that even the smallest disk keeps for deletions.
+    const FREE_MIN: u64 = 16 << 20;
+
+    /// Returns whether only the space for deletions and for the next snapshots is left: two log segments
+    /// of `segment` bytes and a quarter of the directory, but at most 5% of the disk. Deleting keys
+    /// frees no space until their snapshot is rewritten, so there must also be room for the largest one.
+    pub fn is_nearly_full(&self, segment: u64) -> bool {
+        self.available < self.floor(segment) + self.largest_snapshot
+    }
+
+    /// Returns whether less than two to three times that space is left, which is the time to warn.
+    pub fn is_low(&self, segment: u64) -> bool {
+        self.available < 3 * self.floor(segment) + 2 * self.largest_snapshot
+    }
+
+    fn floor(&self, segment: u64) -> u64 {
+        (2 * segment + self.used / 4).min(self.capacity / 20).max(DiskUsage::FREE_MIN)
+    }
 }
 
 /// The statistics of a node's WAL since it was opened. They are atomics so that readers need not
@@ -356,6 +379,17 @@ pub(crate) fn csv(samples: &[Sample]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disk_keeps_room_to_rewrite_its_largest_snapshot() {
+        let disk = |largest_snapshot| DiskUsage {
+            used: 140 << 20,
+            largest_snapshot,
+            available: 60 << 20,
+            capacity: 200 << 20,
+        };
+        assert_eq!([2, 50].map(|mib| disk(mib << 20).is_nearly_full(4 << 20)), [false, true]);
+    }
 
     #[test]
     fn a_sample_is_the_difference() {

@@ -258,6 +258,9 @@ impl Bucket {
             let verified = std::mem::take(&mut out.verified);
             router.first_coordinator().do_send(ForStartup::LocalVerified(verified));
         }
+        for partition in out.diverged.drain(..) {
+            router.first_coordinator().do_send(ForStartup::Diverged(partition));
+        }
         for (partition, node, term) in out.leaders.drain(..) {
             router.record_leader(partition, node, term);
             self.leader_history.record(router.node, partition, node, term, now.wall);

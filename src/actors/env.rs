@@ -2,7 +2,7 @@
 
 use crate::actors::failpoint::Failpoint;
 use crate::actors::wal_writer::Stop;
-use crate::metrics::{DiskUsage, Usage};
+use crate::metrics::Usage;
 use quorate_base::ids::{Millis, Now};
 use std::path::Path;
 
@@ -13,8 +13,11 @@ pub struct NodeEnv {
     pub clock: fn() -> Now,
     /// Returns the process's CPU and memory usage, if the platform reports it.
     pub usage: fn() -> Option<Usage>,
-    /// Measures a directory and its file system. Blocks if the disk hangs.
-    pub disk_usage: fn(&Path) -> Option<DiskUsage>,
+    /// Returns the free and the total bytes of a directory's file system. Blocks if the disk hangs.
+    pub disk_space: fn(&Path) -> Option<(u64, u64)>,
+    /// Returns the bytes that the files under a directory occupy, and the size of the largest snapshot
+    /// among them. Blocks if the disk hangs.
+    pub occupied_bytes: fn(&Path) -> (u64, u64),
     /// The wall-clock time at which the node started.
     pub started: Millis,
     /// The id of the process, for `INFO`.

@@ -2,11 +2,14 @@
 //!
 //! It exchanges revisions with the other nodes. It persists each new one, and only then passes it to
 //! the node's other actors. [`changes`] creates new revisions, and [`joins`] admits nodes.
+//! [`disk_alarm`] uses the map to decide which tables are short of disk space.
 
 mod changes;
+mod disk_alarm;
 mod joins;
 
 use self::changes::Changes;
+use self::disk_alarm::DiskMeasured;
 use super::env::NodeEnv;
 use super::maps;
 use super::thread::Thread;
@@ -15,7 +18,7 @@ use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed, Supports};
 use crate::actors::metrics::LatestDiskUsage;
 use crate::actors::router::Router;
-use crate::actors::wal_writer::SyncLog;
+use crate::actors::wal_writer::{ReadGeneration, SyncLog};
 use crate::net::credentials::LatestCredentials;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
@@ -31,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// The interval between two rounds while no move is in progress.
 const IDLE_ROUND: Duration = Duration::from_secs(1);
@@ -91,6 +95,10 @@ pub struct MapStore {
     changes: Changes,
     /// The nodes whose polls are being answered.
     polling: BTreeSet<NodeId>,
+    /// The nodes whose disks are nearly full, each with the time of its last report.
+    full_disks: BTreeMap<NodeId, Instant>,
+    /// When this node last requested snapshots because its disk was nearly full.
+    compacted: Option<Instant>,
     /// The number of requests that the node has sent for itself.
     requests: usize,
     timer: Option<SpawnHandle>,
@@ -130,6 +138,8 @@ impl MapStore {
             controller,
             changes: Changes::default(),
             polling: BTreeSet::new(),
+            full_disks: BTreeMap::new(),
+            compacted: None,
             requests: 0,
             timer: None,
         }
@@ -302,16 +312,15 @@ impl MapStore {
         let log = router.log.clone().filter(|_| router.map().table_change.is_some());
         let parts = async move {
             let parts: Result<Vec<_>, _> = parts.await.into_iter().collect();
+            let Some(log) = log else { return Some((parts.ok()?, 0)) };
             // A class that is becoming `sync` may still have unsynced entries.
-            let is_synced = match log {
-                Some(log) => log.send(SyncLog).await.unwrap_or(false),
-                None => true,
-            };
-            parts.ok().filter(|_| is_synced)
+            log.send(SyncLog).await.ok()?.then_some(())?;
+            Some((parts.ok()?, log.send(ReadGeneration).await.ok()?))
         };
         ctx.spawn(parts.into_actor(self).map(move |parts, store, _| {
             store.polling.remove(&node);
-            let Some(parts) = parts else { return };
+            let Some((parts, generation)) = parts else { return };
+            report.details.generation = generation;
             parts.into_iter().for_each(|part| report.merge(part));
             if let Some(disk) = *store.setup.disk_usage.borrow() {
                 report.limit_capacity(disk.used.saturating_add(disk.available) / DISK_FACTOR);
@@ -333,6 +342,10 @@ impl Handler<Wire> for MapStore {
 
     fn handle(&mut self, Wire(router): Wire, ctx: &mut Context<Self>) {
         self.router = Some(router);
+        ctx.add_stream(futures::stream::unfold(
+            self.setup.disk_usage.clone(),
+            async |mut latest| latest.changed().await.ok().map(|()| (DiskMeasured, latest)),
+        ));
         self.schedule(Duration::ZERO, ctx);
     }
 }
@@ -393,6 +406,7 @@ impl Handler<MapReceived> for MapStore {
                 Some(map) => self.adopt(map, ctx),
                 None => log::warn!(target: "map", "node {node} sent an invalid cluster map"),
             },
+            MapMessage::DiskNearlyFull => self.on_full_disk(node),
             MapMessage::Poll => self.report_to(node, ctx),
             MapMessage::Report(report) => self.controller.on_report(node, report),
         }

@@ -1,12 +1,14 @@
 //! The Metrics actor: collects statistics from the node's actors once a second, and serves health,
 //! status and metrics requests.
 
+mod catch_up;
 mod console;
 mod disk;
 mod scrape;
 
 pub use self::disk::{LatestDiskUsage, monitor_disk};
 
+use self::catch_up::CatchUp;
 use self::console::IntervalStart;
 use super::interval::run_interval;
 use super::layout::layout;
@@ -33,6 +35,7 @@ use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::map::Member;
 use quorate_cluster::slots::SlotRanges;
+use quorate_commands::client::{CLIENT_IDS_PER_NODE, client_id};
 use quorate_commands::spec;
 use quorate_commands::stats::{
     CommandStats, NodeInfo, NodeStats, PartitionInfo, StorageClassInfo, TableStats, WalStats,
@@ -54,8 +57,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// has lost its quorum. Otherwise one election could remove all nodes from a load balancer.
 const GRACE_ELECTIONS: u32 = 3;
 
-/// The client ids of the console's Sessions follow this number, which other clients never reach.
-const CONSOLE_CLIENTS_FROM: u64 = 1 << 48;
+/// The console's Sessions use the upper half of the node's client ids.
+const CONSOLE_CLIENTS_FROM: u64 = CLIENT_IDS_PER_NODE / 2;
 
 /// The actor that collects a node's statistics.
 #[derive(Debug)]
@@ -85,11 +88,13 @@ pub struct Metrics {
     /// When the node last had a quorum, in ms of the monotonic clock. The health check reports a
     /// lost quorum only after a grace period from then.
     quorum_seen_at: Option<u64>,
+    catch_up: CatchUp,
     /// The number of consecutive samples in which a node was down and a partition was unavailable.
     outage_samples: u64,
     is_stopping: bool,
     /// Whether the log reports that the tables have reached the memory limit.
     is_reported_full: bool,
+    is_disk_reported_low: bool,
 }
 
 /// The counts of connections that the node has rejected.
@@ -220,9 +225,11 @@ impl Metrics {
             series,
             interval: IntervalStart::at((env.clock)().mono),
             quorum_seen_at: None,
+            catch_up: CatchUp::default(),
             outage_samples: 0,
             is_stopping: false,
             is_reported_full: false,
+            is_disk_reported_low: false,
         }
     }
 
@@ -241,6 +248,7 @@ impl Metrics {
         };
         self.latest = snapshot;
         self.log_memory_limit();
+        self.log_low_disk();
         self.observe_quorum(&details);
         self.log_outage(&details);
         self.details = details;
@@ -476,15 +484,37 @@ impl Metrics {
         *self.disk_usage.borrow()
     }
 
+    /// Returns whether the operator should add disk space. A node without a log needs none.
+    fn is_disk_low(&self) -> bool {
+        let segment = self.config.replication.segment;
+        self.disk.is_some() && self.disk_usage().is_some_and(|disk| disk.is_low(segment))
+    }
+
+    /// Logs when the disk becomes low on space, and when it no longer is.
+    fn log_low_disk(&mut self) {
+        let is_low = self.is_disk_low();
+        let free = self.disk_usage().map_or(0, |disk| disk.available >> 20);
+        match (std::mem::replace(&mut self.is_disk_reported_low, is_low), is_low) {
+            (false, true) => {
+                log::warn!(target: "node", "the disk has only {free} MiB free: grow the volume, or delete keys");
+            }
+            (true, false) => log::info!(target: "node", "the disk has {free} MiB free again"),
+            _ => {}
+        }
+    }
+
     /// Returns the last Unix second in which the node's certificate is valid. All ports share it.
     fn certificate_expiry(&self) -> Option<i64> {
         self.credentials.borrow().expires
     }
 
-    fn health(&self, details: &NodeDetails, readiness: &Readiness) -> Health {
+    /// Returns whether a time of the monotonic clock is so recent that an election may still be running.
+    fn is_recent(&self, mono: u64) -> bool {
         let grace = PERIOD + self.config.replication.election_timeout * GRACE_ELECTIONS;
-        let now = (self.env.clock)().mono;
-        let is_stale = |seen: u64| Duration::from_millis(now.saturating_sub(seen)) > grace;
+        Duration::from_millis((self.env.clock)().mono.saturating_sub(mono)) <= grace
+    }
+
+    fn health(&self, details: &NodeDetails, readiness: &Readiness) -> Health {
         let mut unavailable = self.unavailable(details);
         unavailable.retain(|one| !self.is_served(PartitionId(one.partition), details));
         let second = ((self.env.clock)().wall.0 / 1000) as i64;
@@ -495,7 +525,8 @@ impl Metrics {
             },
             is_stopping: self.is_stopping,
             is_drained: self.router.map().members.get(&self.own.id).is_some_and(Member::is_drained),
-            lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
+            lacks_quorum: !self.quorum_seen_at.is_some_and(|seen| self.is_recent(seen)),
+            is_catching_up: self.is_catching_up(details),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
             unavailable,
@@ -542,6 +573,11 @@ impl Metrics {
             "newest_version": self.env.newest_version,
             "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
             "memory": memory,
+            "disk": self.disk_usage().map(|disk| json!({
+                "used": disk.used,
+                "free": disk.available,
+                "low": self.is_disk_low(),
+            })),
             "layout": layout(&self.config, &map.placement),
             "map": *map,
             "shared_settings": self.config.shared_settings(),
@@ -660,7 +696,7 @@ pub async fn answer(
                 // As for other clients, the id determines the Bucket.
                 let bucket = &router.buckets[(client % router.buckets.len() as u64) as usize];
                 client += 1;
-                bucket.do_send(bucket::ConnectConsole(request, client));
+                bucket.do_send(bucket::ConnectConsole(request, client_id(router.node, client)));
             }
             NodeRequest::View(request) => router.console.do_send(ShowView(request)),
             // Always use the same Bucket, so that one throttle sees all failed logins.
@@ -801,6 +837,7 @@ impl Actor for Metrics {
             let collect = ctx.address().send(Collect).into_actor(metrics);
             ctx.spawn(collect.map(|collected, metrics, _| {
                 if let Ok(Some((snapshot, details, readiness))) = collected {
+                    metrics.observe_catch_up(&details, &readiness);
                     metrics.update_console(&snapshot, &details, &readiness);
                     metrics.record(snapshot, details);
                 }
@@ -868,6 +905,7 @@ impl Handler<HttpQuery> for Metrics {
         ctx.spawn(collect.map(|collected, metrics, _| {
             let Ok(Some((snapshot, details, readiness))) = collected else { return };
             metrics.observe_quorum(&details);
+            metrics.observe_catch_up(&details, &readiness);
             match request {
                 NodeRequest::Health(answer) => {
                     let _ = answer.send(metrics.health(&details, &readiness));

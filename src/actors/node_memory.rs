@@ -5,7 +5,7 @@
 //! node look full for an instant.
 
 use quorate_base::eviction::AlarmScope;
-use quorate_base::ids::TABLES;
+use quorate_base::ids::{TABLES, TableIndex, TableSet};
 use quorate_batch::admission::MemoryPressure;
 use quorate_partition::bucket::memory::MemoryUsage;
 use quorate_store::tables::TableUsage;
@@ -117,10 +117,13 @@ fn split(usage: &MemoryUsage) -> [usize; COUNTERS] {
 }
 
 /// A node's [memory alarm](super::memory_alarm): the times at which it expires, in milliseconds of the monotonic clock.
+/// A lack of disk space rejects the same writes, so that alarm is kept here too.
 #[derive(Debug, Default)]
 pub struct MemoryAlarm {
     caches: AtomicU64,
     all_tables: AtomicU64,
+    /// The tables that are short of disk space, with one bit for each.
+    disk: AtomicU64,
 }
 
 impl MemoryAlarm {
@@ -137,6 +140,22 @@ impl MemoryAlarm {
             true => AlarmScope::AllTables,
             false => AlarmScope::Caches,
         })
+    }
+
+    /// Returns the tables that are short of disk space.
+    #[inline]
+    pub fn disk_alarm(&self) -> TableSet {
+        match self.disk.load(Ordering::Relaxed) {
+            0 => TableSet::default(),
+            bits => TableIndex::all().filter(|table| bits >> table.index() & 1 == 1).collect(),
+        }
+    }
+
+    /// Replaces the tables that are short of disk space, and returns the earlier ones.
+    pub fn set_disk_alarm(&self, tables: TableSet) -> TableSet {
+        let earlier = self.disk_alarm();
+        self.disk.store(tables.iter().map(|table| 1 << table.index()).sum(), Ordering::Relaxed);
+        earlier
     }
 
     /// Raises or renews the alarm. Returns whether it was off in this scope.

@@ -162,8 +162,8 @@ fn try_open(
 pub struct ForcedReplica {
     /// The partition to which the replica belongs.
     pub id: PartitionId,
-    /// The state and entries that the replica must log to do so.
-    pub recovery: UnsafeRecovery,
+    /// The state and entries that the replica must log to do so, or the reason why it cannot.
+    pub recovery: std::result::Result<UnsafeRecovery, String>,
 }
 
 /// Returns the partitions of a stopped node that have no majority without the `lost` nodes. Changes
@@ -219,7 +219,10 @@ pub fn force_new_cluster(
     }
     let all = plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)?;
     let mut records = Records::default();
+    let mut trusted = Vec::new();
     for ForcedReplica { id, recovery } in &all {
+        let Ok(recovery) = recovery else { continue };
+        trusted.push(*id);
         records.state(*id, &recovery.state);
         for entry in &recovery.entries {
             records.entry(*id, entry.index, &[&entry.head, &entry.data]);
@@ -228,7 +231,6 @@ pub fn force_new_cluster(
     log.write(&records)?;
     log.sync()?;
     // No node is left that could verify these replicas.
-    let trusted: Vec<PartitionId> = all.iter().map(|one| one.id).collect();
     directory.resolve_unverified(&[], &trusted, 0)?;
     // Everything is synced, so a reboot before the next start must not count as a power loss.
     directory.mark_clean()?;
@@ -251,32 +253,24 @@ fn plan_forced_replicas<D: Disk + Clone>(
     let (map, is_stored) = load_map(config, node, directory.placement(), OLDEST)?;
     let config = &maps::configure(config, node, &map);
     let mut held = held_replicas(config, node, directory, &map, is_stored)?;
-    // A replica that is still being copied may have no data, and a single replica needs no quorum
-    // unless it is moving.
+    // A single replica needs no quorum unless it is moving.
     held.retain(|id, _| {
         let is_moving = map.placement.assignment(*id).is_some_and(|one| one.moving.is_some());
-        map.placement.replicas(*id).contains(&node)
+        map.placement.holds(*id, node)
             && (map.placement.is_replicated(*id) || is_moving && config.class_of(*id).is_logged())
     });
     let mut all = Vec::new();
     for (id, held) in held {
         let log = groups.remove(&id).unwrap_or_default();
-        let snapshot = match latest.get(&id) {
-            Some(snapshot) => Some(meta_of(&snapshots.read(snapshot)?)?),
-            None => None,
-        };
         let replica = describe(directory, id, held);
         let setup = setup(config, &map, node, &replica, Incarnation(0), KeyHasher::new(0));
-        let recovered = RecoveredGroup {
-            state: log.state.map(Into::into),
-            snapshot,
-            replayed: None,
-            entries: log.entries,
-        };
-        let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|reason| {
-            Error::Config(format!("cannot force recovery of partition {id} on this node: {reason}"))
-        })?;
-        all.extend(recovery.map(|recovery| ForcedReplica { id, recovery }));
+        let meta = latest.get(&id).map(|snapshot| meta_of(&snapshots.read(snapshot)?)).transpose();
+        let recovery = meta.map_err(|error| error.to_string()).and_then(|snapshot| {
+            let (state, entries) = (log.state.map(Into::into), log.entries);
+            let recovered = RecoveredGroup { state, snapshot, replayed: None, entries };
+            plan_unsafe_recovery(&setup, recovered, lost)
+        });
+        all.extend(recovery.transpose().map(|recovery| ForcedReplica { id, recovery }));
     }
     Ok(all)
 }

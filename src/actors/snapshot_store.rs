@@ -8,7 +8,7 @@
 //! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
 //! slows down on a busy disk or machine. It does not pause while the log is too long.
 //!
-//! A snapshot that a follower is waiting for goes first, and is limited by the rate of moves instead.
+//! A snapshot that a follower is waiting for goes first, and has the rate limit of its transfer instead.
 
 mod transfer;
 
@@ -30,7 +30,7 @@ use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
 use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -44,8 +44,9 @@ pub struct SnapshotStore {
     router: Option<Arc<Router>>,
     /// The partitions waiting for a snapshot, in request order.
     due: VecDeque<PartitionId>,
-    /// The partitions whose due or active snapshot a follower is waiting for.
-    awaited: BTreeSet<PartitionId>,
+    /// The partitions whose due or active snapshot a follower is waiting for, each with whether the rate
+    /// limit applies to that follower.
+    awaited: BTreeMap<PartitionId, bool>,
     /// The snapshot being written.
     active: Option<ActiveSnapshot>,
     throttle: SnapshotThrottle,
@@ -113,7 +114,7 @@ impl SnapshotStore {
             stop,
             router: None,
             due: VecDeque::new(),
-            awaited: BTreeSet::new(),
+            awaited: BTreeMap::new(),
             active: None,
             throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
             transfers: Transfers::default(),
@@ -136,7 +137,7 @@ impl SnapshotStore {
         let ready = |partition: &PartitionId| !self.transfers.receives(*partition);
         // A long series of moves must not keep the log from shrinking.
         let goes_first =
-            |id: &_| ready(id) && self.awaited.contains(id) && !self.throttle.is_urgent;
+            |id: &_| ready(id) && self.awaited.contains_key(id) && !self.throttle.is_urgent;
         let place =
             self.due.iter().position(goes_first).or_else(|| self.due.iter().position(ready));
         let Some(partition) = place.and_then(|place| self.due.remove(place)) else { return };
@@ -167,9 +168,13 @@ impl SnapshotStore {
         let written = piece.chunks(CHUNK_BYTES_MAX).try_for_each(|chunk| writer.append(chunk));
         match written {
             Ok(()) => {
-                let rest = match self.awaited.contains(&partition) && !self.throttle.is_urgent {
-                    true => self.pace_write(piece.len()),
-                    false => self.throttle.pause(begun),
+                let rest = if self.awaited.values().any(|is_limited| !is_limited) {
+                    // A repair waits for this snapshot, or for one behind it.
+                    Duration::ZERO
+                } else if self.awaited.contains_key(&partition) && !self.throttle.is_urgent {
+                    self.pace_write(piece.len())
+                } else {
+                    self.throttle.pause(begun)
                 };
                 ctx.run_later(rest, move |snapshot_store, _| {
                     // If the snapshot was abandoned during the pause, this only lets the partition
@@ -318,10 +323,12 @@ impl Handler<SnapshotRequest> for SnapshotStore {
                 }
                 self.start_next();
             }
-            ToSnapshotStore::Awaited => {
+            ToSnapshotStore::Awaited(follower) => {
                 let is_active = self.active.as_ref().is_some_and(|one| one.partition == partition);
-                self.awaited
-                    .extend((is_active || self.due.contains(&partition)).then_some(partition));
+                if is_active || self.due.contains(&partition) {
+                    let is_limited = self.is_limited(partition, follower);
+                    *self.awaited.entry(partition).or_insert(true) &= is_limited;
+                }
             }
             ToSnapshotStore::Begin { index, meta } => self.begin(partition, index, &meta),
             ToSnapshotStore::Piece(piece) => self.write(partition, &piece, ctx),

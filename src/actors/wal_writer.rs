@@ -210,7 +210,7 @@ pub struct AcquireReplicas {
 }
 
 /// A replica to create.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct NewReplica {
     /// The partition.
     pub id: PartitionId,
@@ -218,7 +218,15 @@ pub struct NewReplica {
     pub since: u64,
     /// Whether the replica starts a new group, because the partition has no other.
     pub is_alone: bool,
+    /// The first voters of a new group with several. The replica is one of them if the list names the
+    /// generation of this data directory. Otherwise it waits for a snapshot.
+    pub founders: Vec<ReplicaId>,
 }
+
+/// Returns the generation of the data directory.
+#[derive(Message)]
+#[rtype(result = "u32")]
+pub struct ReadGeneration;
 
 /// Persists the latest incarnation and generation seen of another node. Log records that depend on
 /// them arrive in later messages, so they are never durable first.
@@ -310,7 +318,8 @@ impl WalWriter {
         if bytes >= LARGE_WRITE_BYTES {
             self.counts.large_write.fetch_max(bytes, Ordering::Relaxed);
         }
-        if let Err(error) = self.log.write(&self.records).and_then(|()| self.note_segment()) {
+        let written = self.with_reserve(|writer| writer.log.write(&writer.records));
+        if let Err(error) = written.and_then(|()| self.with_reserve(WalWriter::note_segment)) {
             return (self.stop)(&error.to_string());
         }
         self.records.clear();
@@ -327,6 +336,18 @@ impl WalWriter {
         }
         self.publish_stats();
         self.acknowledge(|waiting| &mut waiting.synced);
+    }
+
+    /// Runs a write, and repeats it in the reserved space if the disk is full. That space lasts until the
+    /// disk alarm rejects further data, and then for the deletions.
+    fn with_reserve(&mut self, write: impl Fn(&mut WalWriter) -> Result<()>) -> Result<()> {
+        match write(self) {
+            Err(error @ Error::DiskFull(_)) if self.directory.release_reserve() => {
+                log::warn!(target: "log", "{error}; using the reserved disk space");
+                write(self)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Syncs the log, and records the duration if there was anything to sync.
@@ -423,6 +444,10 @@ impl WalWriter {
             true => Ok(Collected::default()),
             false => self.log.collect(),
         };
+        // A step that lacks space loses no record, and is repeated later.
+        if let Err(Error::DiskFull(_)) = collected {
+            return false;
+        }
         self.collected_in = self.log.newest();
         let noted = collected.and_then(|collected| self.note_segment().map(|()| collected));
         let Ok(collected) = noted.map_err(|error| (self.stop)(&error.to_string())) else {
@@ -514,6 +539,19 @@ impl Handler<Append> for WalWriter {
             }
             numbers.into_iter().for_each(|(id, number, sync)| waiting.add(id, number, sync));
         }
+    }
+}
+
+/// The free space on the log's disk, in bytes.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct FreeSpace(pub u64);
+
+impl Handler<FreeSpace> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, FreeSpace(bytes): FreeSpace, _: &mut Context<Self>) {
+        self.log.set_free_space(bytes);
     }
 }
 
@@ -617,14 +655,24 @@ impl Handler<AcquireReplicas> for WalWriter {
     fn handle(&mut self, request: AcquireReplicas, _: &mut Context<Self>) -> Self::Result {
         let AcquireReplicas { node, replicas, second } = request;
         let ids: Vec<PartitionId> = replicas.iter().map(|replica| replica.id).collect();
-        let describe = |index: usize, generation| HeldReplica {
-            since: replicas[index].since,
-            founders: Vec::from_iter(
-                replicas[index].is_alone.then(|| ReplicaId::new(node, generation)),
-            ),
+        let describe = |index: usize, generation| {
+            let (replica, own) = (&replicas[index], ReplicaId::new(node, generation));
+            let founders = match replica.founders.contains(&own) {
+                true => replica.founders.clone(),
+                false => Vec::from_iter(replica.is_alone.then_some(own)),
+            };
+            HeldReplica { since: replica.since, founders }
         };
         let acquired = self.directory.acquire(&ids, second, describe);
         MessageResult(acquired.map_err(|error| (self.stop)(&error.to_string())).ok())
+    }
+}
+
+impl Handler<ReadGeneration> for WalWriter {
+    type Result = u32;
+
+    fn handle(&mut self, _: ReadGeneration, _: &mut Context<Self>) -> u32 {
+        self.directory.generation()
     }
 }
 
@@ -701,14 +749,15 @@ impl WalHandle {
         handle
     }
 
-    /// Puts the durability of each partition into force. A partition syncs every write while its
-    /// replicas are changing, and as soon as it is about to become `sync`.
+    /// Puts the durability of each partition into force. A partition syncs every write as soon as it is
+    /// about to become `sync`. It also does so during a move, which a replica that has lost unsynced
+    /// entries could block.
     pub fn set_map(&mut self, map: &ClusterMap) {
         let next = map.table_change.as_ref().map_or(&map.schema, |change| &change.next);
         let in_force = |(id, assignment): (PartitionId, &Assignment)| {
             let classes = [&map.schema, next].map(|schema| schema.class_of(id));
             let strongest = classes.into_iter().flatten().map(|class| class.durability).max();
-            strongest.filter(|_| !assignment.is_in_transition()).unwrap_or(Durability::Sync)
+            strongest.filter(|_| assignment.moving.is_none()).unwrap_or(Durability::Sync)
         };
         self.durability = map.placement.iter().map(in_force).collect();
     }

@@ -7,6 +7,7 @@ use crate::actors::recovery::{self, ForcedReplica};
 use crate::cli::run::boot_id;
 use quorate_base::ids::NodeId;
 use quorate_cluster::version::NEWEST;
+use quorate_commands::stats::format_partition_count;
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
 use quorate_tools::admin::progress::{Unit, reporter};
@@ -71,11 +72,16 @@ pub(crate) fn force_recovery(
     let text = format_report(node, &lost, &alone, accepted);
     // The work is already done, so a failure to print is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());
-    match alone.is_empty() || accepted {
-        true => Ok(()),
-        false => {
-            Err("nothing was changed: repeat the command with --accept-loss to proceed".into())
-        }
+    let skipped = alone.iter().filter(|one| one.recovery.is_err()).count();
+    if skipped < alone.len() && !accepted {
+        return Err("nothing was changed: repeat the command with --accept-loss to proceed".into());
+    }
+    match skipped {
+        0 => Ok(()),
+        _ => Err(format!(
+            "this node cannot recover {}: if they have no leader, run the command on another node",
+            format_partition_count(skipped)
+        )),
     }
 }
 
@@ -94,6 +100,13 @@ fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepte
         }
     };
     for ForcedReplica { id, recovery } in alone {
+        let recovery = match recovery {
+            Ok(recovery) => recovery,
+            Err(reason) => {
+                text += &format!("  partition {id}: skipped, because {reason}\n");
+                continue;
+            }
+        };
         let others: Vec<String> = recovery.others.iter().map(ToString::to_string).collect();
         let (index, term) = recovery.last;
         text += &format!(

@@ -6,7 +6,7 @@ use super::{VERSION, descriptors, protection, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::actors::thread::{Executor, Thread};
 use crate::actors::users::UserStore;
-use crate::metrics::{DiskUsage, Usage};
+use crate::metrics::Usage;
 use actix::Addr;
 use actix_rt::{Arbiter, ArbiterHandle, System};
 use futures::future::join_all;
@@ -49,23 +49,21 @@ fn usage() -> Option<Usage> {
     })
 }
 
-/// Measures a directory and its file system.
-fn disk_usage(directory: &Path) -> Option<DiskUsage> {
-    let (available, capacity) = quorate_sys::process::disk_space(directory)?;
-    Some(DiskUsage { used: occupied_bytes(directory), available, capacity })
-}
-
-/// Returns the disk space of the files under a directory, as `du` does. Files that are deleted
-/// during the walk are skipped, and symbolic links are not followed.
-fn occupied_bytes(directory: &Path) -> u64 {
+/// Returns the disk space of the files under a directory, as `du` does, and that of the largest
+/// snapshot. Files that are deleted during the walk are skipped, and symbolic links are not followed.
+fn occupied_bytes(directory: &Path) -> (u64, u64) {
     /// The unit of `st_blocks`.
     const BLOCK_BYTES: u64 = 512;
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => occupied_bytes(&entry.path()),
-        Ok(metadata) => metadata.blocks() * BLOCK_BYTES,
-        Err(_) => 0,
+        Ok(metadata) => {
+            let is_snapshot = entry.path().extension().is_some_and(|end| end == "snapshot");
+            (metadata.blocks() * BLOCK_BYTES, if is_snapshot { metadata.len() } else { 0 })
+        }
+        Err(_) => (0, 0),
     };
-    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+    let sizes = std::fs::read_dir(directory).into_iter().flatten().flatten().map(size);
+    sizes.fold((0, 0), |(total, largest), (bytes, snapshot)| (total + bytes, largest.max(snapshot)))
 }
 
 /// Starts logging in the configured format, at the configured level.
@@ -294,7 +292,8 @@ async fn launch(
     let env = NodeEnv {
         clock: clocks,
         usage,
-        disk_usage,
+        disk_space: quorate_sys::process::disk_space,
+        occupied_bytes,
         started,
         process_id: std::process::id(),
         boot: boot_id,

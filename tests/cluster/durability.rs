@@ -138,7 +138,9 @@ fn node_starts_on_a_full_disk_or_waits_for_space() {
         let line = end(cluster, 1);
         assert!(line.contains("not enough disk space") && line.contains("stopping"), "{line}");
     };
-    fill(&mut cluster);
+    cluster.kill(1);
+    // Another program fills the disk.
+    std::fs::write(cluster.data(1).join("other"), vec![1; 20 << 20]).unwrap_err();
     cluster.spawn(1);
     cluster.wait_ready(1);
     cluster.wait_log(1, &["not enough disk space", "starting with the reserved disk space"]);

@@ -217,7 +217,7 @@ fn follower_resynchronises_and_never_skips_a_command() {
         let mut follower = Follower::start(&cluster, &url, &["--force"]);
         follower.wait_log("lag 0 bytes, 0.0 s", 1);
         assert_eq!(client.call("DBSIZE"), writer.call("DBSIZE"));
-        assert_eq!(client.call("FCALL sample_echo 0 x"), "\"x\"");
+        assert!(client.call("FUNCTION LIST").contains("sample_echo"));
 
         // A flush keeps the checkpoint, and WAIT counts the cluster only after the commit.
         let lines = ["FLUSHALL", "FUNCTION DELETE sample", "SET gone 1", "WAIT 1 0"];
@@ -342,6 +342,20 @@ fn redis_cluster_is_followed_shard_by_shard() {
 
 #[test]
 #[ignore = "needs Redis and Valkey: run .ci/run redis"]
+fn clients_cannot_write_until_the_cut_over() {
+    let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
+    let (url, mut client) = (source.url(), cluster.connect(2));
+    source.connect().call("RPUSH jobs a b c");
+    let mut follower = Follower::start(&cluster, &url, &[]);
+    follower.catch_up(&source);
+    assert_eq!(source.connect().call("LPOP jobs"), "\"a\"");
+    assert!(client.call("LPOP jobs").starts_with("-READONLY"));
+    assert_eq!(admin(&cluster, &["cutover", &url]).0, Some(0));
+    assert_eq!(client.call("LPOP jobs"), "\"b\"");
+}
+
+#[test]
+#[ignore = "needs Redis and Valkey: run .ci/run redis"]
 fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());
@@ -363,6 +377,7 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     writer.call("CLIENT KILL TYPE replica");
     follower.fails_with("CLUSTER UNHOLD follow");
     client.call("CLUSTER UNHOLD follow");
+    client.call("CONFIG RESET quorate-read-only");
     client.call("SET precious 2");
     writer.call("ACL SETUSER default +psync");
     Follower::start(&cluster, &url, &[]).fails_with("was removed");

@@ -122,6 +122,8 @@ pub struct Script {
     /// The reason for which the process has exited by itself, until the scenario has examined it.
     pub exit_reason: RefCell<Option<String>>,
     pub trap: Cell<Option<Trap>>,
+    /// The size of the disk in bytes, if the node can read it. [`Condition::FullDisk`] comes unannounced.
+    pub disk_size: Cell<Option<u64>>,
 }
 
 /// A protocol step at which a node stops.
@@ -361,9 +363,18 @@ impl Machine {
         self.changed.notify_one();
     }
 
-    fn apply_disk_conditions(&self) {
+    fn disk_size(&self) -> Option<u64> {
+        self.script.as_ref()?.disk_size.get()
+    }
+
+    fn disk_space(&self) -> Option<(u64, u64)> {
+        let size = self.disk_size()?;
+        Some((size.saturating_sub(self.disk.borrow().bytes()), size))
+    }
+
+    pub fn apply_disk_conditions(&self) {
         let (disk, is_full) = (self.disk.borrow(), self.is(Condition::FullDisk));
-        disk.limit(if is_full { disk.bytes() } else { u64::MAX });
+        disk.limit(if is_full { disk.bytes() } else { self.disk_size().unwrap_or(u64::MAX) });
         if is_full || self.is(Condition::HungDisk) {
             self.may_exit.set(true);
         }
@@ -515,7 +526,7 @@ impl Machine {
         MountedDisk::mount(self.disk.borrow().clone());
         let (node, map) = (NodeId(self.id), maps::read(&self.config.borrow(), NodeId(self.id)));
         let mut assignments = map.iter().flatten().flat_map(|map| map.placement.iter());
-        assignments.any(|(_, one)| one.replicas.len() == 1 && one.incoming() == Some(node))
+        assignments.any(|(_, one)| one.replicas.len() == 1 && one.incoming().contains(&node))
     }
 
     /// Starts a process, as `--role node` does.
@@ -555,7 +566,8 @@ async fn serve(
     let env = NodeEnv {
         clock,
         usage: || None,
-        disk_usage: |_| None,
+        disk_space: |_| with_running(Machine::disk_space),
+        occupied_bytes: |_| (0, 0),
         started: clock().wall,
         process_id: id.0.into(),
         boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),

@@ -3,15 +3,20 @@
 //! The cluster forms from any subset of the machines. An operator then starts the others with
 //! `--join`, and requests random changes while the faults occur. After the faults, the cluster must
 //! reach its final shape, in which nodes 1 to `shape.nodes` are the only members.
+//!
+//! The operator also tests the cluster's claims about its health. Whenever `admin status` would say that
+//! a node may fail, the operator may destroy a disk, in the middle of any change. If the claim was
+//! wrong, writes are lost or a partition stays unavailable, which the other checks detect.
 
 use crate::client::{Checked, Client, Request, ensure, status};
-use crate::machine::Machine;
+use crate::machine::{Exit, Machine};
 use crate::plan::{Shape, pick};
 use crate::run::Context;
 use fastrand::Rng;
 use quorate_base::ids::NodeId;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::version::NEWEST;
+use quorate_tools::admin::assess_statuses;
 use serde_json::Value as Json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -89,6 +94,8 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
             machine.install();
         } else if context.plan.membership.is_upgraded && operator.rng.bool() {
             operator.upgrade(machine).await?;
+        } else if context.plan.may_replace_disks() && operator.rng.u8(..3) == 0 {
+            operator.replace_disk(machine).await;
         } else {
             let edit = operator.random_edit(machine);
             operator.request(edit).await?;
@@ -129,6 +136,30 @@ impl<'a> Operator<'a> {
             9 => MapEdit::SetRebuildAfter(pick(rng, &[1_000, 3_000, 300_000])),
             10 => MapEdit::SetRate(pick(rng, &[64 << 10, 64 << 20])),
             _ => MapEdit::Pause(false),
+        }
+    }
+
+    /// Destroys a machine's disk, if the cluster reports that it can afford to lose a node.
+    async fn replace_disk(&mut self, machine: &Machine) {
+        let mut statuses = Vec::new();
+        for machine in self.context.machines().iter().filter(|machine| machine.is_serving()) {
+            statuses.extend(status(machine.id).await.map(|status| (machine.id, status)));
+        }
+        let maps = statuses.iter().map(|(_, status)| &status["map"]);
+        let Some(map) = maps.max_by_key(|map| map["revision"].as_u64()) else { return };
+        let ids = map["members"].as_object().into_iter().flatten().flat_map(|(id, _)| id.parse());
+        let status_of = |id: u16| statuses.iter().find(|one| one.0 == id).map(|one| &one.1);
+        let members: Vec<_> = ids.map(|id| (id, status_of(id))).collect();
+        let Some((_, health)) = assess_statuses(&members) else { return };
+        // A partition that is shrinking to one replica may lose its redundancy at any moment.
+        let placement = map["placement"].as_array().into_iter().flatten();
+        let is_shrinking = map["classes"][0]["replicas"] == 1
+            || placement
+                .map(|one| &one["moving"])
+                .any(|one| one["from"][1].is_u64() && one["to"][0].is_null());
+        if health.may_fail > 0 && !is_shrinking && self.context.has_had_faults() {
+            trace!("membership", "node {} gets an empty disk: {}", machine.id, health.sentence);
+            machine.kill(Exit::LostDisk);
         }
     }
 

@@ -141,6 +141,12 @@ impl Plan {
         !self.has_fault(FaultKind::LostDisk) && !self.yaml.contains("index")
     }
 
+    /// Returns whether the operator may destroy disks. All acknowledged writes must be on a majority of
+    /// them, and the schedule must destroy none.
+    pub fn may_replace_disks(&self) -> bool {
+        self.may_set_replicas() && !may_lose_acknowledged_entries(&parse(&self.yaml))
+    }
+
     /// Returns a node's configuration, with a log so short that a light load causes snapshots. It
     /// lists the founders and the node itself.
     pub fn config(&self, node: u16) -> Config {

@@ -1,7 +1,10 @@
 //! The eviction policies that a table can have, under Redis's names.
 
+use serde::{Deserialize, Serialize};
+
 /// The rule for choosing the keys that a table deletes when it exceeds its memory budget.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum EvictionPolicy {
     /// Never evicts. Writes that need memory are rejected instead.
     #[default]
@@ -13,7 +16,8 @@ pub enum EvictionPolicy {
 }
 
 /// The order in which a table evicts its keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum EvictionOrder {
     /// The least useful keys first. One algorithm weighs recency against frequency, so this order
     /// differs from `Lfu` only in its name.

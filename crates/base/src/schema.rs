@@ -18,7 +18,9 @@
 mod tests;
 
 use crate::class::{Class, Conflict, EVENTUAL_REPLICAS_MAX, REPLICAS, TableMode};
+use crate::eviction::EvictionPolicy;
 use crate::ids::{PartitionId, TABLES, TableIndex, TableSet};
+use crate::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -36,6 +38,8 @@ pub struct Schema {
     ranges: Vec<IdRange>,
     /// For each table, the index of its class's first range, and its options.
     tables: Vec<(usize, TableOptions)>,
+    /// The eviction policy of the strong tables that have none of their own.
+    pub eviction: EvictionPolicy,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +66,18 @@ pub struct TableOptions {
     pub read: u8,
     /// The default write quorum of an eventual table.
     pub write: u8,
+    /// The table's own eviction policy. A leader that had another policy than the other nodes would
+    /// delete keys from all replicas, so this is not a setting of each node.
+    pub eviction: Option<EvictionPolicy>,
+    /// The memory budget on each node, or 0 bytes for none.
+    pub memory: Size,
+}
+
+impl Default for TableOptions {
+    fn default() -> TableOptions {
+        let (conflict, memory) = (Conflict::Siblings, Size::Bytes(0));
+        TableOptions { name: None, conflict, read: 1, write: 1, eviction: None, memory }
+    }
 }
 
 /// A virtual partition of eventual tables.
@@ -200,6 +216,7 @@ impl Schema {
                         == 1
             };
             options.name.as_ref().is_none_or(is_name)
+                && !matches!(options.memory, Size::Percent(0 | 101..))
                 && (!class.is_eventual()
                     || rule == Some(&options.conflict)
                         && quorums.iter().all(|quorum| (1..=class.replicas).contains(quorum)))

@@ -10,10 +10,12 @@
 //!
 //! Units are case-insensitive.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// A number of bytes, or a share of a total that is known only later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Size {
     /// A number of bytes.
     Bytes(u64),

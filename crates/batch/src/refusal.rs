@@ -45,4 +45,6 @@ pub enum Refusal {
     MemoryAlarm,
     /// The request would copy stored values, and the node lacks the memory for the copies.
     CopyTooLarge,
+    /// The nodes that store the table are about to run out of disk space.
+    DiskAlarm,
 }

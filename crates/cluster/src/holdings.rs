@@ -47,7 +47,7 @@ pub fn next_step(
 ) -> Option<ReplicaStep> {
     let assignment = map.placement.assignment(id)?;
     let Some(since) = assignment.since(node) else { return holding.map(|_| ReplicaStep::Delete) };
-    let (is_alone, moving) = (assignment.replicas == [node], assignment.moving);
+    let (is_alone, moving) = (assignment.replicas == [node], assignment.moving.as_ref());
     let is_in_memory = is_alone && !map.schema.class_of(id).is_some_and(Class::is_logged);
     match holding {
         // The log of a source begins after the replica was assigned.

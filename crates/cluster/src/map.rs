@@ -152,6 +152,8 @@ pub enum MapMessage {
     Poll,
     /// The response to a poll.
     Report(PollReport),
+    /// The sender's disk is nearly full.
+    DiskNearlyFull,
 }
 
 impl Member {
@@ -269,10 +271,10 @@ impl ClusterMap {
 
     fn is_valid(&self) -> bool {
         let names_members = |(id, assignment): (PartitionId, &Assignment)| {
-            let mut nodes = assignment.replicas.iter().copied().chain(assignment.incoming());
+            let mut nodes = assignment.replicas.iter().chain(assignment.incoming());
             match self.class_of(id).replicas {
                 0 => *assignment == Assignment::default(),
-                _ => assignment.is_valid() && nodes.all(|node| self.members.contains_key(&node)),
+                _ => assignment.is_valid() && nodes.all(|node| self.members.contains_key(node)),
             }
         };
         let is_member = |(id, member): (&NodeId, &Member)| {

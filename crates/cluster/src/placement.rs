@@ -1,18 +1,21 @@
 //! The assignment of partitions to nodes, and the moves that are changing it.
 //!
 //! A partition's own Raft log decides its membership. The placement records the intent, and caches
-//! the result. A [`Move`] changes one replica:
+//! the result. A [`Move`] replaces one replica, or changes the number of replicas:
 //!
 //! ```text
-//!  no move ──▶ Copy ── the learner has caught up ──▶ Switch ── the group has changed ──▶ no move
-//!               │                                      │
-//!               └─ cancelled ─▶ no move                └─ timed out ─▶ Abort ─▶ no move
+//!  no move ──▶ Copy ── the new voters are up to date ──▶ Switch ── the group has changed ──▶ no move
+//!               │                                          │
+//!               └─ cancelled ─▶ no move                    └─ timed out ─▶ Abort ─▶ no move
 //! ```
 //!
-//! No leader promotes a learner during `Copy`, so that phase can be cancelled at once. Afterwards,
-//! only the group knows whether the learner votes, so its leader must report the outcome.
+//! No leader changes the voters during `Copy`, so that phase can be cancelled at once. Afterwards,
+//! only the group knows its voters, so its leader must report the outcome.
+//!
+//! The switch is one joint configuration, however many replicas change. Growing from one voter to
+//! three therefore never passes through two, where the loss of either would stop the partition.
 
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, PartitionId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,6 +37,10 @@ pub struct Assignment {
     /// replica from an earlier one on the same node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub since: BTreeMap<NodeId, u64>,
+    /// The first voters of a group that was added to a running cluster, until its first move. Each has
+    /// the generation of a data directory, so a node that loses its disk does not found the group twice.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub founders: Vec<ReplicaId>,
     /// The move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
@@ -45,82 +52,101 @@ pub struct Assignment {
     pub load: u64,
 }
 
-/// A change that adds a replica, removes one, or does both in one step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A change of a partition's voters, which takes effect in one step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
     /// The revision of the cluster map that started the move.
     pub id: u64,
-    /// The node that loses its replica.
-    pub from: Option<NodeId>,
-    /// The node that gains a replica.
-    pub to: Option<NodeId>,
+    /// The nodes that lose their replicas.
+    pub from: Vec<NodeId>,
+    /// The nodes that gain a replica.
+    pub to: Vec<NodeId>,
     /// The step that the partition's leader must carry out.
     pub phase: MovePhase,
-    /// The generation of the new replica, once it has caught up. Until then it is 0.
-    pub generation: u32,
+    /// The term of the only leader that may switch the voters, or 0 during the copy. A later leader
+    /// with an old map thus cannot carry out a move that has been aborted.
+    pub term: u64,
+    /// Whether a replica was unreachable when the move began. Such a move ignores the rate limit.
+    pub is_repair: bool,
 }
 
 /// A step of a [`Move`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
-    /// The new replica joins as a learner, and receives the data.
+    /// The new replicas join as learners, and receive the data.
     Copy,
-    /// The new replica becomes a voter, and the old one leaves.
+    /// The new replicas become voters, and the old ones leave.
     Switch,
-    /// The new replica is removed, unless it is already a voter.
+    /// The new replicas are removed, unless they are already voters.
     Abort,
 }
 
 /// The result of a [`MovePhase`], as the partition's leader reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveResult {
-    /// The learner of this generation has caught up.
-    Copied(u32),
+    /// The leader of this term is ready to switch the voters.
+    Copied(u64),
     /// The group has committed its new voters.
     Switched,
-    /// The group has its old voters, and no learner on the destination.
+    /// The group has its old voters, and no learner on a destination.
     Aborted,
 }
 
 impl Assignment {
-    /// Returns the node that is receiving a replica, if any.
-    pub fn incoming(&self) -> Option<NodeId> {
-        self.moving?.to
+    /// Returns the nodes that are receiving a replica.
+    pub fn incoming(&self) -> &[NodeId] {
+        self.moving.as_ref().map_or(&[], |moving| &moving.to)
     }
 
     /// Returns the revision that assigned the partition to a node, which is 0 for a founding
     /// replica. Returns `None` if the node neither holds nor receives a replica.
     pub fn since(&self, node: NodeId) -> Option<u64> {
-        match self.moving.filter(|moving| moving.to == Some(node)) {
+        match self.moving.as_ref().filter(|moving| moving.to.contains(&node)) {
             Some(moving) => Some(moving.id),
             None => self.replicas.contains(&node).then(|| *self.since.get(&node).unwrap_or(&0)),
         }
     }
 
-    /// Returns the voters that the partition has after the move in progress. A new replica takes the
-    /// position of the one that it replaces.
+    /// Returns the voters that the partition has after the move in progress.
     pub fn replicas_after_move(&self) -> Vec<NodeId> {
-        let Some(Move { from, to, .. }) = self.moving else { return self.replicas.clone() };
-        let replace = |node: &NodeId| if Some(*node) == from { to } else { Some(*node) };
-        self.replicas.iter().filter_map(replace).chain(to.filter(|_| from.is_none())).collect()
-    }
-
-    /// Returns whether the group is between two regular sizes, or is changing a replica. A replica
-    /// that lost unsynced entries could then block the group, so all entries are synced.
-    pub fn is_in_transition(&self) -> bool {
-        self.moving.is_some() || self.replicas.len().is_multiple_of(2)
+        self.moving.as_ref().map_or(self.replicas.clone(), |moving| moving.apply(&self.replicas))
     }
 
     /// Returns whether there is at least one replica, and the move fits the replicas.
     pub(crate) fn is_valid(&self) -> bool {
-        let is_replica = |node: NodeId| self.replicas.contains(&node);
+        let is_replica = |node: &NodeId| self.replicas.contains(node);
         is_valid_replica_list(&self.replicas)
             && is_valid_replica_list(&self.replicas_after_move())
-            && self.moving.is_none_or(|Move { from, to, .. }| {
-                from.is_none_or(is_replica) && !to.is_some_and(is_replica)
+            && self.founders.iter().all(|founder| is_replica(&founder.node()))
+            && self.moving.as_ref().is_none_or(|Move { from, to, .. }| {
+                from.iter().all(is_replica) && !to.iter().any(is_replica)
             })
     }
+}
+
+impl Move {
+    /// Returns `replicas` after this move. A new replica takes the position of one that leaves.
+    pub fn apply(&self, replicas: &[NodeId]) -> Vec<NodeId> {
+        let mut arriving = self.to.iter().copied();
+        let replace =
+            |node: &NodeId| if self.from.contains(node) { arriving.next() } else { Some(*node) };
+        let mut after: Vec<NodeId> = replicas.iter().filter_map(replace).collect();
+        after.extend(arriving);
+        after
+    }
+}
+
+/// Returns whether a group may switch from the voters `before` to the voters `after`.
+///
+/// The new voters must survive as many further failures as the old ones, or as many as their number
+/// allows. For example, five healthy voters can shrink to three only if all three are healthy.
+pub fn is_safe_switch<T>(before: &[T], after: &[T], is_healthy: impl Fn(&T) -> bool) -> bool {
+    let spare = |voters: &[T]| {
+        voters.iter().filter(|voter| is_healthy(voter)).count().checked_sub(voters.len() / 2 + 1)
+    };
+    let most = after.len().saturating_sub(1) / 2;
+    spare(before).zip(spare(after)).is_some_and(|(before, after)| after >= before.min(most))
 }
 
 impl Placement {
@@ -175,7 +201,8 @@ impl Placement {
     /// Returns whether a node holds or receives a replica of a partition.
     #[inline]
     pub fn holds(&self, partition: PartitionId, node: NodeId) -> bool {
-        let holds = |one: &Assignment| one.replicas.contains(&node) || one.incoming() == Some(node);
+        let holds =
+            |one: &Assignment| one.replicas.contains(&node) || one.incoming().contains(&node);
         self.assignment(partition).is_some_and(holds)
     }
 
@@ -285,6 +312,24 @@ mod tests {
             ("1 2,2", "partition 1 has two replicas on one node"),
         ] {
             assert_eq!(Placement::parse(text), Err(reason.to_owned()));
+        }
+    }
+
+    #[test]
+    fn switch_never_lowers_the_number_of_failures_that_a_group_survives() {
+        // A capital letter is a healthy voter.
+        for (before, after, is_safe) in [
+            ("A", "ABC", true),
+            ("ABc", "A", true),
+            ("ABc", "c", false),
+            ("ABc", "DBc", true),
+            ("ABCDe", "ABC", true),
+            ("ABCDe", "ABe", false),
+            ("ABCde", "ABe", true),
+            ("Abc", "A", false),
+        ] {
+            let found = is_safe_switch(before.as_bytes(), after.as_bytes(), u8::is_ascii_uppercase);
+            assert_eq!(found, is_safe, "{before} to {after}");
         }
     }
 

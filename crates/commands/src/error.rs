@@ -176,6 +176,9 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::MemoryAlarm => "OOM command not allowed during a memory alarm: a node's process \
              is about to run out of memory; retry later, delete keys or add memory"
             .into(),
+        Refusal::DiskAlarm => "OOM command not allowed during a disk alarm: the table's nodes are \
+             about to run out of disk space; delete keys or grow their volumes"
+            .into(),
         Refusal::CopyTooLarge => "OOM command not allowed because the node lacks the memory to copy \
              its values: use smaller values, delete keys or add memory"
             .into(),

@@ -71,7 +71,6 @@ pub use table::Table;
 
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
-use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_base::schema::Schema;
 use std::fmt;
@@ -121,8 +120,6 @@ pub struct Config {
     pub is_local: bool,
     /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
-    /// The eviction policy of the strong tables that have none of their own.
-    pub eviction: EvictionPolicy,
     /// The master name that clients ask the Sentinel ports for.
     pub sentinel_master: String,
     /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is
@@ -341,13 +338,13 @@ impl Config {
         Config { nodes, catalog: Some(catalog), ..self }
     }
 
-    /// Returns the configuration with the tables of a cluster map. Their eviction policies and memory
-    /// budgets stay.
+    /// Returns the configuration with the tables of a cluster map.
     pub fn with_schema(mut self, schema: Schema) -> Config {
         for table in &mut self.tables {
             let (class, options) = schema.definition(table.index);
             (table.class, table.name, table.conflict) = (class, options.name, options.conflict);
             (table.read, table.write) = (options.read, options.write);
+            (table.eviction, table.memory) = (options.eviction, options.memory);
         }
         Config { schema, ..self }
     }
@@ -361,7 +358,11 @@ impl Config {
             settings.push((field.to_owned(), value.to_string()));
         };
         add("partitions", &self.partitions);
-        for Table { index, class, conflict, read, write, .. } in &self.tables {
+        add("defaults.eviction", &self.schema.eviction.name());
+        for Table { index, class, conflict, read, write, eviction, memory, .. } in &self.tables {
+            let eviction = eviction.map_or("default", |policy| policy.name());
+            add(&format!("eviction of table {index}"), &eviction);
+            add(&format!("memory of table {index}"), memory);
             add(&format!("mode of table {index}"), &class.mode.name());
             add(&format!("durability of table {index}"), &class.durability.name());
             if class.is_eventual() {

@@ -136,7 +136,8 @@ pub(super) fn config(
     let sources = environment.overrides.iter().map(|one| &one.source);
     let variables = sources.map(|source| (source.clone(), root.uses(source))).collect();
     let security = super::security::security(&root, &nodes)?;
-    let schema = schema_of(partitions, &tables);
+    let mut schema = schema_of(partitions, &tables);
+    schema.eviction = default_eviction.unwrap_or_default();
     let max_partitions =
         quorate_base::ids::PartitionId::FIRST_CLOSED.0 / schema.range_count() as u16;
     if let Some(field) = root.get("partitions").filter(|_| partitions > max_partitions) {
@@ -157,7 +158,6 @@ pub(super) fn config(
         is_local: sharing > 1,
         tables,
         http_table,
-        eviction: default_eviction.unwrap_or_default(),
         sentinel_master,
         data,
         replication,

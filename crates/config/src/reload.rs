@@ -53,7 +53,7 @@ impl Config {
             compared.replication.snapshot_after = new.replication.snapshot_after;
             compared.replication.retain = new.replication.retain;
         }
-        compare!("defaults.eviction", setting("maxmemory-policy"), eviction);
+        compare!("defaults.eviction", NeedsApply, schema.eviction);
         compare!("limits.connections", setting("maxclients"), limits.connections);
         compare!("limits.idle", setting("timeout"), limits.idle);
         compare!("limits.arguments", Applied(None), limits.arguments);
@@ -79,12 +79,8 @@ impl Config {
         compare!("http_table", NeedsRestart, http_table);
         for at in 0..new.tables.len() {
             let of = |field: &str| format!("{field} of table {at}");
-            compare!(
-                of("eviction"),
-                setting(&format!("maxmemory-policy.{at}")),
-                tables[at].eviction
-            );
-            compare!(of("memory"), setting(&format!("maxmemory.{at}")), tables[at].memory);
+            compare!(of("eviction"), NeedsApply, tables[at].eviction);
+            compare!(of("memory"), NeedsApply, tables[at].memory);
             compare!(of("name"), NeedsApply, tables[at].name);
             compare!(of("mode"), NeedsApply, tables[at].class.mode);
             compare!(of("replicas"), NeedsApply, tables[at].class.replicas);

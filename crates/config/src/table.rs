@@ -22,7 +22,7 @@ pub struct Table {
     /// The number of replicas that must store a write, with the class's durability, before it is
     /// acknowledged. Only for eventual tables.
     pub write: u8,
-    /// The table's own eviction policy. Without one, it follows [`crate::Config::eviction`].
+    /// The table's own eviction policy. Without one, it follows the schema's default.
     pub eviction: Option<EvictionPolicy>,
     /// The memory budget for the table's replicas on each node, or 0 bytes for none. A percentage
     /// is relative to the node's `maxmemory`.
@@ -32,7 +32,7 @@ pub struct Table {
 impl Table {
     /// Returns the settings that a [`Schema`](quorate_base::schema::Schema) records.
     pub fn definition(&self) -> (Class, TableOptions) {
-        let Table { name, class, conflict, read, write, .. } = self.clone();
-        (class, TableOptions { name, conflict, read, write })
+        let Table { name, class, conflict, read, write, eviction, memory, .. } = self.clone();
+        (class, TableOptions { name, conflict, read, write, eviction, memory })
     }
 }

@@ -249,6 +249,10 @@ pub struct Group {
     needs_noop_change: bool,
     /// The term and role to which the lease and the election timeout belong.
     term_and_role: (u64, StateRole),
+    /// Whether the group has lost an entry that is committed here. See [`Group::has_diverged`].
+    has_diverged: bool,
+    /// Whether this replica has reached a leader's commit index since it started.
+    has_reached_leader: bool,
     /// The voters' readings of the group's clock.
     clock_reports: ClockReports,
     /// The leadership state last reported in the output, kept so that only changes are reported.
@@ -332,6 +336,23 @@ impl Group {
     /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied
+    }
+
+    /// Returns the term of the last applied entry, or 0 if it is unknown.
+    pub fn applied_term(&self) -> u64 {
+        self.raw.store().term_at(self.applied).unwrap_or_default()
+    }
+
+    /// Returns whether this replica has yet to catch up after its start. Until it has, it may need a
+    /// snapshot before it can acknowledge a new entry.
+    pub fn is_behind(&self) -> bool {
+        !self.has_reached_leader
+    }
+
+    /// Returns whether this replica has committed an entry that the group has since replaced. Applied
+    /// entries cannot be undone, so the caller must delete the replica and create a new one.
+    pub fn has_diverged(&self) -> bool {
+        self.has_diverged
     }
 
     /// Returns the size of the entries in memory, in bytes.
@@ -508,6 +529,7 @@ impl Group {
         raft.set_randomized_election_timeout(self.timeouts.at(term_and_role));
         if term_and_role != self.term_and_role {
             self.term_and_role = term_and_role;
+            self.has_reached_leader |= term_and_role.1 == StateRole::Leader;
             self.wake();
             self.lease.reset();
             self.fetches = Fetches::default();

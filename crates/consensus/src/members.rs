@@ -151,7 +151,7 @@ impl TryFrom<&ConfState> for Members {
 /// Every quorum before the change overlaps every quorum after it, provided that each change is
 /// proposed only after the previous one is applied. A change either adds or removes a single voter
 /// (Ongaro 2014, 4.1), or uses a joint configuration, which the leader leaves automatically.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a replica as a learner.
     AddLearner(ReplicaId),
@@ -159,31 +159,33 @@ pub enum MemberChange {
     Promote(ReplicaId),
     /// Removes a replica.
     Remove(ReplicaId),
-    /// Promotes a learner that has caught up and removes a voter, through a joint configuration.
-    Replace {
-        /// The voter to remove.
-        old: ReplicaId,
-        /// The learner to promote.
-        new: ReplicaId,
+    /// Promotes learners that have caught up and removes voters, through a joint configuration.
+    Switch {
+        /// The voters to remove.
+        old: Vec<ReplicaId>,
+        /// The learners to promote.
+        new: Vec<ReplicaId>,
     },
 }
 
 impl MemberChange {
     /// Returns whether the change can be applied to `members`. For example, only a learner can be
     /// promoted, and the last voter cannot be removed. No change is valid in a joint configuration.
-    pub(super) fn is_valid_for(self, members: &Members) -> bool {
+    pub(super) fn is_valid_for(&self, members: &Members) -> bool {
         // The raft crate would replace the change with an empty entry.
         if members.is_joint() {
             return false;
         }
         match self {
-            MemberChange::AddLearner(id) => !members.contains(id),
-            MemberChange::Promote(id) => members.learners.contains(&id),
+            MemberChange::AddLearner(id) => !members.contains(*id),
+            MemberChange::Promote(id) => members.learners.contains(id),
             MemberChange::Remove(id) => {
-                members.contains(id) && members.voters.iter().any(|voter| *voter != id)
+                members.contains(*id) && members.voters.iter().any(|voter| voter != id)
             }
-            MemberChange::Replace { old, new } => {
-                members.voters.contains(&old) && members.learners.contains(&new)
+            MemberChange::Switch { old, new } => {
+                old.iter().all(|id| members.voters.contains(id))
+                    && new.iter().all(|id| members.learners.contains(id))
+                    && (!new.is_empty() || (1..members.voters.len()).contains(&old.len()))
             }
         }
     }
@@ -204,9 +206,10 @@ impl From<MemberChange> for ConfChangeV2 {
             }
             MemberChange::Promote(id) => all.mut_changes().push(one(ConfChangeType::AddNode, id)),
             MemberChange::Remove(id) => all.mut_changes().push(one(ConfChangeType::RemoveNode, id)),
-            MemberChange::Replace { old, new } => {
-                all.mut_changes().push(one(ConfChangeType::RemoveNode, old));
-                all.mut_changes().push(one(ConfChangeType::AddNode, new));
+            MemberChange::Switch { old, new } => {
+                let removed = old.into_iter().map(|id| one(ConfChangeType::RemoveNode, id));
+                let added = new.into_iter().map(|id| one(ConfChangeType::AddNode, id));
+                removed.chain(added).for_each(|single| all.mut_changes().push(single));
                 // With auto-leave, the raft crate leaves a joint configuration only under the
                 // leader that entered it.
                 all.set_transition(ConfChangeTransition::Explicit);
@@ -219,11 +222,10 @@ impl From<MemberChange> for ConfChangeV2 {
 /// Returns whether `change` has a supported form: a [`MemberChange`], a no-op, or the exit from a
 /// joint configuration.
 pub(super) fn is_known(change: &ConfChangeV2) -> bool {
-    let transition = change.get_transition();
-    match change.changes.len() {
-        0 | 1 => transition == ConfChangeTransition::Auto,
-        2 => transition == ConfChangeTransition::Explicit,
-        _ => false,
+    match change.get_transition() {
+        ConfChangeTransition::Auto => change.changes.len() <= 1,
+        ConfChangeTransition::Explicit => !change.changes.is_empty(),
+        ConfChangeTransition::Implicit => false,
     }
 }
 

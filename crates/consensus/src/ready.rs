@@ -281,6 +281,8 @@ impl Group {
             let to = ReplicaId(message.to);
             match message.msg_type {
                 MessageType::MsgAppend => message.context = self.clock_reports.request(),
+                // The raft crate limits `commit` to the follower's log, which hides the follower's lag.
+                MessageType::MsgHeartbeat => message.index = self.commit_index(),
                 MessageType::MsgAppendResponse => {
                     message.context = self.clock_reports.reply(to, self.now.mono);
                 }

@@ -87,6 +87,8 @@ impl Group {
             members_ahead: VecDeque::new(),
             needs_noop_change: false,
             term_and_role: (raw.raft.term, raw.raft.state),
+            has_diverged: false,
+            has_reached_leader: false,
             clock_reports: ClockReports::default(),
             reported_leadership: LeadershipState {
                 role: Role::Follower,

@@ -33,7 +33,8 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 
 impl Group {
     /// Returns the next membership change towards making `new` the only replica on its node, or
-    /// `None` if no change is due now. The leader passes the result to [`Group::change`].
+    /// `None` if no change is due now. The leader passes the result to [`Group::change`]. On a node
+    /// without a voter, `new` remains a learner.
     pub fn replacement(&self, new: ReplicaId) -> Option<MemberChange> {
         let members = self.members();
         let of_node = members.of_node(new.node());
@@ -55,15 +56,11 @@ impl Group {
         if members.votes(new) {
             return old.map(MemberChange::Remove);
         }
-        if !self.has_caught_up(new) {
-            return None;
-        }
-        match old {
-            Some(old) if enabled(GroupRule::ReplacedInOneChange) => {
-                Some(MemberChange::Replace { old, new })
-            }
-            _ => Some(MemberChange::Promote(new)),
-        }
+        let old = old.filter(|_| self.has_caught_up(new))?;
+        Some(match enabled(GroupRule::ReplacedInOneChange) {
+            true => MemberChange::Switch { old: vec![old], new: vec![new] },
+            false => MemberChange::Promote(new),
+        })
     }
 
     /// Returns whether a replica responds to this leader, and lacks few enough entries to vote.

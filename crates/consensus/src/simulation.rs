@@ -762,7 +762,7 @@ impl World {
         let change = if let Some(new) = members.learners.iter().copied().find(caught_up) {
             let old = (!others.is_empty()).then(|| self.rng.pick(&others));
             match old.filter(|_| self.rng.per_mille(500)) {
-                Some(old) => MemberChange::Replace { old, new },
+                Some(old) => MemberChange::Switch { old: vec![old], new: vec![new] },
                 None => MemberChange::Promote(new),
             }
         } else if members.voters.len() > usize::from(self.plan.voters) {
@@ -773,7 +773,7 @@ impl World {
             return;
         };
         let mut accepted = false;
-        self.with(leader, |group, _| accepted = group.change(change).is_some());
+        self.with(leader, |group, _| accepted = group.change(change.clone()).is_some());
         if accepted && let MemberChange::AddLearner(id) = change {
             self.node(id.node().0).is_member = true;
             self.start(id.node().0);

@@ -38,8 +38,19 @@ impl Group {
             // replica acknowledges.
             return Ok(());
         }
-        if message.msg_type == MessageType::MsgAppend && message.term >= receiver.term {
-            self.check_history(&message)?;
+        if message.term >= receiver.term
+            && let Some(index) = self.lost_entry(&message)
+        {
+            // A diverged replica cannot learn of new voters, so a sender that is newer than all it
+            // knows counts too. A former voter does not: after an unsafe recovery, it can lead a
+            // second group, which is no reason to discard this replica.
+            let (members, sender) = (self.latest_members(), ReplicaId(message.from));
+            let is_new = members.of_node(sender.node()).into_iter().all(|known| known < sender);
+            self.has_diverged |= members.votes(sender) || is_new;
+            return Err(format!(
+                "the log of replica {} has lost entry {index}, which is committed here",
+                ReplicaId(message.from)
+            ));
         }
         if message.msg_type == MessageType::MsgRequestPreVote
             && message.from == self.raw.raft.leader_id
@@ -85,7 +96,14 @@ impl Group {
             }
             _ => Bytes::new(),
         };
+        let leader_commit = match kind {
+            MessageType::MsgAppend => Some(message.commit),
+            MessageType::MsgHeartbeat => Some(message.index),
+            _ => None,
+        };
         let stepped = self.raw.step(message);
+        self.has_reached_leader |= of_term == self.term()
+            && leader_commit.is_some_and(|index| index <= self.commit_index());
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) {
             self.catch_up(from, kind == MessageType::MsgHeartbeatResponse);
         }
@@ -112,28 +130,36 @@ impl Group {
         }
     }
 
-    /// Rejects an append that conflicts with a locally committed entry. The raft crate would assume
-    /// that the entries match, and acknowledge them. This happens only if a majority lost their log
-    /// tails simultaneously, which is possible when entries are acknowledged before they are
-    /// synced.
+    /// Returns the index at which a leader's message conflicts with the entries that are committed here.
+    /// The raft crate would assume that they match, and acknowledge them. This happens only if a majority
+    /// lost their log tails simultaneously, which is possible when entries are acknowledged before they
+    /// are synced.
+    ///
+    /// The conflicting entry may have been evicted from memory. Terms never decrease along a log, so the
+    /// term at the commit index still exposes it: if entry 90 of term 5 is committed here, the leader
+    /// cannot have entry 70 of term 6.
     ///
     /// The terms and the commit index both come from the raft crate's log. The store lags until the
     /// next drive, and may still contain a tail that an earlier append replaced.
-    fn check_history(&self, append: &Message) -> Result<(), String> {
-        let before = (append.index, append.log_term);
-        let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
-        let log = &self.raw.raft.raft_log;
-        let differs = |(index, term): &(u64, u64)| {
-            // The raft crate returns term 0 for an entry that it does not have.
-            let ours = log.term(*index).unwrap_or_default();
-            *index <= log.committed && ours != 0 && ours != *term
+    fn lost_entry(&self, message: &Message) -> Option<u64> {
+        let first = match message.msg_type {
+            MessageType::MsgAppend => (message.index, message.log_term),
+            MessageType::MsgSnapshot => {
+                let snapshot = message.get_snapshot().get_metadata();
+                (snapshot.index, snapshot.term)
+            }
+            _ => return None,
         };
-        match std::iter::once(before).chain(entries).find(differs) {
-            None => Ok(()),
-            Some((index, _)) => Err(format!(
-                "the Raft group has lost entry {index}, which is committed here: stop this node, move \
-                 its data directory away and restart it to resync from the other replicas"
-            )),
-        }
+        let log = &self.raw.raft.raft_log;
+        // The raft crate returns term 0 for an entry that it does not have.
+        let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
+        let conflicts = |&(index, term): &(u64, u64)| match term_at(index) {
+            Some(ours) => term != ours,
+            None => term_at(log.committed).is_some_and(|latest| term > latest),
+        };
+        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+        let mut committed =
+            std::iter::once(first).chain(entries).take_while(|(index, _)| *index <= log.committed);
+        committed.find(conflicts).map(|(index, _)| index)
     }
 }

@@ -997,12 +997,12 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
     for is_joint in [false, true] {
         let mut cluster = Cluster::with_leader(3);
         write(&mut cluster, 1, b"a");
-        let mut others = [replica_id(2), replica_id(3)];
+        let mut others = vec![replica_id(2), replica_id(3)];
         if is_joint {
-            others[1] = lose_disk(&mut cluster, 3);
-            step_replacement(&mut cluster, 1, &others[1..]);
+            others.push(lose_disk(&mut cluster, 3));
+            step_replacement(&mut cluster, 1, &others[2..]);
             cluster.run(300);
-            step_replacement(&mut cluster, 1, &others[1..]);
+            step_replacement(&mut cluster, 1, &others[2..]);
             cluster.deliver_until(|cluster| cluster[1].members().is_joint());
             cluster.sent.clear();
         }
@@ -1023,7 +1023,7 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
             plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost).unwrap().unwrap();
         assert_eq!(
             (&recovery.others[..], recovery.entries.len()),
-            (&others[..], 2 + usize::from(is_joint))
+            (&others[..], others.len() + usize::from(is_joint))
         );
         assert_eq!(Some(recovery.last.0), replica.entries.last().map(|(index, _)| *index));
         replica.entries.extend(recovery.entries.iter().map(payload));
@@ -1034,6 +1034,11 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
         assert_eq!(cluster.data(1), [b"a"]);
         write(&mut cluster, 1, b"b");
         // The other nodes rejoin as after any disk loss, which restores fault tolerance.
+        for _ in 0..6 {
+            step_replacement(&mut cluster, 1, &ids);
+            cluster.run(300);
+        }
+        cluster[1].change(MemberChange::Switch { old: Vec::new(), new: ids.to_vec() }).unwrap();
         assert!(replace_replicas(&mut cluster, &ids));
         assert_eq!(cluster.data(3), [b"a", b"b"]);
         cluster.isolate(1);
@@ -1053,7 +1058,7 @@ fn only_replica_is_recovered_after_losing_its_successor() {
         if !has_left {
             cluster.isolate(2);
         }
-        cluster[1].change(MemberChange::Replace { old, new }).unwrap();
+        cluster[1].change(MemberChange::Switch { old: vec![old], new: vec![new] }).unwrap();
         cluster.run(300);
         if has_left {
             cluster[1].transfer(new);

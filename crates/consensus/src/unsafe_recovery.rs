@@ -2,7 +2,7 @@
 //! voter.
 //!
 //! Without a quorum, a group can neither elect a leader nor change its membership. The operator can
-//! choose one surviving replica to continue. While that replica is stopped, *forced* membership
+//! choose any surviving replica that has data to continue, whether it votes or not. While that replica is stopped, *forced* membership
 //! changes that make it the only voter are appended to its log. On startup, they and all earlier
 //! entries count as committed. The other voters are demoted to learners rather than removed, so
 //! that their nodes' new replicas can replace them ([`Group::replacement`]).
@@ -41,8 +41,7 @@ pub struct UnsafeRecovery {
 /// Returns `None` if the remaining voters are still a quorum.
 ///
 /// # Errors
-/// Fails if the recovered state is corrupt, or if the replica is not a voter and has not just been
-/// replaced as the only one.
+/// Fails if the recovered state is corrupt, or if the replica has not received any data yet.
 pub fn plan_unsafe_recovery(
     setup: &GroupConfig,
     recovered: Recovered,
@@ -52,27 +51,28 @@ pub fn plan_unsafe_recovery(
     let mut group = Group::recover(setup, recovered, 0, true)?;
     group.drive(Now::default(), &mut Output::default());
     let members = group.members().clone();
-    let is_there = |id: &&ReplicaId| !lost.contains(&id.node());
+    if members.voters.is_empty() {
+        return Err(format!("replica {} has not received any data", setup.id));
+    }
+    // An earlier replica on this node no longer exists.
+    let is_there = |id: &&ReplicaId| match id.node() == setup.id.node() {
+        true => **id == setup.id,
+        false => !lost.contains(&id.node()),
+    };
     let decides = |list: &[ReplicaId]| list.iter().filter(is_there).count() * 2 > list.len();
     if decides(&members.voters) && (!members.is_joint() || decides(&members.outgoing)) {
         return Ok(None);
     }
-    // A group's only replica is no longer a voter once it has begun to hand over to its successor.
-    let was_replaced = members.voters.len() == 1 && !members.learners.contains(&setup.id);
-    let is_voter = members.voters.contains(&setup.id);
-    if !is_voter && !was_replaced {
-        return Err(format!("replica {} does not vote", setup.id));
-    }
-    let mut others = members.voters.clone();
-    others.retain(|id| *id != setup.id);
+    let mut others = members.all();
+    others.retain(|id| *id != setup.id && members.votes(*id));
     let mut changes = Vec::new();
     if members.is_joint() {
         changes.push(ConfChangeV2::default());
     }
-    if !is_voter {
+    if !members.voters.contains(&setup.id) {
         changes.push(MemberChange::Promote(setup.id).into());
     }
-    // Adding a voter as a learner demotes it.
+    // Adding a voter as a learner demotes it. An outgoing voter returns as one.
     changes.extend(others.iter().map(|id| ConfChangeV2::from(MemberChange::AddLearner(*id))));
 
     let index = group.last_index();

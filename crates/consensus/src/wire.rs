@@ -28,11 +28,13 @@ pub(crate) struct Receiver {
 /// The compact encoding of a heartbeat or heartbeat response that has no other fields set:
 ///
 /// ```text
-/// 0 | 1: request, 2: response, 3: request with QUIESCE | to | from | term | commit
+/// 0 | 1: request, 2: response, 3: request with QUIESCE | to | from | term | commit | index
 /// ```
+///
+/// In a request, `index` is the leader's commit index, and `commit` the part of it that the follower has.
 struct CompactHeartbeat([u8; HEARTBEAT_BYTES]);
 
-const HEARTBEAT_BYTES: usize = 2 + 4 * 8;
+const HEARTBEAT_BYTES: usize = 2 + 5 * 8;
 
 /// The first byte of a compact heartbeat. Protobuf has no field number 0, so the formats cannot be
 /// confused.
@@ -60,18 +62,17 @@ impl CompactHeartbeat {
             && message.priority == 0
             && [
                 message.log_term,
-                message.index,
                 message.commit_term,
                 message.reject_hint,
                 message.request_snapshot,
                 message.deprecated_priority,
-            ] == [0; 6];
+            ] == [0; 5];
         if !plain {
             return None;
         }
         let mut bytes = [0; HEARTBEAT_BYTES];
         bytes[..2].copy_from_slice(&[HEARTBEAT_TAG, kind]);
-        let numbers = [message.to, message.from, message.term, message.commit];
+        let numbers = [message.to, message.from, message.term, message.commit, message.index];
         for (place, number) in bytes[2..].chunks_exact_mut(8).zip(numbers) {
             place.copy_from_slice(&number.to_le_bytes());
         }
@@ -92,8 +93,8 @@ impl CompactHeartbeat {
             number.copy_from_slice(&bytes[2 + 8 * place..][..8]);
             u64::from_le_bytes(number)
         };
-        let [to, from, term, commit] = [0, 1, 2, 3].map(number);
-        Some(Message { msg_type, to, from, term, commit, context, ..Message::default() })
+        let [to, from, term, commit, index] = [0, 1, 2, 3, 4].map(number);
+        Some(Message { msg_type, to, from, term, commit, index, context, ..Message::default() })
     }
 }
 
@@ -258,7 +259,7 @@ mod tests {
 
     #[test]
     fn message_with_extra_fields_uses_protobuf() {
-        let changes: [fn(&mut Message); 12] = [
+        let changes: [fn(&mut Message); 11] = [
             |message| message.msg_type = MessageType::MsgAppendResponse,
             |message| message.context = Bytes::from_static(b"ticket"),
             |message| message.mut_entries().push(Default::default()),
@@ -266,7 +267,6 @@ mod tests {
             |message| message.reject = true,
             |message| message.priority = -1,
             |message| message.log_term = 1,
-            |message| message.index = 1,
             |message| message.commit_term = 1,
             |message| message.reject_hint = 1,
             |message| message.request_snapshot = 1,

@@ -104,6 +104,8 @@ pub enum NodeCondition {
     DiskStalled,
     /// The node rejects writes because its tables are full, or because of a memory alarm.
     OutOfMemory,
+    /// The node's disk is running out of space.
+    DiskLow,
     /// The node's certificate has expired, so new connections fail.
     CertificateExpired,
 }
@@ -145,6 +147,8 @@ pub struct FollowerObservation {
     pub active: bool,
     /// Whether the follower is waiting for a snapshot.
     pub awaits_snapshot: bool,
+    /// Whether the follower has acknowledged no entry to this leader, so that their logs may differ.
+    pub is_unmatched: bool,
 }
 
 /// The progress of another replica of an eventual table.
@@ -314,8 +318,8 @@ impl<'a> Observations<'a> {
 
     /// Returns whether the node's replicas can be relied on to survive another node's failure.
     fn is_sound(&self, node: u16) -> bool {
-        use NodeCondition::{CertificateExpired, OutOfMemory, Up};
-        matches!(self.condition(node), Up | OutOfMemory | CertificateExpired)
+        use NodeCondition::{CertificateExpired, DiskLow, OutOfMemory, Up};
+        matches!(self.condition(node), Up | OutOfMemory | DiskLow | CertificateExpired)
     }
 
     /// Returns whether neither node reports that the link between them is broken.
@@ -463,7 +467,8 @@ impl ReplicaObservation {
     /// Returns whether a node's replica is complete and keeps up with this leader.
     pub fn is_up_to_date(&self, node: u16) -> bool {
         let keeps_up = |one: &FollowerObservation| {
-            one.lag <= if one.active { LAG_ENTRIES_MAX } else { INACTIVE_LAG_ENTRIES_MAX }
+            let lag_max = if one.active { LAG_ENTRIES_MAX } else { INACTIVE_LAG_ENTRIES_MAX };
+            !one.is_unmatched && one.lag <= lag_max
         };
         self.has_copy(node) && self.followers.iter().filter(|one| one.node == node).all(keeps_up)
     }

@@ -73,6 +73,10 @@ pub struct NodeStatus {
     pub has_memory_alarm: bool,
     /// Whether the tables are at their memory limit, and eviction cannot make room.
     pub is_full: bool,
+    /// The free space on the disk of the data directory in bytes, if it is known.
+    pub disk_free: Option<u64>,
+    /// Whether that space is running out.
+    pub is_disk_low: bool,
     /// Whether the disk of the write-ahead log is stalled.
     pub is_disk_stalled: bool,
     /// Whether the node's certificate has expired.

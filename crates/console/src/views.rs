@@ -136,6 +136,8 @@ impl CurrentReports<'_> {
                 "commands_per_s": latest.map_or(0, |(_, sample)| sample.commands),
                 "memory": status.memory,
                 "memory_alarm": status.has_memory_alarm,
+                "disk_free": status.disk_free,
+                "disk_low": status.is_disk_low,
                 "disk_stalled": status.is_disk_stalled,
             })
         };
@@ -222,6 +224,7 @@ impl CurrentReports<'_> {
                     NodePhase::Serving if status.has_expired_certificate => {
                         NodeCondition::CertificateExpired
                     }
+                    NodePhase::Serving if status.is_disk_low => NodeCondition::DiskLow,
                     NodePhase::Serving => NodeCondition::Up,
                 },
                 unreachable: status.unreachable.clone(),

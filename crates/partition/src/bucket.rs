@@ -39,6 +39,7 @@ use self::leadership::LeaderBalancer;
 use self::membership::Announcements;
 use self::memory::MemoryBudget;
 use self::parking::{ParkedBatch, Parking};
+use crate::commit::decline;
 use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter};
 use crate::partition::ReadyOutput;
@@ -134,6 +135,8 @@ pub struct Outbox {
     /// Partitions whose local replica has become verified: it is a voter and is not suspected of
     /// data loss.
     pub verified: Vec<PartitionId>,
+    /// Partitions whose local replica has applied writes that its group has lost, and must be rebuilt.
+    pub diverged: Vec<PartitionId>,
     /// The members of raft groups whose membership has changed.
     pub members: Vec<ReplicaId>,
     /// Keyspace events, in order within each partition.
@@ -211,6 +214,8 @@ pub struct Bucket<M> {
     suspects: BTreeSet<PartitionId>,
     /// Partitions whose local replica may have lost data or is not a voter yet.
     unverified: BTreeSet<PartitionId>,
+    /// The suspects for the next [`Outbox::diverged`].
+    diverged: Vec<PartitionId>,
     /// The raft messages buffered while the groups are paused. `None` while they are running.
     paused_messages: Option<Vec<(PartitionId, Bytes)>>,
 }
@@ -262,6 +267,7 @@ impl<M: StateMachine> Bucket<M> {
             announcements: Announcements::default(),
             suspects: BTreeSet::new(),
             unverified: BTreeSet::new(),
+            diverged: Vec::new(),
             paused_messages: None,
         }
     }
@@ -562,6 +568,9 @@ impl<M: StateMachine> Bucket<M> {
             }
             partition.handle(message, ticket, now, &self.liveness, &mut out.effects);
             self.mark_dirty(to);
+        } else if let ToPartition::FollowerRead(read) = message {
+            // The leader does not know yet that this replica has been deleted, and holds the locks.
+            out.effects.push(decline(to, *read));
         }
     }
 
@@ -609,7 +618,18 @@ impl<M: StateMachine> Bucket<M> {
         }
         let Some(Some(partition)) = self.partitions.get_mut(to.index()) else { return Ok(()) };
         let Some(pipeline) = partition.pipeline_mut() else { return Ok(()) };
-        pipeline.group_mut().step(message, now)?;
+        if let Err(reason) = pipeline.group_mut().step(message, now) {
+            if !pipeline.group().has_diverged() {
+                return Err(reason);
+            }
+            log::error!(
+                target: "raft",
+                "partition {to}: {reason}; rebuilding this replica, because a majority has lost writes"
+            );
+            self.mark_unverified(to);
+            self.diverged.push(to);
+            return Ok(());
+        }
         // Most heartbeat responses only update the leader's record of the follower, and need no
         // ready cycle.
         if partition.can_make_progress() {

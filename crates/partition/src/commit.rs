@@ -19,7 +19,7 @@ mod votes;
 
 pub(crate) use self::confirmations::Confirmations;
 pub(crate) use self::context::CommitContext;
-pub(crate) use self::follower_reads::FollowerReads;
+pub(crate) use self::follower_reads::{FollowerReads, decline};
 pub(crate) use self::sent_replies::SentReplies;
 pub use self::timeouts::RESOLVE_AFTER_MS;
 pub use self::votes::{PREPARE_LATE_MS, QUEUED_MAX_MS};

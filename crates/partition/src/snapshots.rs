@@ -47,8 +47,8 @@ pub enum ToSnapshotStore {
     /// A snapshot is due. The store replies with [`FromSnapshotStore::Begin`] when the partition
     /// may start.
     Due,
-    /// A follower is waiting for the snapshot that is due or in progress.
-    Awaited,
+    /// This follower is waiting for the snapshot that is due or in progress.
+    Awaited(ReplicaId),
     /// The start of a snapshot.
     Begin {
         /// The index of the last entry that the snapshot covers.
@@ -230,12 +230,13 @@ impl<M: StateMachine> Snapshots<M> {
     pub(crate) fn request_for_follower(
         &mut self,
         local: &LocalReplica<M>,
+        follower: ReplicaId,
         mono: u64,
         requests: &mut Vec<ToSnapshotStore>,
     ) {
         if self.not_before <= mono {
             self.request(local, requests);
-            requests.push(ToSnapshotStore::Awaited);
+            requests.push(ToSnapshotStore::Awaited(follower));
         }
     }
 

@@ -6,6 +6,7 @@
 mod apply;
 mod availability;
 mod backup;
+mod capacity;
 mod compare;
 mod copy;
 mod export;
@@ -34,10 +35,13 @@ mod users;
 mod verify;
 mod writer;
 
+pub use show::assess_statuses;
+
 use super::client::link::Link;
 use super::login::{Login, client_port};
 use super::output;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_base::ids::TABLES;
 use quorate_config::{Config, Secret};
@@ -144,6 +148,7 @@ enum AdminCommand {
     /// Write a point-in-time backup of all tables to a new directory
     Backup {
         /// Directory for the backup; must be empty or not exist
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
         /// Leave out these tables; their partitions may then be unavailable
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
@@ -174,6 +179,7 @@ enum AdminCommand {
     /// Check that a backup is complete and undamaged, without a cluster
     VerifyBackup {
         /// Directory that contains the backup
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
     },
     /// Compare the cluster with a Redis or Valkey server; exits with 1 if they differ, and with 2
@@ -182,6 +188,7 @@ enum AdminCommand {
     /// Restore a backup into a cluster of any size
     Restore {
         /// Directory that contains the backup
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
         /// Delete all existing keys in the cluster first, after the backup has been verified
         #[arg(long)]
@@ -209,6 +216,17 @@ impl Admin {
             _ => &self.config,
         }
     }
+}
+
+/// Returns the parser of an argument that names a local file. It rejects a URL, which would otherwise
+/// be a relative path: a backup to `s3://bucket` would silently stay on this machine.
+fn local_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| match path.to_string_lossy().split_once(":/") {
+        Some((scheme, _)) if !scheme.contains('/') => {
+            Err("URLs and remote paths are not supported: use a local path, and copy the files yourself")
+        }
+        _ => Ok(path),
+    })
 }
 
 /// Returns the role's command-line definition.
@@ -714,6 +732,14 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn url_is_not_taken_for_a_path() {
+        let parses = |verb, path| command().try_get_matches_from(["admin", verb, path]).is_ok();
+        for verb in ["backup", "restore", "verify-backup", "export", "import"] {
+            assert!(!parses(verb, "s3://bucket/x") && parses(verb, "./s3://bucket/x"), "{verb}");
+        }
+    }
 
     #[test]
     fn minority_of_foreign_nodes_counts_as_down() {

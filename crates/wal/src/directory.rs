@@ -124,7 +124,7 @@ struct IdentityFile {
 }
 
 /// The format of the directory, as the field `directory_format` of the identity file gives it.
-const FORMAT: &str = "1";
+const FORMAT: &str = "2";
 const IDENTITY: &str = "identity";
 /// An empty file that marks the directory as a stale copy. The node does not start while it exists.
 const STALE: &str = "stale";
@@ -333,6 +333,16 @@ impl<D: Disk> Directory<D> {
         self.change(IdentityFile::form)
     }
 
+    /// Deletes the [reserve](crate::reserve), and returns whether there was one.
+    pub fn release_reserve(&self) -> bool {
+        crate::reserve::release(&self.disk, &self.path)
+    }
+
+    /// Returns the directory's own generation, which differs from that of the node's earlier directories.
+    pub fn generation(&self) -> u32 {
+        self.record.replica
+    }
+
     /// Returns the generation of this node's replica of `partition`, starting at 1.
     pub fn replica_of(&self, partition: PartitionId) -> u32 {
         let held = self.record.held.get(&partition);
@@ -383,7 +393,9 @@ impl<D: Disk> Directory<D> {
             for (index, &id) in partitions.iter().enumerate() {
                 // Another replica of the same eventual table may have written under the node-wide
                 // generation, so a partition that arrives later must not use it.
-                let is_first = !record.replaced.contains_key(&id) && describe(index, 0).since == 0;
+                let HeldReplica { since, founders } = describe(index, record.replica);
+                let is_first =
+                    !record.replaced.contains_key(&id) && (since == 0 || founders.len() > 1);
                 let generation = if is_first { record.replica } else { unused };
                 let replica = describe(index, generation);
                 record.replaced.insert(id, generation);
@@ -616,12 +628,12 @@ pub fn check_format<D: Disk>(disk: &D, path: &Path) -> Result<()> {
     let problem = match (field(&text, "directory_format"), field(&text, "format")) {
         _ if !has_valid_checksum(&text) => return Ok(()),
         (Some(FORMAT), _) | (None, None) => return Ok(()),
-        (Some(format), _) => format!("has unknown format {format}; upgrade Quorate"),
-        // Development builds numbered their formats from 1 too, in another field.
-        (None, Some(format)) => format!(
+        // The earliest development builds numbered their formats in another field.
+        (Some(format @ "1"), _) | (None, Some(format)) => format!(
             "was written by an unsupported development build (format {format}); run `admin export` \
              with that build, start this one with an empty directory, and run `admin import`"
         ),
+        (Some(format), _) => format!("has unknown format {format}; upgrade Quorate"),
     };
     Err(Error::Directory(format!("data directory {shown} {problem}")))
 }

@@ -150,6 +150,8 @@ pub struct SegmentLog<D: Disk = NodeDisk> {
     /// The cached list of groups that pin the oldest segment, with their live bytes in it. It is
     /// discarded when a snapshot is recorded or a segment is dropped.
     pinned_by: Option<Vec<(PartitionId, usize)>>,
+    /// The free space on the disk in bytes, or `u64::MAX` if it is unknown.
+    free_bytes: u64,
     index: Index,
     /// The size of each group's latest snapshot, in bytes.
     snapshots: BTreeMap<PartitionId, u64>,
@@ -224,6 +226,7 @@ impl<D: Disk> SegmentLog<D> {
             dir: dir.to_owned(),
             oldest: first.copied().unwrap_or(1),
             pinned_by: None,
+            free_bytes: u64::MAX,
             options,
             segments: reading.segments,
             current,
@@ -321,8 +324,14 @@ impl<D: Disk> SegmentLog<D> {
         self.usage().written > self.long_bytes()
     }
 
+    /// Limits the log to a quarter of the disk's free space. The snapshots that replace a log can be as
+    /// large as the log, so a longer one might never be released.
+    pub fn set_free_space(&mut self, bytes: u64) {
+        self.free_bytes = bytes;
+    }
+
     fn long_bytes(&self) -> u64 {
-        self.options.long_bytes.max(self.allowed_by_snapshots())
+        self.options.long_bytes.max(self.allowed_by_snapshots()).min(self.free_bytes / 4)
     }
 
     /// Returns whether to stop waiting for snapshots from `holders` and copy their records instead.
@@ -343,7 +352,7 @@ impl<D: Disk> SegmentLog<D> {
     /// new segment reuses them all, whereas dropping them together means zero-filling as many new
     /// ones.
     pub fn may_defer_collection(&self) -> bool {
-        self.has_spare && self.usage().written <= self.allowed_by_snapshots()
+        self.has_spare && self.usage().written <= self.allowed_by_snapshots() && !self.is_long()
     }
 
     fn allowed_by_snapshots(&self) -> u64 {

@@ -1,5 +1,5 @@
 //! A ballast file that reserves disk space. A node deletes the file if it finds its disk full at
-//! startup, or while it stores the cluster map.
+//! startup, or while it writes its log or the cluster map. The next start creates the file again.
 
 use super::disk::{Disk, File, failed, write_failed};
 use quorate_base::error::Result;

@@ -397,6 +397,7 @@ impl PacketBounds {
                 | Refusal::CostLimit
                 | Refusal::OutOfMemory
                 | Refusal::MemoryAlarm
+                | Refusal::DiskAlarm
                 | Refusal::CopyTooLarge => Ok(()),
                 other => Err(format!("invalid reason for a rejection: {other:?}")),
             },
@@ -514,6 +515,8 @@ pub enum Transfer {
         offset: u64,
         /// The contents of the chunk.
         bytes: serde_bytes::ByteBuf,
+        /// Whether the receiver must apply its rate limit before it requests the next chunk.
+        is_limited: bool,
     },
     /// Ends the transfer: the snapshot was received completely, or is declined.
     Ended {

@@ -84,7 +84,7 @@ impl Handler<PlaceReplica> for Bucket {
             }
             None => self.core.place(Partition::new(id, node, incarnation, hasher)),
         }
-        self.core.campaign_if_alone(id);
+        self.core.campaign_if_founder(id);
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);
     }
 }

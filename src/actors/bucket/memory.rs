@@ -66,10 +66,12 @@ impl Bucket {
             self.read_other_usage();
         }
         let now = self.now();
-        if let Some(worker) = &self.worker
-            && let Some(scope) = worker.router.memory_alarm.scope(self.epoch + now.mono)
-        {
-            self.core.forbid_growth(scope);
+        let Some(alarm) = self.worker.as_ref().map(|worker| &worker.router.memory_alarm) else {
+            return now;
+        };
+        let (scope, short_of_disk) = (alarm.scope(self.epoch + now.mono), alarm.disk_alarm());
+        if scope.is_some() || !short_of_disk.is_empty() {
+            self.core.forbid_growth(scope, short_of_disk);
             // The next call must restore the budget if the alarm has ended.
             self.memory.version = u64::MAX;
         }

@@ -73,6 +73,8 @@ impl PartitionReport {
             serving: partition.is_led_here(),
             leader: Some(partition.node().0),
             rebuilding: false,
+            is_behind: false,
+            is_spare: false,
             preferred,
             term: partition.term().0,
             voters: vec![partition.node().0],
@@ -107,7 +109,14 @@ impl PartitionReport {
             Role::Candidate => "candidate",
         };
         report.leader = group.leader().map(|leader| leader.node().0);
-        report.rebuilding = !group.members().votes(group.id());
+        let (members, own) = (group.members(), group.id());
+        // The predecessor votes until the group has left the joint configuration.
+        let is_replacing = members.voters.is_empty()
+            || group.has_diverged()
+            || members.of_node(own.node()).into_iter().any(|id| id != own && members.votes(id));
+        report.rebuilding = is_replacing || !members.votes(own);
+        report.is_spare = !is_replacing && !members.votes(own);
+        report.is_behind = group.is_behind();
         report.quiescent = group.is_quiescent();
         report.term = group.term();
         let nodes = |list: &[quorate_consensus::ReplicaId]| {
@@ -126,6 +135,7 @@ impl PartitionReport {
             lag: report.last.saturating_sub(one.matched),
             active: one.is_active,
             awaits_snapshot: one.awaits_snapshot,
+            is_unmatched: one.matched == 0,
         };
         report.followers = others.map(follower).collect();
         report

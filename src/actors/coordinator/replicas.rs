@@ -143,12 +143,17 @@ impl Replicas {
         self.latest = Some(generation);
     }
 
+    /// Makes one replica obsolete. Its successor is empty, and has a new generation.
+    pub fn discard(&mut self, id: PartitionId) {
+        self.obsolete.insert(id);
+    }
+
     /// Returns the replicas to delete and to create, or `None` if the node matches the placement.
     /// The deleted replicas are forgotten at once. `is_current` tells whether `map` has all revisions
     /// from before this process.
     pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
         let (node, mut changes, mut has_changes) = (self.node, ReplicaChanges::default(), false);
-        for id in map.placement.partitions() {
+        for (id, assignment) in map.placement.iter() {
             let log = self.logged.get(&id).map(|one| Holding::Logged(one.held.since));
             let holding = log.or(self.in_memory.get(&id).map(|since| Holding::InMemory(*since)));
             let step = match next_step(map, id, node, holding, is_current) {
@@ -157,6 +162,7 @@ impl Replicas {
                 None => continue,
             };
             has_changes = true;
+            let founders = assignment.founders.clone();
             self.logged.remove(&id);
             self.in_memory.remove(&id);
             self.unverified.remove(&id);
@@ -164,11 +170,11 @@ impl Replicas {
                 ReplicaStep::Delete => changes.deleted.push(id),
                 ReplicaStep::CreateLogged { since, is_alone } => {
                     changes.deleted.push(id);
-                    changes.created.push(disk::NewReplica { id, since, is_alone });
+                    changes.created.push(disk::NewReplica { id, since, is_alone, founders });
                 }
                 ReplicaStep::OpenLog(since) => {
                     changes.opened.push(id);
-                    changes.created.push(disk::NewReplica { id, since, is_alone: true });
+                    changes.created.push(disk::NewReplica { id, since, is_alone: true, founders });
                 }
                 ReplicaStep::CreateInMemory(since) => {
                     self.in_memory.insert(id, since);

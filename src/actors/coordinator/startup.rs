@@ -241,6 +241,10 @@ impl Startup {
                 self.replicas.verified(node, &partitions);
                 return self.resolve_unverified(ctx);
             }
+            ForStartup::Diverged(partition) => {
+                self.replicas.discard(partition);
+                return self.reconcile(ctx);
+            }
             ForStartup::LocalVerified(partitions) => {
                 let Some(router) = &self.router else { return };
                 return self.replicas.mark_verified(&partitions, router);

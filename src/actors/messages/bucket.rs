@@ -401,7 +401,7 @@ pub struct Fetched {
     pub entries: Vec<(u64, Bytes)>,
 }
 
-/// Requests snapshots of the partitions that pin the oldest segment of a log that is too long.
+/// Requests snapshots of partitions whose log or last snapshot takes up space that is needed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Pinned(pub Vec<PartitionId>);

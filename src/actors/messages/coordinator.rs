@@ -95,6 +95,8 @@ pub enum ForStartup {
     Verified(NodeId, Vec<PartitionId>),
     /// This node's replicas of these partitions have become voters and are therefore verified.
     LocalVerified(Vec<PartitionId>),
+    /// This node's replica has applied writes that its group has lost, and must be rebuilt.
+    Diverged(PartitionId),
     /// The node's map has every revision that existed when this process started.
     MapIsCurrent,
     /// A peer has seen a newer incarnation of this node.

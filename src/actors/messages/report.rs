@@ -67,6 +67,13 @@ pub struct PartitionReport {
     /// Whether this replica replaces one that has lost data, and does not vote yet. For an eventual
     /// table: whether it began empty, and the other replicas have yet to refill it.
     pub rebuilding: bool,
+    /// Whether the replica has not reached its leader's commit index since the node started.
+    #[serde(skip)]
+    pub is_behind: bool,
+    /// Whether no quorum counts on this node, because the replica has left its group or is a learner
+    /// that replaces no voter.
+    #[serde(skip)]
+    pub is_spare: bool,
     /// The preferred leader's node.
     pub preferred: Option<u16>,
     /// The current raft term.
@@ -144,6 +151,8 @@ pub struct FollowerReport {
     pub active: bool,
     /// Whether the follower is waiting for a snapshot.
     pub awaits_snapshot: bool,
+    /// Whether the follower has acknowledged no entry to this leader, so that their logs may differ.
+    pub is_unmatched: bool,
 }
 
 /// A change of leader.

@@ -62,6 +62,8 @@ impl Metrics {
             },
             has_memory_alarm: self.router.memory_alarm.is_raised(now),
             is_full: details.is_full,
+            disk_free: self.disk_usage().map(|disk| disk.available),
+            is_disk_low: self.is_disk_low(),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.health(details, readiness).has_expired_certificate,
             replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),
@@ -109,6 +111,7 @@ pub(super) fn observation(report: &PartitionReport) -> ReplicaObservation {
         lag: one.lag,
         active: one.active,
         awaits_snapshot: one.awaits_snapshot,
+        is_unmatched: one.is_unmatched,
     });
     let peers = report.peer_replicas.iter();
     let peers = peers.map(|one| PeerObservation { node: one.node, lag_ms: one.lag_ms });

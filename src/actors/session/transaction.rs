@@ -258,6 +258,7 @@ pub(super) fn write_exec_result(
     if let TxnResult::Refused(
         refusal @ (Refusal::OutOfMemory
         | Refusal::MemoryAlarm
+        | Refusal::DiskAlarm
         | Refusal::CopyTooLarge
         | Refusal::CostLimit),
     ) = &ended

@@ -2,9 +2,15 @@
 //!
 //! The receiver pulls: each request names the offset of the next piece. One piece per node is in
 //! flight at a time. Other packets on the link therefore wait for at most one piece, neither side
-//! buffers more than one, and a transfer resumes after a broken link. The cluster map limits the rate
-//! at which a node sends, and at which it receives.
-//! Messages may be lost, so the sender repeats an unanswered offer.
+//! buffers more than one, and a transfer resumes after a broken link. Messages may be lost, so the
+//! sender repeats an unanswered offer.
+//!
+//! The cluster map limits the rate at which a node sends and receives the snapshots of planned moves. Two
+//! kinds of transfer ignore that limit:
+//!
+//! - A repair. Until it ends, the partition survives fewer failures than it should.
+//! - A second snapshot for the same replica. The partition is then written faster than the limit allows,
+//!   so the log would overtake every further snapshot too.
 //!
 //! ```text
 //!  sender    ── Offer ──▶          ── Piece ──▶          ── Piece ──▶
@@ -57,6 +63,8 @@ pub(super) struct Transfers {
     /// The queue for each receiving node. Only the first transfer of a queue is in progress.
     sending: BTreeMap<NodeId, VecDeque<Sending>>,
     receiving: BTreeMap<PartitionId, Receiving>,
+    /// The last replica on each node that has received a snapshot of each partition.
+    delivered: BTreeMap<(PartitionId, NodeId), ReplicaId>,
     /// The limits on writing the snapshots that followers wait for, on sending and on receiving.
     written: Pacer,
     sent: Pacer,
@@ -90,6 +98,7 @@ struct Sending {
     offered: Instant,
     /// Whether a requested piece is waiting for the rate limit.
     is_waiting: bool,
+    is_limited: bool,
 }
 
 struct Receiving {
@@ -132,6 +141,12 @@ impl Transfers {
         self.receiving.contains_key(&partition)
     }
 
+    /// Returns whether the rate limit applies to the transfer in progress to a node. It does not while a
+    /// transfer without a limit waits in the same queue.
+    fn is_limited(&self, to: NodeId) -> bool {
+        self.sending.get(&to).into_iter().flatten().all(|sending| sending.is_limited)
+    }
+
     /// Returns the transfer in progress to node `to`, if it matches the partition and index.
     fn in_progress(
         &mut self,
@@ -157,6 +172,14 @@ impl SnapshotStore {
     /// Returns the limit on transfers in each direction, in bytes per second.
     fn rate(&self) -> u64 {
         self.router.as_ref().map_or(u64::MAX, |router| router.map().moves.rate)
+    }
+
+    /// Returns whether the rate limit applies to a snapshot for this replica.
+    pub(super) fn is_limited(&self, partition: PartitionId, to: ReplicaId) -> bool {
+        let Some(map) = self.router.as_ref().map(|router| router.map()) else { return false };
+        let moving = map.placement.assignment(partition).and_then(|one| one.moving.as_ref());
+        moving.is_some_and(|moving| moving.to.contains(&to.node()) && !moving.is_repair)
+            && self.transfers.delivered.get(&(partition, to.node())) != Some(&to)
     }
 
     /// Returns the pause after writing `bytes` of a snapshot that a follower is waiting for.
@@ -199,6 +222,7 @@ impl SnapshotStore {
             last_activity: now,
             offered: now,
             is_waiting: false,
+            is_limited: self.is_limited(partition, to),
         };
         let queue = self.transfers.sending.entry(to.node()).or_default();
         queue.retain(|other| other.snapshot.partition != partition);
@@ -233,6 +257,7 @@ impl SnapshotStore {
             log::error!(target: "snapshot", "taking a new snapshot of partition {partition}: {error}");
             self.due.push_back(partition);
         }
+        self.transfers.delivered.extend(arrived.then_some(((partition, to), sending.to)));
         let outcome = if arrived { "received" } else { "did not accept" };
         log::info!(target: "snapshot", "node {to} {outcome} the snapshot of partition {partition}");
         self.notify(partition, FromSnapshotStore::Sent { to: sending.to, arrived });
@@ -359,7 +384,7 @@ impl SnapshotStore {
         &mut self,
         from: NodeId,
         (partition, index, offset): (PartitionId, u64, u64),
-        piece: &[u8],
+        (piece, is_limited): (&[u8], bool),
         ctx: &mut Context<Self>,
     ) {
         let Some(receiving) = self.transfers.receiving.get_mut(&partition) else { return };
@@ -382,9 +407,13 @@ impl SnapshotStore {
         receiving.last_activity = Instant::now();
         if offset < receiving.bytes {
             let (want, rate) = (Transfer::Want { partition, index, offset }, self.rate());
-            return match self.transfers.received.reserve(piece.len() as u64, rate) {
-                Duration::ZERO => self.send_transfer(from, want),
-                wait => drop(ctx.run_later(wait, move |store, _| store.send_transfer(from, want))),
+            return match is_limited
+                .then(|| self.transfers.received.reserve(piece.len() as u64, rate))
+            {
+                None | Some(Duration::ZERO) => self.send_transfer(from, want),
+                Some(wait) => {
+                    ctx.run_later(wait, move |store, _| store.send_transfer(from, want));
+                }
             };
         }
         let Some(whole) = self.transfers.receiving.remove(&partition) else { return };
@@ -493,7 +522,10 @@ impl Handler<TransferReceived> for SnapshotStore {
                 sending.last_activity = Instant::now();
                 let bytes = sending.snapshot.bytes.saturating_sub(offset).min(PIECE_BYTES as u64);
                 if bytes > 0 && !std::mem::replace(&mut sending.is_waiting, true) {
-                    let wait = self.transfers.sent.reserve(bytes, self.rate());
+                    let wait = match self.transfers.is_limited(from) {
+                        true => self.transfers.sent.reserve(bytes, self.rate()),
+                        false => Duration::ZERO,
+                    };
                     let release = SendPiece { to: from, partition, index, offset };
                     match wait.is_zero() {
                         true => ctx.notify(release),
@@ -501,8 +533,8 @@ impl Handler<TransferReceived> for SnapshotStore {
                     }
                 }
             }
-            Transfer::Piece { partition, index, offset, bytes } => {
-                self.on_piece(from, (partition, index, offset), &bytes, ctx);
+            Transfer::Piece { partition, index, offset, bytes, is_limited } => {
+                self.on_piece(from, (partition, index, offset), (&bytes, is_limited), ctx);
             }
             Transfer::Ended { partition, index, arrived: true } => {
                 self.ended(from, partition, index, true);
@@ -525,8 +557,11 @@ impl Handler<SendPiece> for SnapshotStore {
         sending.is_waiting = false;
         match sending.reader.read_at(offset, PIECE_BYTES) {
             Ok(piece) => {
-                let bytes = ByteBuf::from(piece);
-                self.send_transfer(to, Transfer::Piece { partition, index, offset, bytes });
+                let (bytes, is_limited) = (ByteBuf::from(piece), self.transfers.is_limited(to));
+                self.send_transfer(
+                    to,
+                    Transfer::Piece { partition, index, offset, bytes, is_limited },
+                );
             }
             Err(error) => {
                 log::error!(target: "snapshot", "cannot send a snapshot: {error}");
@@ -595,7 +630,7 @@ mod tests {
             };
             snapshot_store.transfers.receiving.insert(P, receiving);
             let mut ctx = Context::new();
-            snapshot_store.on_piece(NodeId(2), (P, 9, 0), &bytes, &mut ctx);
+            snapshot_store.on_piece(NodeId(2), (P, 9, 0), (&bytes, true), &mut ctx);
             while snapshot_store.transfers.receives(P) {
                 snapshot_store.handle(Restore(P), &mut ctx);
             }

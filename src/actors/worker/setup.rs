@@ -122,7 +122,7 @@ pub fn settings(config: &Config, node: &Node) -> Settings {
     settings.limit_clients(limits.connections_max);
     settings.set_available_memory(config.node_memory);
     settings.init("maxmemory", limits.memory.to_string());
-    settings.init("maxmemory-policy", config.eviction.name().to_owned());
+    settings.init("maxmemory-policy", config.schema().eviction.name().to_owned());
     for table in config.tables() {
         let index = table.index;
         settings.init(&format!("maxmemory.{index}"), table.memory.to_string());

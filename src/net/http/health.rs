@@ -3,7 +3,7 @@
 //! | Path | Returns 200 if | Use |
 //! | --- | --- | --- |
 //! | `/livez` | the worker threads respond | restarting the process |
-//! | `/readyz` | the node can serve clients | load balancers |
+//! | `/readyz` | the node can serve clients, and has its data | load balancers, rolling restarts |
 //! | `/health` | the same as `/readyz`; the JSON body lists unavailable partitions | operators |
 //!
 //! `/livez` and `/readyz` follow etcd and Kubernetes: `?verbose` lists each check, `?exclude=NAME`
@@ -30,6 +30,8 @@ pub struct Health {
     /// Whether the node can serve no partition of the most replicated tables, and has been in that
     /// state for longer than an election takes.
     pub lacks_quorum: bool,
+    /// Whether the node still lacks data, so that its replicas could not stand in for another node's.
+    pub is_catching_up: bool,
     /// Whether the write-ahead log has waited for the disk for several seconds.
     pub is_disk_stalled: bool,
     /// Whether the node's certificate has expired, so that new TLS connections fail on every port.
@@ -62,6 +64,7 @@ const READINESS: &[Check] = &[
     WORKERS,
     ("formed", |health| health.waiting_for.as_ref().map(|_| "waiting for the other nodes")),
     ("quorum", |health| health.lacks_quorum.then_some("no quorum is reachable, see /health")),
+    ("replicas", |health| health.is_catching_up.then_some("the node is still copying its data")),
     ("disk", |health| health.is_disk_stalled.then_some("the log is waiting for the disk")),
     ("certificate", |health| {
         health.has_expired_certificate.then_some("it has expired: renew it and send SIGHUP")
@@ -85,6 +88,7 @@ impl Health {
             Health { is_disk_stalled: true, .. } => "disk_stalled",
             Health { lacks_quorum: true, .. } => "no_quorum",
             Health { is_drained: true, .. } => "drained",
+            Health { is_catching_up: true, .. } => "catching_up",
             Health { unavailable, .. } if !unavailable.is_empty() => "degraded",
             Health { .. } => "ready",
         }

@@ -293,3 +293,38 @@ fn invalid_backup_commands_are_rejected() {
         assert_eq!(client.call("DISCARD"), "OK");
     });
 }
+
+#[test]
+fn restore_checks_percentages_and_key_lengths_before_it_deletes() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        write_filler(cluster, 400, 10_000);
+        let lines = [&format!("SET {} 1", "k".repeat(2_000)), "CONFIG SET maxmemory.0 50%"];
+        assert_eq!(cluster.connect(1).pipeline(&lines), ["OK"; 2]);
+        cluster.admin(&format!("backup {path}"));
+        for (limits, reason) in [("key: 1024", "limits.key"), ("memory: 6MiB", "maxmemory.0")] {
+            start_afresh(cluster, &[1, 2, 3], &format!("partitions: 6\nlimits: {{ {limits} }}"));
+            assert_eq!(cluster.call(1, "SET live 1"), "OK");
+            cluster.admin_fails(&format!("restore {path} --force --settings"), reason);
+            assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
+        }
+    });
+}
+
+#[test]
+fn restore_checks_the_memory_before_it_deletes_and_reports_evictions() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        write_filler(cluster, 400, 10_000);
+        cluster.admin(&format!("backup {path}"));
+        assert_eq!(cluster.connect(1).pipeline(&["FLUSHALL", "SET live 1"]), ["OK"; 2]);
+        let restore = format!("restore {path} --force");
+        for name in ["maxmemory", "maxmemory.0"] {
+            assert_eq!(cluster.call(1, &format!("CONFIG SET {name} 2mb")), "OK");
+            cluster.admin_fails(&restore, &format!("but {name} allows 2.00 MiB"));
+            assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
+        }
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 0 maxmemory-policy allkeys-lru"), "OK");
+        assert!(cluster.admin(&restore).contains("the cluster now holds"));
+    });
+}

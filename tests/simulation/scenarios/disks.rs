@@ -183,7 +183,8 @@ fn full_disk_stops_a_node_and_loses_nothing() {
 #[test]
 fn node_starts_on_a_full_disk_or_waits_for_space() {
     Setup::new().with("partitions: 6").run(|cluster| {
-        fill_disk(cluster, 1);
+        cluster.kill(1);
+        cluster.impose(1, Condition::FullDisk);
         cluster.start(1);
         cluster
             .wait_for_log(1, &["not enough disk space", "starting with the reserved disk space"]);

@@ -1,7 +1,8 @@
 //! How a new cluster forms, and which nodes it rejects.
 
+use super::membership::wait_healthy;
 use crate::plan::CLIENT_PORT;
-use crate::scripted::{Cluster, Condition, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Condition, Point, Setup, TIMEOUT, ms, seconds};
 use serde_json::{Value as Json, json};
 
 /// Waits until `/health` names the nodes for which a node waits. The node must not serve meanwhile.
@@ -127,4 +128,23 @@ fn node_of_another_cluster_is_rejected_and_both_sides_log_why() {
 fn partition_count_mismatch_is_rejected_and_both_sides_log_why() {
     let words = ["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"];
     assert_mismatched_node_is_rejected("partitions: 12", "partitions: 24", &words);
+}
+
+/// A replica of an eventual table is refilled once it has completed a round with each other replica. It
+/// must recognise the rounds of a node that has restarted before it stored its first cluster map.
+#[test]
+fn eventual_replica_is_refilled_by_a_node_that_crashed_during_formation() {
+    for point in [Point::FormPending, Point::FormPersisted] {
+        let tables = "tables: [{ index: 1, mode: eventual, durability: interval }]";
+        Setup::new().with("partitions: 2").with(tables).unstarted().run(|cluster| {
+            cluster.kill_at(1, point, 0);
+            (1..=3).for_each(|id| cluster.launch(id));
+            cluster.wait_stopped(1);
+            cluster.start_all();
+            assert_eq!(cluster.connect_to_table(1, 1).call("SET a 1"), "OK");
+            cluster.cut_power(&[2]);
+            cluster.start(2);
+            wait_healthy(cluster);
+        });
+    }
 }

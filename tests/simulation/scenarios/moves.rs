@@ -23,7 +23,7 @@ const IN_MEMORY_TABLE: &str = "tables: [{ index: 1, replicas: 1, durability: non
 
 /// Returns the number of keys, including tombstones, that nodes store in their eventual tables or
 /// in their strong tables.
-fn stored_keys(cluster: &Cluster, nodes: &[u16], is_eventual: bool) -> usize {
+pub fn stored_keys(cluster: &Cluster, nodes: &[u16], is_eventual: bool) -> usize {
     let schema = parse_map(&map(cluster, nodes[0])).schema;
     let is_selected = |replica: &Json| {
         let class = schema.class_of(PartitionId(replica["id"].as_u64().unwrap() as u16));

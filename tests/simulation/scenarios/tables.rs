@@ -152,30 +152,43 @@ fn lower_budget_never_meets_the_earlier_eviction_policy() {
         cluster.admin("apply");
         assert_eviction(cluster, "1048576", "noeviction");
         assert_eq!(client.call("DBSIZE"), "50");
-        // Eviction between two separate steps would depend on the timing, so count the steps too.
-        assert!(cluster.call(1, "INFO commandstats").contains("config|set:calls=1,"));
     });
 }
 
 #[test]
-fn apply_stores_the_policies_that_protect_tables_from_a_new_default() {
-    few_partitions().with("tables: [{ index: 2, eviction: noeviction }]").run(|cluster| {
-        let tables = "tables: [{ index: 2, eviction: noeviction }, { index: 3, mode: eventual }]";
-        edit_file(cluster, &format!("defaults: {{ eviction: allkeys-lru }}\n{tables}"));
+fn node_with_another_eviction_policy_is_refused_or_takes_that_of_the_map() {
+    few_partitions().run(|cluster| {
+        cluster.machine(4);
+        let yaml = file(cluster, &[1, 2, 3, 4], "defaults: { eviction: allkeys-lru }");
+        cluster.set_yaml_of(4, &yaml);
+        cluster.launch_joining(4, 1);
+        assert!(cluster.wait_for_exit(4).contains("defaults.eviction"));
+
+        edit_file(cluster, "tables: [{ index: 2, memory: 1MiB }]");
         cluster.admin("apply");
-        let overrides = cluster.call(1, "CONFIG OVERRIDES");
-        for table in [2, 3] {
-            assert!(overrides.contains(&format!(r#""maxmemory-policy.{table}" "noeviction""#)));
-        }
+        cluster.launch_joining(4, 1);
+        cluster.wait_ready(4);
+        assert!(cluster.call(4, "CONFIG GET maxmemory-policy").contains("noeviction"));
+        assert!(cluster.call(4, "CONFIG GET maxmemory.2").contains("1048576"));
+    });
+}
+
+#[test]
+fn apply_does_not_combine_a_budget_with_a_policy_from_config_set() {
+    few_partitions().run(|cluster| {
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory-policy allkeys-lru"), "OK");
+        edit_file(cluster, "tables: [{ index: 2, memory: 1MiB }]");
+        cluster.admin_fails("apply", "run CONFIG RESET maxmemory-policy");
+        assert_eviction(cluster, "0", "default");
     });
 }
 
 #[test]
 fn apply_that_another_has_overtaken_changes_nothing() {
-    /// Runs a second tool once the first has read the settings of the last node, which completes
-    /// its plan. The first tool stands still meanwhile.
+    /// Runs a second tool once the first has read the overrides, which completes its
+    /// plan. The first tool stands still meanwhile.
     fn overtake(cluster: &Cluster) {
-        if !cluster.call(3, "INFO commandstats").contains("config|get") {
+        if !(1..=3).any(|id| cluster.call(id, "INFO commandstats").contains("config|overrides")) {
             return cluster.after(ms(1), overtake);
         }
         edit_file(cluster, "tables: [{ index: 2, name: orders }]");
@@ -210,7 +223,7 @@ fn interrupted_drop_of_a_cache_leaves_no_eviction_policy() {
 
 #[test]
 fn apply_changes_all_nodes_if_one_already_runs_with_the_new_file() {
-    let cache = "tables: [{ index: 2, name: cache, eviction: allkeys-lru, memory: 2MiB }]";
+    let cache = "tables: [{ index: 2, name: cache }]";
     for early in [1, 3] {
         few_partitions().with(cache).run(|cluster| {
             edit_file(cluster, "");
@@ -218,7 +231,7 @@ fn apply_changes_all_nodes_if_one_already_runs_with_the_new_file() {
             cluster.launch(early);
             wait_healthy(cluster);
             cluster.admin("apply --drop 2");
-            assert_eviction(cluster, "0", "default");
+            assert!((1..=3).all(|id| !map(cluster, id).to_string().contains("cache")));
             cluster.admin_fails("apply --drop 2", "does not change table 2");
         });
     }

@@ -54,6 +54,14 @@ impl Cluster {
         self.machine(id).disk()
     }
 
+    /// Resizes a machine's disk so that `bytes` are free.
+    pub fn set_free_space(&self, id: u16, bytes: u64) {
+        trace!("fault", "node {id} has {bytes} bytes of free disk space");
+        let size = self.disk(id).bytes() + bytes;
+        self.with_script(id, |script| script.disk_size.set(Some(size)));
+        self.machine(id).apply_disk_conditions();
+    }
+
     /// Overwrites a field in the `identity` file of a stopped node, and updates the checksum.
     #[track_caller]
     pub fn edit_identity(&self, id: u16, field: &str, value: &str) {

@@ -11,7 +11,7 @@ fn table(index: u8) -> TableIndex {
 
 /// Returns the definitions of all tables, which have the default class unless they are listed.
 fn tables(classes: &[(usize, Class)]) -> Vec<(Class, TableOptions)> {
-    let options = TableOptions { name: None, conflict: Conflict::Siblings, read: 1, write: 1 };
+    let options = TableOptions::default();
     let mut all = vec![(DEFAULT, options); TABLES];
     classes.iter().for_each(|(index, class)| all[*index].0 = *class);
     all

@@ -6,7 +6,7 @@
 
 use super::planner::{self, PlannedMove};
 use super::{ClusterMap, Member, MemberState, tables};
-use crate::placement::{Assignment, Move, MovePhase, MoveResult};
+use crate::placement::{Assignment, Move, MovePhase, MoveResult, is_safe_switch};
 use quorate_base::class::Class;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,8 @@ pub struct PollReport {
     pub capacity: u64,
     /// The partitions that the node leads.
     pub led: Vec<LeaderReport>,
-    /// The moving partitions with one replica that this node can lead, alone or as that replica.
+    /// The moving partitions with one replica that can still elect a leader, because this node has that
+    /// replica or knows voters that are a quorum without it.
     pub viable: Vec<PartitionId>,
     /// The node's load, and its progress in a change of the tables.
     pub details: ReportDetails,
@@ -76,6 +77,8 @@ pub struct ReportDetails {
     pub unreachable: Vec<NodeId>,
     /// See [`Member::is_disk_bound`].
     pub is_disk_bound: bool,
+    /// The generation of the node's data directory, for [`Assignment::founders`].
+    pub generation: u32,
 }
 
 /// A leader's count of operations at one time, and their rate since the previous count.
@@ -325,35 +328,39 @@ impl Controller {
         {
             let is_lost = self.is_lost(partition, assignment);
             let Some(moving) = &mut assignment.moving else { continue };
-            let is_wanted =
-                moving.to.is_none_or(|to| map.members[&to].may_hold() && headroom[&to].is_some());
-            let is_copying = moving.phase == MovePhase::Copy;
-            let leader = leaders.get(&partition);
-            let is_linked = |to| leader.is_none_or(|one| !map.members[&to].unlinked.contains(one));
-            let responds = moving.to.is_none_or(|to| self.reachable.contains(&to) && is_linked(to));
-            if is_copying && is_wanted && responds && leader.is_some() {
+            let has_room = |to: &NodeId| map.members[to].may_hold() && headroom[to].is_some();
+            let (is_wanted, is_copying) =
+                (moving.to.iter().all(has_room), moving.phase == MovePhase::Copy);
+            let is_progressing = leaders.get(&partition).is_some_and(|leader| {
+                let is_linked = |to: &NodeId| !map.members[to].unlinked.contains(leader);
+                let responds =
+                    self.is_safe(&assignment.replicas, moving) && moving.to.iter().all(is_linked);
+                // A destination leads during the copy if `admin recover` has made it the only voter.
+                is_wanted && responds || moving.to.contains(leader)
+            });
+            if is_copying && is_progressing {
                 continue;
             }
             let known = earlier.get(&partition).filter(|(blocked, _)| blocked == moving);
             let since_ms = known.map_or(now_ms, |(_, since_ms)| *since_ms);
-            self.blocked_since.insert(partition, (*moving, since_ms));
+            self.blocked_since.insert(partition, (moving.clone(), since_ms));
             let is_overdue = now_ms.saturating_sub(since_ms) >= BLOCKED_MS_MAX;
             if is_copying && !is_wanted || is_overdue && (is_copying || is_lost) {
                 assignment.moving = None;
-            } else if is_overdue && moving.to.is_some() {
+            } else if is_overdue {
                 moving.phase = MovePhase::Abort;
             }
         }
     }
 
     /// Returns whether a moving partition will never have a leader again, because its only replica was
-    /// lost before the destination became independent of it.
+    /// lost before the destinations became independent of it.
     fn is_lost(&self, partition: PartitionId, assignment: &Assignment) -> bool {
-        let (&[source], Some(moving)) = (&assignment.replicas[..], assignment.moving) else {
+        let (&[source], Some(moving)) = (&assignment.replicas[..], &assignment.moving) else {
             return false;
         };
-        [source].into_iter().chain(moving.to).all(|node| {
-            let report = self.reports.get(&node);
+        [&source].into_iter().chain(&moving.to).all(|node| {
+            let report = self.reports.get(node);
             report.is_some_and(|one| one.revision >= moving.id && !one.viable.contains(&partition))
         })
     }
@@ -404,14 +411,14 @@ impl Controller {
             |node| map.members.get(node).is_some_and(|one| one.state == MemberState::Joining);
         let awaits_node = self.reachable.iter().any(is_joining);
         let is_rebuild =
-            |step: &PlannedMove| step.from.is_some_and(|from| map.members[&from].is_dead);
+            |step: &PlannedMove| step.from.iter().any(|from| map.members[from].is_dead);
         let leaders: BTreeMap<PartitionId, NodeId> =
             self.leader_reports().map(|(node, led)| (led.partition, node)).collect();
         let mut transfers: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (partition, assignment) in map.placement.iter().filter(|(_, one)| one.moving.is_some())
         {
-            for node in leaders.get(&partition).copied().into_iter().chain(assignment.incoming()) {
-                *transfers.entry(node).or_default() += 1;
+            for node in leaders.get(&partition).into_iter().chain(assignment.incoming()) {
+                *transfers.entry(*node).or_default() += 1;
             }
         }
         let (mut free, mut headroom) = (free_bytes(map), planner::headroom(map));
@@ -421,7 +428,7 @@ impl Controller {
         first_steps.retain(|step| {
             let tables = map.schema.tables_of(map.schema.range_of(step.partition));
             !map.moves.is_paused
-                || step.from.is_none() && tables.iter().any(|table| closed.contains(table))
+                || step.from.is_empty() && tables.iter().any(|table| closed.contains(table))
         });
         first_steps.dedup_by_key(|step| map.schema.copies_of(step.partition).next());
         first_steps.retain(|step| !awaits_node || is_rebuild(step));
@@ -433,46 +440,47 @@ impl Controller {
                 |copy: PartitionId| map.placement.assignments[copy.index()].moving.is_some();
             let is_busy = map.schema.copies_of(partition).any(is_moving);
             let assignment = &mut map.placement.assignments[partition.index()];
-            let phase = if to.is_some() { MovePhase::Copy } else { MovePhase::Switch };
-            let moving = Move { id: map.revision, from, to, phase, generation: 0 };
+            let is_repair = assignment.replicas.iter().any(|node| !self.reachable.contains(node));
+            let moving =
+                Move { id: map.revision, from, to, phase: MovePhase::Copy, term: 0, is_repair };
             // The plan may count on room that another move has yet to make.
-            let room = to.map(|to| {
-                (
-                    to,
-                    headroom[&to]
-                        .and_then(|bytes| bytes.checked_sub(map.members[&to].charge(assignment))),
-                )
-            });
-            if is_busy || matches!(room, Some((_, None))) || !self.is_safe(assignment, moving) {
+            let room_after = |to: &NodeId| {
+                Some((*to, Some(headroom[to]?.checked_sub(map.members[to].charge(assignment))?)))
+            };
+            let room: Option<Vec<_>> = moving.to.iter().map(room_after).collect();
+            let Some(room) =
+                room.filter(|_| !is_busy && self.is_safe(&assignment.replicas, &moving))
+            else {
                 continue;
-            }
+            };
             is_waiting = true;
-            let Some(leader) = leaders.get(&partition).copied() else { continue };
-            let nodes = || [leader].into_iter().chain(to);
-            let is_ready = |node: NodeId| {
-                self.reports.get(&node).is_some_and(|report| report.revision >= revision)
-                    && transfers.get(&node).is_none_or(|count| *count < MOVES_PER_NODE_MAX)
+            let Some(leader) = leaders.get(&partition) else { continue };
+            let nodes = || [leader].into_iter().chain(&moving.to);
+            let is_ready = |node: &NodeId| {
+                self.reports.get(node).is_some_and(|report| report.revision >= revision)
+                    && transfers.get(node).is_none_or(|count| *count < MOVES_PER_NODE_MAX)
             };
             // A node evicts keys only after a copy has arrived, so a full one receives one at a time.
-            let must_wait = |to| free[&to] < assignment.bytes && transfers.contains_key(&to);
-            if nodes().all(is_ready) && !to.is_some_and(must_wait) {
+            let must_wait = |to: &NodeId| free[to] < assignment.bytes && transfers.contains_key(to);
+            if nodes().all(is_ready) && !moving.to.iter().any(must_wait) {
                 headroom.extend(room);
-                if let Some(free) = to.and_then(|to| free.get_mut(&to)) {
-                    *free = free.saturating_sub(assignment.bytes);
+                for to in &moving.to {
+                    free.entry(*to)
+                        .and_modify(|free| *free = free.saturating_sub(assignment.bytes));
                 }
-                nodes().for_each(|node| *transfers.entry(node).or_default() += 1);
-                assignment.moving = Some(moving);
+                nodes().for_each(|node| *transfers.entry(*node).or_default() += 1);
+                (assignment.moving, assignment.founders) = (Some(moving), Vec::new());
             }
         }
         is_waiting
     }
 
-    /// Returns whether the destination is reachable, and a quorum is both before and after the move.
-    fn is_safe(&self, assignment: &Assignment, moving: Move) -> bool {
-        let after = Assignment { moving: Some(moving), ..assignment.clone() }.replicas_after_move();
-        moving.to.is_none_or(|to| self.reachable.contains(&to))
-            && has_quorum(&assignment.replicas, &self.reachable)
-            && has_quorum(&after, &self.reachable)
+    /// Returns whether a move is safe if every reachable replica is up to date. Only the leader knows
+    /// whether they are, and repeats the check before it switches the voters.
+    fn is_safe(&self, replicas: &[NodeId], moving: &Move) -> bool {
+        let is_reachable = |node: &NodeId| self.reachable.contains(node);
+        moving.to.iter().all(is_reachable)
+            && is_safe_switch(replicas, &moving.apply(replicas), is_reachable)
     }
 }
 
@@ -481,8 +489,8 @@ fn free_bytes(map: &ClusterMap) -> BTreeMap<NodeId, u64> {
     let mut free: BTreeMap<_, _> =
         map.members.iter().map(|(id, one)| (*id, one.bytes_max())).collect();
     for (_, assignment) in map.placement.iter() {
-        for node in assignment.replicas.iter().copied().chain(assignment.incoming()) {
-            free.entry(node).and_modify(|free| *free = free.saturating_sub(assignment.bytes));
+        for node in assignment.replicas.iter().chain(assignment.incoming()) {
+            free.entry(*node).and_modify(|free| *free = free.saturating_sub(assignment.bytes));
         }
     }
     free
@@ -495,15 +503,15 @@ pub(super) fn has_quorum(replicas: &[NodeId], nodes: &BTreeSet<NodeId>) -> bool 
 
 /// Advances a partition's move after its leader has reported a result for the move `id`.
 fn apply_result(assignment: &mut Assignment, id: u64, result: MoveResult) {
-    let Some(moving) = assignment.moving.filter(|moving| moving.id == id) else { return };
+    let Some(moving) = assignment.moving.as_mut().filter(|moving| moving.id == id) else { return };
     match (moving.phase, result) {
-        (MovePhase::Copy, MoveResult::Copied(generation)) => {
-            assignment.moving = Some(Move { phase: MovePhase::Switch, generation, ..moving });
+        (MovePhase::Copy | MovePhase::Switch, MoveResult::Copied(term)) => {
+            (moving.phase, moving.term) = (MovePhase::Switch, moving.term.max(term));
         }
         (MovePhase::Switch | MovePhase::Abort, MoveResult::Switched) => {
-            assignment.replicas = assignment.replicas_after_move();
-            assignment.since.retain(|node, _| Some(*node) != moving.from);
-            assignment.since.extend(moving.to.map(|to| (to, id)));
+            assignment.replicas = moving.apply(&assignment.replicas);
+            assignment.since.retain(|node, _| !moving.from.contains(node));
+            assignment.since.extend(moving.to.iter().map(|to| (*to, id)));
             assignment.moving = None;
         }
         (MovePhase::Abort, MoveResult::Aborted) => assignment.moving = None,

@@ -6,7 +6,7 @@ use super::controller::has_quorum;
 use super::{ClusterMap, Member, MemberState, planner, tables};
 use crate::placement::{Assignment, MovePhase};
 use quorate_base::class::{Class, REPLICAS};
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, PartitionId, TableSet};
 use quorate_base::node::{NODES_MAX, Node, Service};
 use quorate_base::schema::Schema;
 use serde::{Deserialize, Serialize};
@@ -306,6 +306,23 @@ pub fn needed_during_rebuild(
     })
 }
 
+/// Returns the durable tables with a partition that has a replica on one of `nodes`, and that the other
+/// `running` nodes could not serve.
+pub fn tables_that_need(
+    map: &ClusterMap,
+    nodes: &BTreeSet<NodeId>,
+    running: &BTreeSet<NodeId>,
+) -> TableSet {
+    let others = running - nodes;
+    let needs_them = |id| {
+        map.placement.replicas(id).iter().any(|node| nodes.contains(node))
+            && !is_served(map, id, &others)
+    };
+    let durable = map.schema.classes().filter(|(_, class)| class.is_logged());
+    let ranges = durable.filter(|(range, _)| map.schema.ids_of(*range).any(needs_them));
+    ranges.flat_map(|(range, _)| map.schema.tables_of(range).iter()).collect()
+}
+
 /// Returns the `running` nodes other than `node` and the drained ones, which may be stopped at any time.
 fn remaining_after_drain(
     map: &ClusterMap,
@@ -351,9 +368,9 @@ fn abandon(
     for id in map.placement.partitions() {
         let assignment = &map.placement.assignments[id.index()];
         let &[source] = &assignment.replicas[..] else { continue };
-        let is_handed_over = assignment
-            .moving
-            .is_some_and(|one| one.to == Some(node) && one.phase != MovePhase::Copy);
+        let moving = assignment.moving.as_ref();
+        let is_handed_over =
+            moving.is_some_and(|one| one.to == [node] && one.phase != MovePhase::Copy);
         if source != node && !is_handed_over || !is_selected(map, id) {
             continue;
         }
@@ -364,7 +381,7 @@ fn abandon(
                  {node}`, and start it again"
             ));
         }
-        if assignment.moving.is_some_and(|moving| moving.phase == MovePhase::Switch) {
+        if moving.is_some_and(|moving| moving.phase == MovePhase::Switch) {
             return Err(format!("partition {id} may have reached another node: try again in 10 s"));
         }
         let has_copy = |other| {

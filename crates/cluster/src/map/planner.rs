@@ -54,15 +54,15 @@ const SWAPS_MAX: usize = 32;
 /// few nodes would take quadratic time.
 const CANDIDATES_MAX: usize = 256;
 
-/// A change of one replica that the plan needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A step of the plan: the replacement of one replica, or a change of their number.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
     /// The partition whose replicas change.
     pub partition: PartitionId,
-    /// The node that loses its replica.
-    pub from: Option<NodeId>,
-    /// The node that gains a replica.
-    pub to: Option<NodeId>,
+    /// The nodes that lose their replicas.
+    pub from: Vec<NodeId>,
+    /// The nodes that gain a replica.
+    pub to: Vec<NodeId>,
 }
 
 /// Returns the steps that remain after the moves in progress. The steps of one partition are
@@ -87,14 +87,15 @@ pub struct RemainingMoves {
 
 /// Returns the moves that remain, if there are any.
 pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
-    let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving?.to)));
+    let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving.clone()?.to)));
     let planned = plan(map).into_iter().map(|step| (step.partition, step.to));
     let (mut count, mut bytes, mut busy_ms) = (0, 0_u64, BTreeMap::<NodeId, u64>::new());
     // A snapshot is written at the same rate before it is sent. Only the first write overlaps no transfer.
     let mut longest_ms = 0;
     for (partition, to) in moving.chain(planned) {
         count += 1;
-        if let Some((to, assignment)) = to.zip(map.placement.assignment(partition)) {
+        let assignment = &map.placement.assignments[partition.index()];
+        for to in to {
             let copy_ms = assignment.bytes.saturating_mul(1_000) / map.moves.rate;
             let busy_ms = busy_ms.entry(to).or_default();
             *busy_ms = busy_ms.saturating_add(copy_ms).saturating_add(MOVE_OVERHEAD_MS);
@@ -530,7 +531,8 @@ impl PlanDraft<'_> {
     fn worst_replica(&self, partition: usize) -> Option<usize> {
         let planned = &self.planned[partition];
         let rank = |node: &usize| {
-            (!self.nodes[*node].may_hold, self.in_zone(planned, *node), self.load(*node))
+            let NodeLoad { may_hold, member, .. } = self.nodes[*node];
+            (!may_hold, self.in_zone(planned, *node), member.is_unreachable, self.load(*node))
         };
         planned.iter().copied().max_by_key(rank)
     }
@@ -553,27 +555,37 @@ impl PlanDraft<'_> {
         }
     }
 
-    /// Returns the steps from a partition's current replicas to its planned ones. A dead replica is
-    /// replaced first. A replica stays in its zone if it can, so that no step crowds a zone.
+    /// Returns the steps from a partition's current replicas to its planned ones.
+    ///
+    /// A change of their number is one step, because a number in between can be weaker than both: of
+    /// four replicas in three zones, one zone holds half. Otherwise a dead replica is replaced first, and
+    /// a replica stays in its zone if it can, so that no step crowds a zone.
     fn steps(&self, partition: usize) -> Vec<PlannedMove> {
         let (mut current, planned) = (self.current[partition].clone(), &self.planned[partition]);
+        let id = PartitionId(partition as u16);
+        let missing = |nodes: &[usize], others: &[usize]| -> Vec<usize> {
+            nodes.iter().copied().filter(|node| !others.contains(node)).collect()
+        };
+        let step = |partition, from: &[usize], to: &[usize]| {
+            let ids = |nodes: &[usize]| nodes.iter().map(|node| self.nodes[*node].id).collect();
+            PlannedMove { partition, from: ids(from), to: ids(to) }
+        };
+        if current.len() != planned.len() {
+            return vec![step(id, &missing(&current, planned), &missing(planned, &current))];
+        }
         let mut steps = Vec::new();
         loop {
-            let leaving = current.iter().copied().filter(|node| !planned.contains(node));
-            let is_dead = |node: &usize| self.map.members[&self.nodes[*node].id].is_dead;
-            let from = leaving.max_by_key(|node| (is_dead(node), self.in_zone(&current, *node)));
+            let rank =
+                |node: &usize| (self.nodes[*node].member.is_dead, self.in_zone(&current, *node));
+            let from = missing(&current, planned).into_iter().max_by_key(rank);
             current.retain(|node| Some(*node) != from);
-            let arriving = planned.iter().copied().filter(|node| !current.contains(node));
+            let arriving = missing(planned, &current).into_iter();
             let to = arriving.min_by_key(|node| self.in_zone(&current, *node));
-            if (from, to) == (None, None) {
-                return steps;
-            }
-            current.extend(to);
-            let id = PartitionId(partition as u16);
-            let position = self.current[partition].iter().position(|node| Some(*node) == from);
+            let Some((from, to)) = from.zip(to) else { return steps };
+            current.push(to);
+            let position = self.current[partition].iter().position(|node| *node == from);
             let copy = position.and_then(|at| self.map.schema.copies_of(id).nth(at));
-            let [from, to] = [from, to].map(|node| node.map(|node| self.nodes[node].id));
-            steps.push(PlannedMove { partition: copy.unwrap_or(id), from, to });
+            steps.push(step(copy.unwrap_or(id), &[from], &[to]));
         }
     }
 }

@@ -11,19 +11,23 @@
 //! | `Opening` | Uses the new schema, and creates its partitions | The tables' partitions have leaders and all their replicas |
 //!
 //! The first two phases need all members, and are abandoned after a timeout. A new partition starts
-//! with one replica, and gains the others through ordinary moves.
+//! with all its voters, so the last phase survives the loss of a minority. After its timeout the tables
+//! open anyway, and a partition without a leader affects only its own keys.
 
 use super::controller::PollReport;
-use super::{ClusterMap, policies};
+use super::{ClusterMap, planner, policies};
 use crate::placement::Assignment;
 use quorate_base::class::TableMode;
-use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_base::ids::{NodeId, PartitionId, ReplicaId, TableIndex};
 use quorate_base::schema::Schema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time in ms after which a phase that needs all members is abandoned.
 const PHASE_MS_MAX: u64 = 15_000;
+
+/// The time in ms after which the tables open, even if some of their partitions are not ready.
+const OPENING_MS_MAX: u64 = 30_000;
 
 /// A change of the tables that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,15 +143,23 @@ pub(super) fn advance(
             let unchecked = stored.find(|(id, _)| !empty.contains(id) && !change.closed.is_empty());
             let unchecked = unchecked.map(|(id, _)| id);
             drop(stored);
-            match (details().find_map(|(_, one)| one.occupied), unchecked) {
-                (Some(table), _) => Err(format!("table {table} has keys")),
-                (None, Some(id)) => timed_out(format!("partition {id} is unavailable")),
-                (None, None) => switch(map, &change.next).map(|()| Some(TablePhase::Opening)),
+            let generations: BTreeMap<NodeId, u32> =
+                details().map(|(node, one)| (node, one.generation)).collect();
+            let silent = map.members.keys().copied().find(|node| !generations.contains_key(node));
+            match (details().find_map(|(_, one)| one.occupied), unchecked, silent) {
+                (Some(table), ..) => Err(format!("table {table} has keys")),
+                (None, Some(id), _) => timed_out(format!("partition {id} is unavailable")),
+                (None, None, Some(node)) => timed_out(format!("node {node} is down")),
+                (None, None, None) => with_schema(map, &change.next, &generations).map(|next| {
+                    *map = next;
+                    Some(TablePhase::Opening)
+                }),
             }
         }
         TablePhase::Opening => {
             let led = current().flat_map(|(_, report)| &report.led).map(|led| led.partition);
-            if current().count() == reports.len() && are_ready(map, &change, &led.collect()) {
+            let is_known = current().count() == reports.len();
+            if is_known && are_ready(map, &change, &led.collect()) || waited_ms >= OPENING_MS_MAX {
                 return;
             }
             Ok(None)
@@ -162,24 +174,42 @@ pub(super) fn advance(
     }
 }
 
-/// Puts the new schema into force, and gives each new partition its first replica.
-fn switch(map: &mut ClusterMap, next: &Schema) -> Result<(), String> {
+/// Returns the map with the new schema in force, and with replicas for its new partitions. `generations`
+/// has the generation of each member's data directory.
+fn with_schema(
+    map: &ClusterMap,
+    next: &Schema,
+    generations: &BTreeMap<NodeId, u32>,
+) -> Result<ClusterMap, String> {
     check_holders(map, next)?;
-    let nodes = holders(map);
+    let (nodes, first_new, mut map) = (holders(map), map.placement.len(), map.clone());
     for range in map.classes.len()..next.stored_ranges() {
         let copy = next.class(range).map(|class| match class.mode {
             TableMode::Eventual { copy } => usize::from(copy),
             TableMode::Strong | TableMode::LeaderOnly => 0,
         });
         for index in 0..usize::from(next.partitions()) {
-            let node = copy.map(|copy| nodes[(index + copy) % nodes.len()]);
-            let since = node.map(|node| (node, map.revision)).into_iter().collect();
-            let replicas = Vec::from_iter(node);
-            map.placement.assignments.push(Assignment { replicas, since, ..Assignment::default() });
+            let replicas = Vec::from_iter(copy.map(|copy| nodes[(index + copy) % nodes.len()]));
+            map.placement.assignments.push(Assignment { replicas, ..Assignment::default() });
         }
     }
     (map.classes, map.schema) = (policies(next), next.clone());
-    Ok(())
+    // The planner adds the other replicas, within the zone rule.
+    for (id, planned) in planner::complete(&map).placement.iter().skip(first_new) {
+        let replicas = planned.replicas.clone();
+        if replicas.len() < map.class_of(id).replicas.into() {
+            return Err(format!(
+                "too few nodes can take a replica of partition {id} within their memory, their disks \
+                 and the zone rule"
+            ));
+        }
+        let since = replicas.iter().map(|node| (*node, map.revision)).collect();
+        let founder = |node: &NodeId| ReplicaId::new(*node, generations[node]);
+        let founders = replicas.iter().filter(|_| replicas.len() > 1).map(founder).collect();
+        map.placement.assignments[id.index()] =
+            Assignment { replicas, since, founders, ..Assignment::default() };
+    }
+    Ok(map)
 }
 
 /// Returns whether all partitions of the closed tables have a leader and enough replicas.

@@ -2,7 +2,7 @@ use super::controller::{Controller, ControllerAction, LeaderReport, ReportDetail
 use super::edit::{self, MapEdit};
 use super::*;
 use crate::placement::{MovePhase, MoveResult};
-use quorate_base::class::{Conflict, TableMode};
+use quorate_base::class::TableMode;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_base::node::Advertise;
 use quorate_base::schema::TableOptions;
@@ -61,7 +61,7 @@ impl Model {
         };
         let placement = Placement::new((0..partitions).map(|at| ring(at).collect()).collect());
         let class = Class { replicas, ..Class::default_for(1) };
-        let options = TableOptions { name: None, conflict: Conflict::Siblings, read: 1, write: 1 };
+        let options = TableOptions::default();
         let schema = Schema::new(partitions as u16, &vec![(class, options); TABLES]);
         let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
         let map =
@@ -106,8 +106,8 @@ impl Model {
         let mut led: BTreeMap<NodeId, Vec<LeaderReport>> = BTreeMap::new();
         for (partition, assignment) in self.map.placement.iter() {
             let leader = assignment.replicas.iter().find(|node| reachable.contains(node));
-            let responds = assignment.incoming().is_none_or(|to| reachable.contains(&to));
-            let result = assignment.moving.and_then(|moving| match moving.phase {
+            let responds = assignment.incoming().iter().all(|to| reachable.contains(to));
+            let result = assignment.moving.as_ref().and_then(|moving| match moving.phase {
                 MovePhase::Abort => Some((moving.id, MoveResult::Aborted)),
                 MovePhase::Copy => responds.then_some((moving.id, MoveResult::Copied(7))),
                 MovePhase::Switch => responds.then_some((moving.id, MoveResult::Switched)),
@@ -138,6 +138,7 @@ impl Model {
                 evictable,
                 unreachable,
                 is_disk_bound: self.small_disk == Some(node),
+                generation: 1,
             };
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
@@ -158,9 +159,9 @@ impl Model {
             ControllerAction::Poll => self.poll(),
             ControllerAction::Propose(next) => {
                 assert!(next.is_valid() && next.revision == self.map.revision + 1);
-                let moves = next.placement.iter().filter_map(|(_, one)| one.moving);
+                let moves = next.placement.iter().filter_map(|(_, one)| one.moving.as_ref());
                 self.copies +=
-                    moves.filter(|one| one.id == next.revision && one.to.is_some()).count();
+                    moves.filter(|one| one.id == next.revision).flat_map(|one| &one.to).count();
                 self.map = *next;
             }
         }
@@ -189,7 +190,7 @@ impl Model {
     }
 
     fn moves(&self, phase: MovePhase) -> usize {
-        let moves = self.map.placement.iter().filter_map(|(_, one)| one.moving);
+        let moves = self.map.placement.iter().filter_map(|(_, one)| one.moving.as_ref());
         moves.filter(|moving| moving.phase == phase).count()
     }
 
@@ -287,6 +288,25 @@ fn cutting_a_zone_leaves_a_quorum_at_every_step_of_a_move() {
             }
         }
     }
+}
+
+#[test]
+fn cutting_a_zone_leaves_a_quorum_while_the_replica_count_changes() {
+    let mut model = Model::new((1..=9).map(zoned), 12, 3);
+    for replicas in [5, 7, 3, 7, 5, 3] {
+        model.edit(&[MapEdit::SetReplicas(0, replicas)]).unwrap();
+        model.settle_with(assert_survives_any_zone);
+        assert_eq!(model.map.current_replicas(0), replicas);
+    }
+}
+
+#[test]
+fn shrinking_keeps_no_replica_on_an_unreachable_node() {
+    let mut model = Model::of(3, 12, 3);
+    model.controller.set_reachable(NodeId(3), false);
+    model.edit(&[MapEdit::SetReplicas(0, 1)]).unwrap();
+    model.settle();
+    assert_eq!(model.counts(), [6, 6, 0]);
 }
 
 #[test]
@@ -441,7 +461,7 @@ fn full_cache_shrinks_one_copy_at_a_time_and_respects_a_small_node() {
     model.capacity = (1..=7).map(|id| (NodeId(id), 6 * PARTITION_BYTES)).collect();
     model.edit(&[5, 6].map(|id| MapEdit::Decommission(NodeId(id)))).unwrap();
     model.settle_with(|map| {
-        let incoming: Vec<_> = map.placement.iter().filter_map(|(_, one)| one.incoming()).collect();
+        let incoming: Vec<_> = map.placement.iter().flat_map(|(_, one)| one.incoming()).collect();
         assert_eq!(BTreeSet::from_iter(&incoming).len(), incoming.len(), "{incoming:?}");
     });
     assert_eq!(model.counts(), [9; 4]);

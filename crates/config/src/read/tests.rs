@@ -536,7 +536,7 @@ fn tables_have_their_own_eviction_policy_and_budget() {
     );
     let config = Config::parse("c.yaml", &text).expect("valid");
     let [plain, cache, ..] = config.tables() else { panic!("16 tables") };
-    assert_eq!((config.eviction.name(), plain.eviction), ("volatile-ttl", None));
+    assert_eq!((config.schema().eviction.name(), plain.eviction), ("volatile-ttl", None));
     assert_eq!(
         (cache.eviction, cache.memory),
         (EvictionPolicy::named("allkeys-lru"), Size::Percent(25))

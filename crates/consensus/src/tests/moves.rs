@@ -28,7 +28,11 @@ fn begin_switch(cluster: &mut Cluster, leader: u16, from: u16, to: u16) -> Repli
     let new = add_learner(cluster, leader, to, 5);
     send_snapshot(cluster, leader);
     assert!(cluster[leader].has_caught_up(new));
-    assert!(cluster[leader].change(MemberChange::Replace { old: replica_id(from), new }).is_some());
+    assert!(
+        cluster[leader]
+            .change(MemberChange::Switch { old: vec![replica_id(from)], new: vec![new] })
+            .is_some()
+    );
     new
 }
 

@@ -60,6 +60,7 @@ fn problems(seen: &Observations<'_>, findings: &Findings) -> String {
         (NodeCondition::Stopping, "stopping"),
         (NodeCondition::DiskStalled, "waiting for a stalled disk"),
         (NodeCondition::OutOfMemory, "rejecting writes for lack of memory"),
+        (NodeCondition::DiskLow, "running out of disk space"),
         (NodeCondition::CertificateExpired, "using an expired certificate"),
     ] {
         add(ids(seen, |node| seen.condition(node) == condition), state);

@@ -8,7 +8,7 @@ use super::Bucket;
 use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
 use quorate_base::eviction::{AlarmScope, EvictionOrder, EvictionPolicy};
-use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex};
+use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
 use quorate_store::eviction::{CacheRoom, PartitionPool, VictimSelector};
@@ -306,13 +306,17 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Applies a memory alarm: rejects the operations that need memory, until the budget is next
-    /// updated.
-    pub fn forbid_growth(&mut self, scope: AlarmScope) {
-        let caches = self.evictor.tracked.all;
-        let is_affected =
-            |table: &TableIndex| scope == AlarmScope::AllTables || caches.contains(*table);
-        TableIndex::stored().filter(is_affected).for_each(|table| self.budget.raise_alarm(table));
+    /// Applies a memory alarm and a disk alarm: rejects the operations that add data, until the budget is
+    /// next updated.
+    pub fn forbid_growth(&mut self, scope: Option<AlarmScope>, short_of_disk: TableSet) {
+        for table in TableIndex::stored() {
+            let lacks_memory = scope.is_some_and(|scope| {
+                scope == AlarmScope::AllTables || self.evictor.tracked.all.contains(table)
+            });
+            if lacks_memory || short_of_disk.contains(table) {
+                self.budget.raise_alarm(table, !lacks_memory);
+            }
+        }
     }
 
     /// Returns whether the last flush left keys to evict, so that another one should follow soon.

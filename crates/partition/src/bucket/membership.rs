@@ -8,13 +8,14 @@
 //!   and reports the result to the controller.
 //!
 //! A leader's placement may be out of date. It therefore adds a replica only if the node announced it
-//! for the same assignment, and promotes only the generation that the move names.
+//! for the same assignment, and switches the voters only in the term that the move names.
 //!
 //! A change of leader would restart a backup, so the leader's own replica does not leave during one.
 
 use super::Bucket;
 use super::leadership::transferee;
 use crate::Partition;
+use crate::liveness::Liveness;
 use crate::proposals::{Completion, ProposalPipeline};
 use crate::replica::Mutation;
 use quorate_base::ids::{
@@ -22,7 +23,9 @@ use quorate_base::ids::{
 };
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::map::controller::{LeaderReport, PollReport, ReportDetails};
-use quorate_cluster::placement::{Assignment, Move, MovePhase, MoveResult, Placement};
+use quorate_cluster::placement::{
+    Assignment, Move, MovePhase, MoveResult, Placement, is_safe_switch,
+};
 use quorate_consensus::{Group, MemberChange, Members, Progress};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,11 +66,12 @@ struct Reconciler<'a> {
     group: &'a Group,
     assignment: &'a Assignment,
     announcements: &'a Announcements,
+    liveness: &'a Liveness,
 }
 
-/// Returns the voter on a node, if there is one.
-fn voter_on(members: &Members, node: Option<NodeId>) -> Option<ReplicaId> {
-    members.voters.iter().copied().find(|voter| Some(voter.node()) == node)
+/// Returns whether a node has a voter. An outgoing voter does not count.
+fn has_voter(members: &Members, node: NodeId) -> bool {
+    members.voters.iter().any(|voter| voter.node() == node)
 }
 
 impl Reconciler<'_> {
@@ -75,72 +79,113 @@ impl Reconciler<'_> {
         self.announcements.of(self.id, self.assignment, node)
     }
 
-    /// Returns whether a move can no longer be aborted, because its new replica votes or it has none.
-    fn is_decided(&self, moving: Move) -> bool {
-        let new = voter_on(self.group.members(), moving.to);
+    /// Returns whether a replica still exists, responds, and has nearly the whole log.
+    fn is_healthy(&self, replica: ReplicaId) -> bool {
+        self.announcements.is_current(self.id, replica)
+            && !self.liveness.is_unavailable(replica.node())
+            && self.group.has_caught_up(replica)
+    }
+
+    /// Returns the healthy learners on those of the `nodes` that have no voter.
+    fn promotable(&self, nodes: &[NodeId]) -> Vec<ReplicaId> {
+        let members = self.group.members();
+        let is_promotable = |learner: &ReplicaId| {
+            let node = learner.node();
+            // The founding replicas of a cluster are not announced.
+            let is_founder = learner.generation() == 1 && self.assignment.since(node) == Some(0);
+            nodes.contains(&node)
+                && !has_voter(members, node)
+                && (is_founder || self.announced(node) == Some(*learner))
+                && self.is_healthy(*learner)
+        };
+        members.learners.iter().copied().filter(is_promotable).collect()
+    }
+
+    /// Returns whether a move can no longer be aborted, because the group has switched its voters.
+    fn is_decided(&self, moving: &Move) -> bool {
+        let votes = |node: &NodeId| has_voter(self.group.members(), *node);
         moving.phase != MovePhase::Copy
-            && (moving.to.is_none() || new.is_some_and(|new| new.generation() >= moving.generation))
+            && !moving.from.iter().any(votes)
+            && moving.to.iter().all(votes)
     }
 
     /// Returns the next membership change, if one is due.
     fn next_change(&self) -> Option<MemberChange> {
-        let (members, moving) = (self.group.members(), self.assignment.moving);
-        let is_decided = moving.is_some_and(|moving| self.is_decided(moving));
-        let voters = match is_decided {
-            true => self.assignment.replicas_after_move(),
-            false => self.assignment.replicas.clone(),
+        let (members, moving) = (self.group.members(), self.assignment.moving.as_ref());
+        let undecided = moving.filter(|moving| !self.is_decided(moving));
+        let voters = match undecided {
+            Some(_) => self.assignment.replicas.clone(),
+            None => self.assignment.replicas_after_move(),
         };
-        let incoming =
-            moving.filter(|moving| moving.phase != MovePhase::Abort).and_then(|one| one.to);
-        let is_wanted = |node: NodeId| voters.contains(&node) || Some(node) == incoming;
+        let active = undecided.filter(|moving| moving.phase != MovePhase::Abort);
+        let is_wanted =
+            |node| voters.contains(&node) || active.is_some_and(|one| one.to.contains(&node));
         if let Some(unwanted) = members.learners.iter().find(|one| !is_wanted(one.node())) {
             return Some(MemberChange::Remove(*unwanted));
         }
         let mut announced = voters.iter().filter_map(|node| self.announced(*node));
         announced
             .find_map(|replica| self.group.replacement(replica))
-            .or_else(|| self.move_step(moving?))
+            .or_else(|| self.regrowth(&voters))
+            .or_else(|| self.move_step(active?))
     }
 
-    fn move_step(&self, moving: Move) -> Option<MemberChange> {
+    /// Returns the change that restores voters after an unsafe recovery has made them learners. It keeps
+    /// the number of voters odd: two voters survive fewer failures than one.
+    fn regrowth(&self, nodes: &[NodeId]) -> Option<MemberChange> {
+        let mut new = self.promotable(nodes);
+        if (self.group.members().voters.len() + new.len()).is_multiple_of(2) {
+            new.pop();
+        }
+        (!new.is_empty()).then_some(MemberChange::Switch { old: Vec::new(), new })
+    }
+
+    fn move_step(&self, moving: &Move) -> Option<MemberChange> {
         let members = self.group.members();
-        let old = voter_on(members, moving.from);
-        if self.is_decided(moving) {
-            return old.map(MemberChange::Remove);
-        }
-        let to = moving.to.filter(|to| voter_on(members, Some(*to)).is_none())?;
-        match moving.phase {
-            MovePhase::Copy => {
-                let new = self.announced(to)?;
-                match members.of_node(to).into_iter().find(|other| *other != new) {
-                    Some(lost) => (lost < new).then_some(MemberChange::Remove(lost)),
-                    None => Some(MemberChange::AddLearner(new)),
-                }
+        let add_learner = |to: &NodeId| {
+            let new = self.announced(*to).filter(|_| !has_voter(members, *to))?;
+            match members.of_node(*to).into_iter().find(|other| *other != new) {
+                Some(lost) => (lost < new).then_some(MemberChange::Remove(lost)),
+                None => (!members.contains(new)).then_some(MemberChange::AddLearner(new)),
             }
-            MovePhase::Switch => {
-                let new = ReplicaId::new(to, moving.generation);
-                let change = old
-                    .map_or(MemberChange::Promote(new), |old| MemberChange::Replace { old, new });
-                self.group.has_caught_up(new).then_some(change)
-            }
-            MovePhase::Abort => None,
-        }
+        };
+        let may_switch = moving.phase == MovePhase::Switch && moving.term == self.group.term();
+        moving
+            .to
+            .iter()
+            .find_map(add_learner)
+            .or_else(|| self.switch(moving).filter(|_| may_switch))
+    }
+
+    /// Returns the change to the voters after the move, if all new replicas are healthy and the group
+    /// would be no weaker afterwards.
+    fn switch(&self, moving: &Move) -> Option<MemberChange> {
+        let (voters, nodes) = (&self.group.members().voters, self.assignment.replicas_after_move());
+        let new = self.promotable(&nodes);
+        let (mut after, old): (Vec<ReplicaId>, Vec<ReplicaId>) =
+            voters.iter().partition(|voter| nodes.contains(&voter.node()));
+        after.extend(&new);
+        let has_arrived = |to: &NodeId| after.iter().any(|voter| voter.node() == *to);
+        let is_ready = moving.to.iter().all(has_arrived)
+            && is_safe_switch(voters, &after, |voter| self.is_healthy(*voter));
+        is_ready.then_some(MemberChange::Switch { old, new })
     }
 
     /// Returns the result of the move's phase, once the phase is complete.
-    fn result(&self, moving: Move) -> Option<MoveResult> {
-        let members = Some(self.group.members()).filter(|_| self.group.has_stable_members())?;
-        let is_absent =
-            |node: Option<NodeId>| node.is_none_or(|node| members.of_node(node).is_empty());
+    fn result(&self, moving: &Move) -> Option<MoveResult> {
+        // A deposed leader does not know whether its successor has switched the voters.
+        if !self.group.has_stable_members() || self.group.term() < moving.term {
+            return None;
+        }
+        let are_absent = |nodes: &[NodeId]| {
+            nodes.iter().all(|node| self.group.members().of_node(*node).is_empty())
+        };
         match moving.phase {
-            MovePhase::Copy => {
-                let new =
-                    self.announced(moving.to?).filter(|new| self.group.has_caught_up(*new))?;
-                Some(MoveResult::Copied(new.generation()))
+            _ if self.is_decided(moving) => {
+                are_absent(&moving.from).then_some(MoveResult::Switched)
             }
-            _ if self.is_decided(moving) => is_absent(moving.from).then_some(MoveResult::Switched),
-            MovePhase::Switch => None,
-            MovePhase::Abort => is_absent(moving.to).then_some(MoveResult::Aborted),
+            MovePhase::Abort => are_absent(&moving.to).then_some(MoveResult::Aborted),
+            _ => self.switch(moving).map(|_| MoveResult::Copied(self.group.term())),
         }
     }
 }
@@ -151,7 +196,8 @@ impl<M: StateMachine> Bucket<M> {
     pub(super) fn change_members(&mut self) {
         let placement = self.balancer.placement().clone();
         for partition in self.active.select(&mut self.partitions) {
-            let (id, announcements) = (partition.id(), &self.announcements);
+            let (id, announcements, liveness) =
+                (partition.id(), &self.announcements, &self.liveness);
             // The snapshot for a new replica of an eventual table must name its writer.
             let copy = partition.replica().tables().eventual();
             let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
@@ -161,27 +207,21 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             };
             let group = pipeline.group();
-            let change = Reconciler { id, group, assignment, announcements }.next_change();
-            let own = group.id();
-            // A handover that has begun must finish, because a sole replica then needs both nodes.
-            if let Some(MemberChange::Replace { old, .. } | MemberChange::Remove(old)) = change
-                && old == own
-                && is_backing_up
-            {
+            let (own, reconciler) =
+                (group.id(), Reconciler { id, group, assignment, announcements, liveness });
+            if group.members().voters.contains(&own) {
+                match reconciler.next_change() {
+                    Some(MemberChange::Switch { old, .. })
+                        if is_backing_up && old.contains(&own) => {}
+                    Some(change) => propose(id, pipeline, change, self.incarnation),
+                    None => {}
+                }
                 continue;
             }
-            if change != Some(MemberChange::Remove(own)) && group.members().voters.contains(&own) {
-                change
-                    .into_iter()
-                    .for_each(|change| propose(id, pipeline, change, self.incarnation));
-                continue;
-            }
-            let is_ready = |one: &Progress| {
-                !self.liveness.is_unavailable(one.id.node())
-                    && announcements.is_current(id, one.id)
-                    && group.has_caught_up(one.id)
-                    && group.knows_members(one.id)
-            };
+            // A handover that has begun must finish despite a backup, because a sole replica then needs
+            // both nodes.
+            let is_ready =
+                |one: &Progress| reconciler.is_healthy(one.id) && group.knows_members(one.id);
             if let Some(successor) =
                 transferee(group, is_ready).filter(|_| !group.is_transferring())
             {
@@ -202,7 +242,8 @@ impl<M: StateMachine> Bucket<M> {
                 return false;
             };
             let members = pipeline.group().members();
-            source == own || !members.voters.is_empty() && members.of_node(source).is_empty()
+            let others = members.voters.iter().filter(|voter| voter.node() != source).count();
+            source == own || !members.is_joint() && 2 * others > members.voters.len()
         };
         report.viable.extend(self.partitions().filter(is_viable).map(Partition::id));
         report.led.extend(self.leader_reports(are_tables_changing));
@@ -211,13 +252,15 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns the size of each partition that this node leads, and the result of its move.
     fn leader_reports(&self, are_tables_changing: bool) -> Vec<LeaderReport> {
         let report = |partition: &Partition<M>| {
-            let (id, announcements) = (partition.id(), &self.announcements);
+            let (id, announcements, liveness) =
+                (partition.id(), &self.announcements, &self.liveness);
             let result = || {
                 let assignment = self.balancer.placement().assignment(id)?;
-                let (moving, group) = (assignment.moving?, partition.pipeline()?.group());
+                let (moving, group) = (assignment.moving.as_ref()?, partition.pipeline()?.group());
                 let is_leaving =
-                    moving.phase == MovePhase::Copy && moving.from == Some(partition.node());
-                let result = Reconciler { id, group, assignment, announcements }.result(moving)?;
+                    moving.phase == MovePhase::Copy && moving.from.contains(&partition.node());
+                let result =
+                    Reconciler { id, group, assignment, announcements, liveness }.result(moving)?;
                 (!is_leaving || !partition.is_backing_up()).then_some((moving.id, result))
             };
             LeaderReport {
@@ -304,15 +347,16 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Starts an election if the local replica is its group's only voter.
-    pub fn campaign_if_alone(&mut self, id: PartitionId) {
-        let is_running = self.paused_messages.is_none();
-        let group =
-            self.partition_mut(id).and_then(Partition::pipeline_mut).map(|one| one.group_mut());
-        group
-            .filter(|group| is_running && group.members().is_single_voter())
-            .into_iter()
-            .for_each(Group::campaign);
+    /// Starts the first election of a new group, if the local replica is its only voter or its preferred
+    /// leader. A replica that joins an existing group knows no voters, and does not campaign.
+    pub fn campaign_if_founder(&mut self, id: PartitionId) {
+        let (is_running, preferred) = (self.paused_messages.is_none(), self.preferred(id));
+        let pipeline = self.partition_mut(id).and_then(Partition::pipeline_mut);
+        if let Some(group) = pipeline.map(ProposalPipeline::group_mut).filter(|_| is_running)
+            && (group.members().is_single_voter() || preferred == Some(group.id().node()))
+        {
+            group.campaign();
+        }
     }
 
     /// Lets these in-memory partitions continue without the logs of their moves, and returns whether all
@@ -349,21 +393,21 @@ fn propose(
     change: MemberChange,
     own: Incarnation,
 ) {
-    if pipeline.group_mut().change(change).is_none() {
+    if pipeline.group_mut().change(change.clone()).is_none() {
         return;
-    }
-    if matches!(change, MemberChange::Replace { .. } | MemberChange::Promote(_)) {
-        // A follower sets its clock from the latest timestamp, which is old in an idle partition.
-        // This entry changes nothing, but gives the new voter the current time before it can lead.
-        let node = pipeline.group().id().node();
-        pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
     }
     match change {
         MemberChange::AddLearner(new) => {
             log::info!(target: "raft", "partition {id}: replica {new} added as a learner");
         }
-        MemberChange::Replace { old, new } => {
-            log::info!(target: "raft", "partition {id}: replica {new} replaces {old}");
+        MemberChange::Switch { old, new } => {
+            if let ([old], [new]) = (&old[..], &new[..]) {
+                log::info!(target: "raft", "partition {id}: replica {new} replaces {old}");
+            }
+            // A follower sets its clock from the latest timestamp, which is old in an idle partition.
+            // This entry changes nothing, but gives a new voter the current time before it can lead.
+            let node = pipeline.group().id().node();
+            pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
         }
         MemberChange::Promote(_) | MemberChange::Remove(_) => {}
     }

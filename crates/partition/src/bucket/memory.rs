@@ -158,6 +158,8 @@ pub struct MemoryBudget {
     caches: TableSet,
     /// The tables that have no room only because of a memory alarm.
     alarmed: TableSet,
+    /// The tables among those whose alarm concerns the disk.
+    short_of_disk: TableSet,
     /// The most bytes of stored values that one request may send to other nodes or to the log.
     pub(super) copy_bytes_max: usize,
     /// The most bytes that concurrent writes may leave in a key of an eventual table. It does not
@@ -177,6 +179,7 @@ impl MemoryBudget {
             reserved: None,
             caches: TableSet::default(),
             alarmed: TableSet::default(),
+            short_of_disk: TableSet::default(),
             copy_bytes_max: usize::MAX,
             record_bytes_max: usize::MAX,
         }
@@ -207,9 +210,12 @@ impl MemoryBudget {
         self.rooms[table.index()] = 0;
     }
 
-    /// Leaves the table no room, because of a memory alarm.
-    pub(super) fn raise_alarm(&mut self, table: TableIndex) {
+    /// Leaves the table no room, because of a memory alarm or a disk alarm.
+    pub(super) fn raise_alarm(&mut self, table: TableIndex, is_for_disk: bool) {
         if !self.is_full(table) {
+            if is_for_disk {
+                self.short_of_disk.insert(table);
+            }
             self.alarmed.insert(table);
             self.exhaust(table);
         }
@@ -217,7 +223,11 @@ impl MemoryBudget {
 
     /// Returns the reason for rejecting a write that does not fit in the table.
     pub fn refusal(&self, table: TableIndex) -> Refusal {
-        if self.alarmed.contains(table) { Refusal::MemoryAlarm } else { Refusal::OutOfMemory }
+        match (self.alarmed.contains(table), self.short_of_disk.contains(table)) {
+            (true, true) => Refusal::DiskAlarm,
+            (true, false) => Refusal::MemoryAlarm,
+            (false, _) => Refusal::OutOfMemory,
+        }
     }
 
     /// Reserves bytes for a table's values that are about to grow.

@@ -106,8 +106,9 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Reports the unverified replicas that have become voters and are no longer suspected of data
-    /// loss.
+    /// loss, and the replicas that have diverged.
     pub(super) fn verify(&mut self, out: &mut Outbox) {
+        out.diverged.append(&mut self.diverged);
         let (partitions, suspects) = (&self.partitions, &self.suspects);
         let verified = |id: &PartitionId| {
             let partition = partitions.get(id.index()).and_then(Option::as_ref);

@@ -8,8 +8,8 @@ use quorate_consensus::{Group, GroupConfig, Recovered};
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Decision, Lock, LockKey, Mode, Prepare, Prepared, ReadKind, ToCoordinator, TxnPart,
-    Watched,
+    Decide, Decision, FollowerRead, Lock, LockKey, Mode, Prepare, Prepared, ReadKind,
+    ToCoordinator, TxnPart, Watched,
 };
 use std::collections::VecDeque;
 
@@ -748,7 +748,7 @@ fn memory_alarm_rejects_writes_only_in_its_scope_and_names_itself() {
         ("noeviction", AllTables, true),
     ] {
         let (mut bucket, hasher) = cache(policy, 1);
-        bucket.forbid_growth(scope);
+        bucket.forbid_growth(Some(scope), Default::default());
         let reply = run(&mut bucket, hasher, SET, &["a", "1"], 5);
         let expected = if is_rejected { "-OOM command not allowed during a memory" } else { "+OK" };
         assert!(reply.starts_with(expected), "{policy}, {scope:?}: {reply}");
@@ -837,4 +837,26 @@ fn suspended_cache_keeps_its_keys_and_rejects_writes_when_far_over_its_limit() {
     bucket.flush(at(5), &mut Outbox::default());
     bucket.measure_memory();
     assert_eq!(run(&mut bucket, hasher, SET, &["more", "1"], 5), "+OK\r\n");
+}
+
+#[test]
+fn follower_read_for_a_deleted_replica_returns_to_the_leader() {
+    let txn = TxnId { node: NodeId(1), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
+    let (mode, part) = (Mode::Interactive(ReadKind::Shared), TxnPart::default());
+    let lock = Lock {
+        txn,
+        age: Age { time: 0, node: NodeId(1), tie: 1 },
+        mode,
+        part,
+        done_below: 0,
+        pinned: None,
+        allowance: 0,
+    };
+    let (term, timestamp) = (quorate_base::ids::Term(1), Millis(0));
+    let read = FollowerRead { lock, index: 1, committed: Vec::new(), term, time: 0, timestamp };
+    let (mut out, deleted) = (Outbox::default(), PartitionId(2));
+    bucket().0.handle(deleted, ToPartition::FollowerRead(Box::new(read)), at(0), &mut out);
+    assert!(
+        matches!(out.effects[..], [PartitionEffect::Partition(to, ToPartition::Extend(..))] if to == deleted)
+    );
 }

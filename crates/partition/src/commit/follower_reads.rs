@@ -4,11 +4,14 @@
 //! delegates the grant to that replica as a *follower read*, together with its applied index. The
 //! keys are locked, so every replica that has reached that index has the same values. If the locks
 //! are lost meanwhile, the transaction can neither prepare nor confirm.
+//!
+//! The replica must also have applied an entry of the leader's term. After a power loss on a majority, it
+//! may have reached the index with entries that the leader has lost.
 
 use super::CommitContext;
 use crate::effect::PartitionEffect;
 use crate::local::LocalReplica;
-use quorate_base::ids::{Millis, Now};
+use quorate_base::ids::{Millis, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
@@ -49,11 +52,14 @@ impl FollowerReads {
         if self.0.is_empty() {
             return;
         }
-        let applied =
-            local.pipeline.as_ref().map_or(0, |pipeline| pipeline.group().applied_index());
+        let group = local.pipeline.as_ref().map(|pipeline| pipeline.group());
+        let (applied, applied_term) =
+            group.map_or((0, 0), |group| (group.applied_index(), group.applied_term()));
         for (follower_read, since) in std::mem::take(&mut self.0) {
             let FollowerRead { index, term, time, timestamp, .. } = follower_read;
-            if applied >= index || !enabled(Rule::FollowerReadsWaitForTheLog) {
+            if applied >= index && applied_term >= term.0
+                || !enabled(Rule::FollowerReadsWaitForTheLog)
+            {
                 if enabled(Rule::FollowerReadsCarryCommits) {
                     follower_read.committed.iter().for_each(|txn| local.replica.apply_early(*txn));
                 }
@@ -74,14 +80,18 @@ impl FollowerReads {
                 };
                 effects.push(PartitionEffect::Coordinator(txn.node, granted));
             } else if now.mono >= since.saturating_add(FOLLOWER_READ_TIMEOUT_MS) {
-                let lock = Lock { mode: Mode::Interactive(ReadKind::Copies), ..follower_read.lock };
-                let again = ToPartition::Extend(Box::new(lock), term);
-                effects.push(PartitionEffect::Partition(local.id, again));
+                effects.push(decline(local.id, follower_read));
             } else {
                 self.0.push((follower_read, since));
             }
         }
     }
+}
+
+/// Returns the message that makes the leader serve a delegated grant itself.
+pub(crate) fn decline(partition: PartitionId, read: FollowerRead) -> PartitionEffect {
+    let lock = Lock { mode: Mode::Interactive(ReadKind::Copies), ..read.lock };
+    PartitionEffect::Partition(partition, ToPartition::Extend(Box::new(lock), read.term))
 }
 
 /// Returns the index that the replica on the Coordinator's node must apply to serve this grant,

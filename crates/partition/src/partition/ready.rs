@@ -122,8 +122,9 @@ impl<M: StateMachine> Partition<M> {
             pipeline.group_mut().withdraw_snapshot();
         }
         turn.snapshot_requests.extend(output.snapshots.drain(..).map(ToSnapshotStore::Send));
-        if !output.wants_snapshot.is_empty() {
-            self.snapshots.request_for_follower(&self.local, now.mono, &mut turn.snapshot_requests);
+        for &follower in &output.wants_snapshot {
+            let requests = &mut turn.snapshot_requests;
+            self.snapshots.request_for_follower(&self.local, follower, now.mono, requests);
         }
         for incoming in output.persist.iter().filter_map(|persist| persist.snapshot.as_ref()) {
             self.snapshots.install(&mut self.local, incoming, &mut turn.snapshot_requests)?;

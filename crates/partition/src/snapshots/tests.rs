@@ -181,7 +181,7 @@ impl Nodes {
     ) -> (SnapshotMeta, Vec<u8>) {
         let due = self.nodes[node].orders.pop_front();
         assert!(matches!(due, Some(ToSnapshotStore::Due)), "{due:?}");
-        self.nodes[node].orders.retain(|order| !matches!(order, ToSnapshotStore::Awaited));
+        self.nodes[node].orders.retain(|order| !matches!(order, ToSnapshotStore::Awaited(_)));
         self.deliver_event(node, FromSnapshotStore::Begin);
         let Some(ToSnapshotStore::Begin { meta, index }) = self.nodes[node].orders.pop_front()
         else {

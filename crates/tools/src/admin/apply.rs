@@ -1,11 +1,10 @@
 //! `admin apply`: makes a running cluster match a configuration file.
 //!
-//! The eviction settings change first, in one step. The tables follow, and then the nodes and the replica
-//! counts. The cluster finishes a change of the tables by itself, so an interruption cannot leave a new
-//! table with the eviction policy of its predecessor. A [`Claim`] keeps two runs from mixing their steps.
+//! The tables change first, together with their eviction policies and budgets. The nodes and the replica
+//! counts follow. A [`Claim`] keeps two runs from mixing their steps.
 
 use super::membership::{map_of, remaining_moves};
-use super::{Cluster, call, show, unexpected_reply};
+use super::{Cluster, call, settings, show, unexpected_reply};
 use crate::client::link::Link;
 use indicatif::HumanBytes;
 use quorate_base::class::Class;
@@ -18,7 +17,6 @@ use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_config::{Config, Service};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -60,21 +58,19 @@ pub(super) fn run(
     let mut link = cluster.any_link()?;
     let next = plan_tables(&mut link, &map.schema, config, options)?;
     let (mut edits, mut lines) = differences(&cluster, &map, config);
-    let settings = EvictionChanges::new(&cluster, &mut link, &map.schema, config)?;
+    check_overrides(&mut link, &map.schema, &next)?;
     let dropped = &options.drop;
     // Repeating a command must not delete the keys that were written since its first run.
     if let Some(table) =
         dropped.iter().find(|at| next.definition(**at) == map.schema.definition(**at))
     {
         return Err(format!(
-            "the file does not change table {table}, except perhaps its memory or eviction: remove \
-             `--drop {table}`, and use FLUSHDB to delete its keys"
+            "the file does not change table {table}: remove `--drop {table}`, and use FLUSHDB to \
+             delete its keys"
         ));
     }
     lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
     lines.extend(describe_tables(&map.schema, &next));
-    let last: BTreeMap<_, _> = settings.before.iter().chain(&settings.after).collect();
-    lines.extend(last.iter().map(|(name, value)| format!("set {name} to {value}")));
     if lines.is_empty() {
         // An interrupted run may have left tables that are still opening.
         if !options.dry_run {
@@ -128,16 +124,12 @@ pub(super) fn run(
     for table in dropped {
         claim.guard(&cluster, || delete_keys(&mut link, *table))?;
     }
-    set_together(&cluster, &mut claim, &mut link, &settings.before)?;
     if !change.is_empty() {
-        change_tables(&mut cluster, &mut claim, &change).map_err(|problem| {
-            let deleted = (!dropped.is_empty()).then_some("the keys were deleted, but ");
-            let changed =
-                (!settings.before.is_empty()).then_some("; the eviction settings were set");
-            format!("{}{problem}{}", deleted.unwrap_or_default(), changed.unwrap_or_default())
+        change_tables(&mut cluster, &mut claim, &change).map_err(|problem| match dropped[..] {
+            [] => problem,
+            _ => format!("the keys were deleted, but {problem}"),
         })?;
     }
-    set_together(&cluster, &mut claim, &mut link, &settings.after)?;
     let result = if edits.is_empty() { None } else { Some(claim.edit(&cluster, &edits)?) };
     show(&conclusion(result, false).join("\n"))
 }
@@ -198,7 +190,8 @@ fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, Stri
     let mut maps = statuses.filter(|status| status["formed"] == true).filter_map(map_of);
     let differs = |map: &ClusterMap| {
         let mut tables = config.tables().iter();
-        tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
+        map.schema.eviction != config.schema().eviction
+            || tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
     };
     Ok(maps.find(|map| map.revision == latest.revision && differs(map)).unwrap_or(latest))
 }
@@ -274,6 +267,8 @@ fn plan_tables(
     options: &ApplyOptions,
 ) -> Result<Schema, String> {
     let wanted: Vec<_> = config.tables().iter().map(|table| table.definition()).collect();
+    let mut schema = schema.clone();
+    schema.eviction = config.schema().eviction;
     if let Ok(next) = schema.changed(&wanted, TableIndex::all().collect()) {
         return Ok(next);
     }
@@ -306,13 +301,15 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
     let fields = |(class, options): (Class, TableOptions)| {
         let eventual = |value: String| if class.is_eventual() { value } else { "none".into() };
         [
-            ("name", options.name.unwrap_or_else(|| "none".into())),
+            ("name", options.name.clone().unwrap_or_else(|| "none".into())),
             ("mode", class.mode.name().into()),
             ("replicas", class.of_keys().replicas.to_string()),
             ("durability", class.of_keys().durability.name().into()),
             ("conflict rule", eventual(options.conflict.name().into())),
             ("read quorum", eventual(options.read.to_string())),
             ("write quorum", eventual(options.write.to_string())),
+            ("eviction policy", policy_name(&options).into()),
+            ("memory budget", options.memory.to_string()),
         ]
     };
     let mut changes: Vec<(_, Vec<u16>)> = Vec::new();
@@ -329,105 +326,45 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
     let line = |((field, was, now), tables)| {
         format!("change the {field} of {} from {was} to {now}", numbered("table", tables))
     };
-    changes.into_iter().map(line).collect()
+    let (was, now) = (old.eviction.name(), new.eviction.name());
+    let default =
+        (was != now).then(|| format!("change the default eviction policy from {was} to {now}"));
+    default.into_iter().chain(changes.into_iter().map(line)).collect()
 }
 
-/// Values by the name of their `CONFIG` setting.
-type Settings = BTreeMap<String, String>;
-
-/// The memory budgets and eviction policies in the file that any node lacks.
-#[derive(Default)]
-struct EvictionChanges {
-    /// The settings for before the change of the tables.
-    before: Settings,
-    /// The policies of tables that stop being eventual, which accept only `noeviction` until then.
-    after: Settings,
+/// Returns the value of a table's setting `maxmemory-policy.N`.
+fn policy_name(options: &TableOptions) -> &'static str {
+    options.eviction.map_or("default", |policy| policy.name())
 }
 
-impl EvictionChanges {
-    fn new(
-        cluster: &Cluster,
-        link: &mut Link,
-        schema: &Schema,
-        config: &Config,
-    ) -> Result<EvictionChanges, String> {
-        // Without an override, each node takes these settings from its own file.
-        let mut running = vec![memory_settings(link)?];
-        let nodes = cluster.nodes.iter().filter(|node| node.status.is_some());
-        running.extend(nodes.filter_map(|node| memory_settings(&mut node.link().ok()?).ok()));
-        let differs = |name: &str, value: &str| running.iter().any(|node| lacks(node, name, value));
-
-        let mut changes = EvictionChanges::default();
-        if differs("maxmemory-policy", config.eviction.name()) {
-            changes.before.insert("maxmemory-policy".into(), config.eviction.name().into());
+/// Refuses to change a table while `CONFIG SET` overrides its policy or budget with another value. A lower
+/// budget from the file could otherwise meet a policy that evicts.
+fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), String> {
+    let mut wanted = Vec::new();
+    let mut is_default_used = old.eviction != new.eviction;
+    for table in TableIndex::all() {
+        let (before, after) = (old.options(table), new.options(table));
+        if before != after || old.class_of_table(table) != new.class_of_table(table) {
+            wanted.push((format!("maxmemory-policy.{table}"), policy_name(after).to_owned()));
+            wanted.push((format!("maxmemory.{table}"), after.memory.to_string()));
+            let is_resized = (before.eviction, before.memory) != (after.eviction, after.memory);
+            is_default_used |= is_resized && after.eviction.is_none();
         }
-        // The policies that need no change, but on which the safety of the other changes depends.
-        let mut confirmed = Settings::new();
-        for table in config.tables() {
-            let [budget, eviction] =
-                ["maxmemory", "maxmemory-policy"].map(|name| format!("{name}.{}", table.index));
-            let is_resized = running.iter().any(|node| {
-                let total = node.get("maxmemory").and_then(|bytes| bytes.parse().ok());
-                lacks(node, &budget, &table.memory.bytes(total.unwrap_or(0)).to_string())
-            });
-            if is_resized {
-                changes.before.insert(budget, table.memory.to_string());
-            }
-            let policy = table.eviction.map_or("default", |policy| policy.name()).to_owned();
-            match (schema.definition(table.index).0.is_eventual(), table.class.is_eventual()) {
-                (true, true) => {}
-                // The table stays strong if the change is abandoned.
-                (false, true) => _ = changes.before.insert(eviction, "noeviction".into()),
-                // An override from before the table became eventual would apply again.
-                (true, false) => {
-                    changes.before.insert(eviction.clone(), "noeviction".into());
-                    changes.after.insert(eviction, policy);
-                }
-                _ if differs(&eviction, &policy) => _ = changes.before.insert(eviction, policy),
-                _ if is_resized || table.eviction.is_some() => {
-                    _ = confirmed.insert(eviction, policy)
-                }
-                _ => {}
-            }
-        }
-        // A node that is down, or restarts with another file, would otherwise combine the new overrides
-        // with the policies in its own file.
-        if !changes.before.is_empty() {
-            changes.before.extend(confirmed);
-        }
-        Ok(changes)
     }
-}
-
-fn lacks(settings: &Settings, name: &str, value: &str) -> bool {
-    settings.get(name).is_none_or(|running| running != value)
-}
-
-/// Returns a node's memory limits and eviction policies.
-fn memory_settings(link: &mut Link) -> Result<Settings, String> {
-    let reply = expect_success(link, &["CONFIG", "GET", "maxmemory*"])?;
-    let Value::Array(words) = &reply else { return Err(unexpected_reply(&reply)) };
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    let pairs = words.chunks(2).map(|pair| match pair {
-        [Value::Bulk(name), Value::Bulk(value)] => Ok((text(name), text(value))),
-        _ => Err(unexpected_reply(&reply)),
-    });
-    pairs.collect()
-}
-
-/// Changes settings in one step. Between separate steps, a lower budget could meet a policy that evicts.
-fn set_together(
-    cluster: &Cluster,
-    claim: &mut Claim,
-    link: &mut Link,
-    settings: &Settings,
-) -> Result<(), String> {
-    if settings.is_empty() {
+    wanted.extend(is_default_used.then(|| ("maxmemory-policy".into(), new.eviction.name().into())));
+    if wanted.is_empty() {
         return Ok(());
     }
-    let pairs = settings.iter().flat_map(|(name, value)| [name.as_str(), value]);
-    let command: Vec<&str> = ["CONFIG", "SET"].into_iter().chain(pairs).collect();
-    claim.guard(cluster, || expect_success(link, &command).map(drop))
+    let overrides = settings::parse(&expect_success(link, &["CONFIG", "OVERRIDES"])?)?;
+    for (name, value) in wanted {
+        if let Some(stored) = overrides.get(&name).filter(|stored| **stored != value) {
+            return Err(format!(
+                "nothing was changed: CONFIG SET has stored {name} '{stored}', which would override \
+                 '{value}' from the file; correct the file, or run CONFIG RESET {name}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.

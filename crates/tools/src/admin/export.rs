@@ -25,6 +25,7 @@ use tempfile::NamedTempFile;
 #[derive(Debug, clap::Args)]
 pub(super) struct ExportArgs {
     /// RDB file to create
+    #[arg(value_parser = super::local_path())]
     file: PathBuf,
     /// Oldest server that must load the file; Valkey also loads the default, redis-7.0
     #[arg(long, value_name = "SERVER", value_parser = target_parser())]

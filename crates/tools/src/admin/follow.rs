@@ -40,6 +40,7 @@ use checkpoint::{Checkpoint, Phase};
 use clap::Args;
 use lag::Lag;
 use quorate_base::ids::TABLES;
+use quorate_commands::settings::READ_ONLY;
 use quorate_resp::Value;
 use shard::ShardFollower;
 use std::hash::{BuildHasher, RandomState};
@@ -77,7 +78,7 @@ pub(super) struct FollowOptions {
     force: bool,
     /// Directory for the data that has been received but not applied; by default, the system's
     /// temporary directory
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::local_path())]
     spool_dir: Option<PathBuf>,
     /// Stop reading from the source while this many MiB are spooled
     #[arg(long, default_value_t = 16_384, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
@@ -131,7 +132,9 @@ struct Shared {
 }
 
 /// Follows the source until the cut-over.
-pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), String> {
+pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), String> {
+    let writable = ["CLUSTER", "WRITABLE"].map(Vec::from).to_vec();
+    cluster.nodes.iter_mut().for_each(|node| node.greeting.push(writable.clone()));
     let topology = Topology::discover(&options.source)?;
     let timeout = Duration::from_secs(options.timeout.into());
     let (shards, spool_dir) = (topology.shards.len(), options.spool_dir.clone());
@@ -149,8 +152,12 @@ pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), Strin
                 .map_err(|stop| format!("{source}: {}; nothing was deleted", stop.reason()))?;
         }
     }
-    let checkpoints = take_over(&mut Target::new(&cluster, timeout), &topology, options.force)?;
+    let mut target = Target::new(&cluster, timeout);
+    let (checkpoints, is_new) = take_over(&mut target, &topology, options.force)?;
     let owner = checkpoints[0].owner;
+    let prepared = prepare(&mut target, is_new, options.force);
+    drop(target);
+    prepared.map_err(|reason| give_up(&cluster, (owner, shards), reason))?;
     let shared = Arc::new(Shared {
         cluster,
         timeout,
@@ -171,26 +178,35 @@ pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), Strin
         std::thread::Builder::new().spawn(follow).map_err(|error| error.to_string())?;
     }
     drop(finish);
-    supervise(&shared, owner, topology, &finished).map_err(|reason| {
-        let stored = Target::new(&shared.cluster, Duration::ZERO).checkpoints(shards);
-        if stored.is_ok_and(|stored| !has_loaded(&stored)) {
-            return reason;
-        }
-        format!(
-            "{reason}\nExpiry stays suspended in the cluster, so that `follow` can resume. To \
-             abandon the migration, run CLUSTER UNHOLD {HOLD} in one table of each storage class."
-        )
-    })?;
+    supervise(&shared, owner, topology, &finished)
+        .map_err(|reason| give_up(&shared.cluster, (owner, shards), reason))?;
     show("the cut-over has ended the migration")
 }
 
+/// Leaves the cluster to its clients if the follower has failed before its first load. Otherwise adds the state
+/// of the cluster to the error.
+fn give_up(cluster: &Cluster, (owner, shards): (u64, usize), reason: String) -> String {
+    let mut target = Target::new(cluster, Duration::ZERO);
+    let is_unused = |stored: Vec<Option<Checkpoint>>| {
+        !has_loaded(&stored) && stored.iter().flatten().all(|one| one.owner == owner)
+    };
+    if target.checkpoints(shards).is_ok_and(is_unused) && target.release().is_ok() {
+        return reason;
+    }
+    format!(
+        "{reason}\nThe cluster stays read-only with expiry suspended, so that `follow` can resume. To \
+         abandon the migration, run CONFIG RESET {READ_ONLY}, and CLUSTER UNHOLD {HOLD} in one table \
+         of each storage class."
+    )
+}
+
 /// Makes this process the owner of all checkpoints, which stops any earlier follower. Returns the
-/// new checkpoints.
+/// new checkpoints, and whether this is a new migration.
 fn take_over(
     target: &mut Target<'_>,
     topology: &Topology,
     force: bool,
-) -> Result<Vec<Checkpoint>, String> {
+) -> Result<(Vec<Checkpoint>, bool), String> {
     let owner = RandomState::new().hash_one(std::process::id());
     let mut flush = Commands::default();
     if force {
@@ -219,14 +235,25 @@ fn take_over(
             Err(Stop::Superseded) => continue,
             committed => committed.map_err(Stop::reason)?,
         }
-        target.revoke_loads()?;
-        if force {
-            target.set_hold("HOLD")?;
-            target.call(0, &["FUNCTION", "FLUSH"])?;
-        }
-        return Ok(claimed);
+        return Ok((claimed, force || !has_loaded(&stored)));
     }
     Err("another follower is running: stop it first".into())
+}
+
+/// Prepares the cluster after [`take_over`]. A resumed migration is read-only already, and must not be
+/// made so again: a cut-over may have ended it in the meantime.
+fn prepare(target: &mut Target<'_>, is_new: bool, force: bool) -> Result<(), String> {
+    target.revoke_loads()?;
+    if !is_new {
+        return Ok(());
+    }
+    target.reject_writes()?;
+    if force {
+        target.hold()?;
+        return target.call(0, &["FUNCTION", "FLUSH"]).map(drop);
+    }
+    // A client may have written since the first check.
+    check_empty(target)
 }
 
 /// Returns whether a follower has begun to load a snapshot, and has therefore placed the hold.

@@ -5,7 +5,7 @@
 
 use super::load::{Loader, OnExisting, Purpose};
 use super::progress::{Progress, Unit};
-use super::restore::count_keys;
+use super::restore::{count_keys, report_remaining};
 use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::writer::KEY_EXISTS;
@@ -29,7 +29,7 @@ const END_MARK_BYTES: usize = 40;
 #[derive(Args, Debug)]
 pub(super) struct Import {
     /// RDB files, such as one for each shard of a Redis Cluster
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(required = true, value_name = "FILE", value_parser = super::local_path())]
     files: Vec<PathBuf>,
     /// Only check the files, and report their keys, the memory needed and what cannot be stored
     #[arg(long)]
@@ -75,7 +75,13 @@ impl Import {
             )
         })?;
         let report = loader.report();
-        show(&format!("{report}\nimported {} keys into cluster '{}'", report.keys(), cluster.name))
+        show(&format!(
+            "{report}\nimported {} keys into cluster '{}'",
+            report.keys(),
+            cluster.name
+        ))?;
+        let tables = report.tables().map(|table| table.index());
+        report_remaining(&cluster, tables, report.keys(), self.timeout())
     }
 
     fn dry_run(

@@ -5,6 +5,7 @@
 //! was lost is retried, on another node if necessary. A failed restore reports its position, and
 //! `--from` resumes it there.
 
+use super::capacity::SpaceNeeded;
 use super::image::{BackupFileSummary, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
 use super::progress::{Progress, Unit};
@@ -19,7 +20,7 @@ use quorate_base::ids::TABLES;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
 use quorate_store::pages::PagedItem;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
     needed: TablesNeeded,
+    space: SpaceNeeded,
     libraries: usize,
     users: usize,
 }
@@ -68,17 +70,24 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let libraries = manifest.functions.as_deref().map_or(Ok(0), functions::count)?;
     let users = manifest.users.as_deref().map(users::decode).transpose()?.unwrap_or_default().len();
     let progress = Progress::new("verifying", Unit::Bytes, Some(manifest.bytes));
-    let mut needed = TablesNeeded::default();
+    let (mut needed, mut space) = (TablesNeeded::default(), SpaceNeeded::default());
+    let mut groups = BTreeSet::new();
     for image in &manifest.images {
         let path = dir.join(&image.file);
-        let BackupFileSummary { bytes, keys, crc32 } =
-            inspect(&path, &progress, &mut |item| needed.note(&item))?;
+        // The backup has a file for each replica of an eventual partition.
+        let is_first = ImageFile::watermark(&path)?.is_none_or(|mark| groups.insert(mark.group));
+        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &progress, &mut |item| {
+            needed.note(&item);
+            if is_first {
+                space.note(&item);
+            }
+        })?;
         let Image { bytes: bytes_then, keys: keys_then, crc32: crc32_then, .. } = *image;
         if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
             return Err(format!("{} is damaged: checksum mismatch", path.display()));
         }
     }
-    Ok(Verified { dir, manifest, needed, libraries, users })
+    Ok(Verified { dir, manifest, needed, space, libraries, users })
 }
 
 impl Verified<'_> {
@@ -123,6 +132,10 @@ impl Verified<'_> {
             }
         }
         let mut client = RetryingClient::new(cluster, timeout);
+        if held == ExistingKeys::Delete && count_keys(&mut client, 0..TABLES)? > 0 {
+            let restored = parts.settings.then(|| self.manifest.settings.clone());
+            self.space.check(cluster, &mut client, &restored.unwrap_or_default())?;
+        }
         fence::end_all_epochs(cluster, &mut client)?;
         handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
         settings::restore(&mut client, &self.manifest.settings, parts.settings)?;
@@ -168,11 +181,27 @@ impl Verified<'_> {
                  {done}"
             )
         })?;
-        let without = self.manifest.describe_skipped();
-        show(&format!(
-            "restored {keys} keys of cluster '{name}'{without} from {}",
-            self.dir.display()
-        ))
+        let (without, dir) = (self.manifest.describe_skipped(), self.dir.display());
+        show(&format!("restored {keys} keys of cluster '{name}'{without} from {dir}"))?;
+        // A backup of an eventual table counts each replica's keys and tombstones.
+        let expected = if copies.is_empty() { *keys } else { u64::MAX };
+        report_remaining(cluster, 0..TABLES, expected, timeout)
+    }
+}
+
+/// Prints the number of keys in `tables` after a load, if it is less than `expected`.
+pub(super) fn report_remaining(
+    cluster: &Cluster,
+    tables: impl IntoIterator<Item = usize>,
+    expected: u64,
+    timeout: Duration,
+) -> Result<(), String> {
+    match count_keys(&mut RetryingClient::new(cluster, timeout), tables) {
+        Ok(keys) if keys >= expected => Ok(()),
+        Ok(keys) => show(&format!(
+            "the cluster now holds {keys} keys: expired, deleted and evicted keys do not count"
+        )),
+        Err(reason) => show(&format!("the keys in the cluster could not be counted: {reason}")),
     }
 }
 
@@ -408,6 +437,7 @@ mod tests {
                     "+OK".to_owned()
                 }
                 b"DBSIZE" => format!(":{}", keys.keys().filter(|key| key.0 == table).count()),
+                b"EXISTS" => ":0".to_owned(),
                 b"FLUSHALL" => {
                     keys.clear();
                     "+OK".to_owned()

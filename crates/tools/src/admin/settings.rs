@@ -4,6 +4,7 @@
 use super::retry::RetryingClient;
 use super::unexpected_reply;
 use crate::output;
+use quorate_commands::settings::READ_ONLY;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
 
@@ -13,14 +14,21 @@ pub(super) type Overrides = BTreeMap<String, String>;
 /// Returns the cluster's overrides. If the cluster refuses to list them, for example to a user
 /// without that permission, prints a warning and returns none.
 pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Overrides, String> {
-    let rows = match client.call(&["CONFIG", "OVERRIDES"])? {
-        Value::Array(rows) => rows,
+    let mut overrides = match client.call(&["CONFIG", "OVERRIDES"])? {
         Value::Error(error) => {
             output::eprint_line(&format!("the backup omits the settings: {error}"));
-            Vec::new()
+            Overrides::new()
         }
-        other => return Err(unexpected_reply(&other)),
+        reply => parse(&reply)?,
     };
+    // This setting belongs to a migration, and would reject the writes of a restore.
+    overrides.remove(READ_ONLY);
+    Ok(overrides)
+}
+
+/// Parses the reply to `CONFIG OVERRIDES`.
+pub(super) fn parse(reply: &Value) -> Result<Overrides, String> {
+    let Value::Array(rows) = reply else { return Err(unexpected_reply(reply)) };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pair = |row: &Value| match row {
         Value::Array(row) => match &row[..] {

@@ -26,11 +26,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Prints the cluster's status. Fails unless the cluster is healthy, so that a script can wait for
 /// the exit code 0 before it stops a node.
 pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Result<(), String> {
-    let layout = statuses(&cluster).find_map(|status| Vec::deserialize(&status["layout"]).ok());
-    let layout: Vec<TableLayout> =
-        layout.ok_or("the nodes run another version of Quorate: use their binary")?;
-    let judge = |nodes: &[Node]| assess(&layout, &nodes.iter().map(observe).collect::<Vec<_>>());
-    let mut health = judge(&cluster.nodes);
+    let judge = |nodes: &[Node]| {
+        let statuses: Vec<_> = nodes.iter().map(|node| (node.id, node.status.as_ref())).collect();
+        assess_statuses(&statuses).ok_or("no node reports the layout of its tables")
+    };
+    let (mut layout, mut health) = judge(&cluster.nodes)?;
     for _ in 0..RETRIES_MAX {
         if health.level == HealthLevel::Healthy || statuses(&cluster).count() < cluster.nodes.len()
         {
@@ -38,7 +38,7 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         }
         blocking::sleep(RETRY_DELAY);
         cluster.refresh_statuses();
-        health = judge(&cluster.nodes);
+        (layout, health) = judge(&cluster.nodes)?;
     }
     if as_json {
         let nodes =
@@ -57,14 +57,26 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
     }
 }
 
+/// Judges a cluster by the `/status` of each member, which is `None` if the member has not responded.
+/// Also returns the layout of the tables, according to the latest cluster map. Returns `None` if no
+/// status has a layout.
+pub fn assess_statuses(
+    members: &[(u16, Option<&Json>)],
+) -> Option<(Vec<TableLayout>, ClusterHealth)> {
+    let statuses = members.iter().filter_map(|(_, status)| *status);
+    let latest =
+        statuses.max_by_key(|one| (one["formed"] == true, one["map"]["revision"].as_u64()))?;
+    let layout = Vec::deserialize(&latest["layout"]).ok()?;
+    let health = assess(&layout, &members.iter().map(observe).collect::<Vec<_>>());
+    Some((layout, health))
+}
+
 /// Extracts the facts that decide the cluster's health from a node's status.
-fn observe(node: &Node) -> NodeObservation {
-    let Some(status) = &node.status else {
-        return NodeObservation { id: node.id, ..NodeObservation::default() };
-    };
+fn observe(&(id, status): &(u16, Option<&Json>)) -> NodeObservation {
+    let Some(status) = status else { return NodeObservation { id, ..NodeObservation::default() } };
     let ids = |name| Vec::<u16>::deserialize(&status[name]).unwrap_or_default();
     NodeObservation {
-        id: node.id,
+        id,
         condition: match status["health"].as_str() {
             Some("waiting") => NodeCondition::Starting,
             Some("stopping") => NodeCondition::Stopping,
@@ -73,6 +85,7 @@ fn observe(node: &Node) -> NodeObservation {
             _ if status["memory"]["alarm"] == true || status["memory"]["full"] == true => {
                 NodeCondition::OutOfMemory
             }
+            _ if status["disk"]["low"] == true => NodeCondition::DiskLow,
             _ => NodeCondition::Up,
         },
         unreachable: ["unreachable", "suspected", "never_connected"].map(ids).concat(),
@@ -142,13 +155,13 @@ fn node_table(cluster: &Cluster) -> String {
             bytes(&status["memory"]["limit"]),
             bytes(&status["memory"]["resident"]),
             bytes(&status["log"]["bytes"]),
+            status["disk"]["free"].as_u64().map_or("-".into(), human_bytes),
             replicas().filter(|one| one["role"] == "leader").count().to_string(),
             replicas().count().to_string(),
         ]);
         cells
     };
-    let header =
-        "NODE ADDRESS STATE VERSION >UPTIME >MEMORY >LIMIT >RESIDENT >LOG >LEADERS >REPLICAS";
+    let header = "NODE ADDRESS STATE VERSION >UPTIME >MEMORY >LIMIT >RESIDENT >LOG >FREE_DISK >LEADERS >REPLICAS";
     align(header, cluster.nodes.iter().map(row))
 }
 
@@ -188,8 +201,11 @@ fn partition_table(
     health: &ClusterHealth,
     leaders: &BTreeMap<u16, &Json>,
 ) -> String {
-    let unreachable: BTreeMap<u64, Vec<u16>> =
-        cluster.nodes.iter().map(|node| (node.id.into(), observe(node).unreachable)).collect();
+    let unreachable: BTreeMap<u64, Vec<u16>> = cluster
+        .nodes
+        .iter()
+        .map(|node| (node.id.into(), observe(&(node.id, node.status.as_ref())).unreachable))
+        .collect();
     let is_displaced = |leader: &Json| leader["preferred"] != leader["leader"];
     let row = |id: &u16| {
         let state = match (health.unavailable.contains(id), health.under_replicated.contains(id)) {

@@ -71,7 +71,7 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
     let is_repeated = cutover.target.checkpoint(0)?.is_some_and(|one| one.phase == Phase::Done);
     if is_repeated {
         // An earlier run may have died before its last step.
-        cutover.target.set_hold("UNHOLD")?;
+        cutover.target.release()?;
     }
     if !options.no_pause && !options.ignore_sentinel {
         cutover.links.iter_mut().try_for_each(|link| check_no_sentinel(link, options.pause))?;
@@ -134,7 +134,7 @@ impl Cutover<'_> {
         }
     }
 
-    /// Waits for lag zero, stops the follower, and resumes expiry.
+    /// Waits for lag zero, stops the follower, and resumes expiry and clients' writes.
     fn finish(&mut self, timeout: Duration) -> Result<(), String> {
         for _ in 0..SWAP_ATTEMPTS {
             let stored = self.catch_up(timeout)?;
@@ -152,7 +152,7 @@ impl Cutover<'_> {
                 Err(Stop::Superseded) => continue,
                 committed => committed.map_err(Stop::reason)?,
             }
-            return self.target.set_hold("UNHOLD");
+            return self.target.release();
         }
         Err("the source is still accepting writes".into())
     }

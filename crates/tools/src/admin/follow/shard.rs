@@ -138,7 +138,7 @@ impl<'a> ShardFollower<'a> {
             // The hold waits for the source's consent, so a refused `PSYNC` leaves none behind.
             // The commit stops a follower that was replaced during the wait.
             self.commit(self.checkpoint.next(), &Commands::default())?;
-            self.target.set_hold("HOLD")?;
+            self.target.hold()?;
         }
         let loading = Checkpoint { phase: Phase::Loading, history, ..self.checkpoint.next() };
         self.commit(loading, &Commands::default())?;
@@ -183,7 +183,10 @@ impl<'a> ShardFollower<'a> {
     fn guarded_cluster(&self) -> Cluster {
         let (shard, value) = (self.index.to_string(), self.checkpoint.to_string());
         let check = ["CLUSTER", "CHECKPOINT", &shard, &value, &value].map(Vec::from).to_vec();
-        let guard = |node: &Node| Node { greeting: vec![check.clone()], ..node.clone() };
+        let guard = |node: &Node| Node {
+            greeting: [&node.greeting[..], std::slice::from_ref(&check)].concat(),
+            ..node.clone()
+        };
         let Cluster { name, nodes, .. } = &self.shared.cluster;
         Cluster { name: name.clone(), nodes: nodes.iter().map(guard).collect(), connect: None }
     }

@@ -7,6 +7,7 @@ use super::stream::Commands;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::{Cluster, unexpected_reply};
 use quorate_commands::checkpoint::STALE;
+use quorate_commands::settings::READ_ONLY;
 use quorate_resp::{Limits, Value};
 use serde_json::Value as Json;
 use std::time::Duration;
@@ -164,13 +165,29 @@ impl<'a> Target<'a> {
         crate::admin::fence::end_all_epochs(self.cluster, &mut self.client)
     }
 
-    /// Suspends or resumes expiry and eviction in all strong tables. `verb` is `HOLD` or `UNHOLD`.
-    pub(super) fn set_hold(&mut self, verb: &str) -> Result<(), String> {
+    /// Makes all nodes reject the writes of other clients.
+    pub(super) fn reject_writes(&mut self) -> Result<(), String> {
+        self.call(0, &["CONFIG", "SET", READ_ONLY, "yes"]).map(drop)
+    }
+
+    /// Suspends expiry and eviction in all strong tables.
+    pub(super) fn hold(&mut self) -> Result<(), String> {
+        self.set_hold("HOLD")
+    }
+
+    /// Leaves the cluster to its clients: resumes expiry and eviction, and allows writes.
+    pub(super) fn release(&mut self) -> Result<(), String> {
+        self.set_hold("UNHOLD")?;
+        self.call(0, &["CONFIG", "RESET", READ_ONLY]).map(drop)
+    }
+
+    fn set_hold(&mut self, verb: &str) -> Result<(), String> {
         let mut tables = first_tables(self.cluster);
         tables.try_for_each(|table| self.call(table, &["CLUSTER", verb, HOLD]).map(drop))
     }
 
-    /// Fails if an operator has removed the hold, because keys may have expired since.
+    /// Fails if an operator has removed the hold or allowed writes, because the keys may no longer be
+    /// a copy of the source.
     pub(super) fn check_hold(&mut self) -> Result<(), String> {
         for table in first_tables(self.cluster) {
             let holds = self.call(table, &["CLUSTER", "HOLDS"])?;
@@ -181,7 +198,13 @@ impl<'a> Target<'a> {
                 ));
             }
         }
-        Ok(())
+        match self.call(0, &["CONFIG", "GET", READ_ONLY])? {
+            Value::Array(pair) if pair.contains(&Value::Bulk("yes".into())) => Ok(()),
+            _ => Err(format!(
+                "the setting {READ_ONLY} was turned off, so clients may have written: start again \
+                 with `follow --force`"
+            )),
+        }
     }
 }
 

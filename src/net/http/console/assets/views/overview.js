@@ -217,6 +217,7 @@ function nodeTable({ nodes, node: serving, now_ms }) {
           h("span.muted.optional", `of ${format.bytes(limit)}`),
         ])
       : format.bytes(used);
+  const disk = ({ disk_free }) => (disk_free === null ? format.UNKNOWN : format.bytes(disk_free));
   const columns = [
     ["Node", "", name],
     ["State", "", condition],
@@ -227,6 +228,7 @@ function nodeTable({ nodes, node: serving, now_ms }) {
     ["Clients", "number optional", reported((status) => format.count(status.clients))],
     ["Load", "number", reported((status) => format.rate(status.commands_per_s))],
     ["Resident", "number optional", reported((status) => format.bytes(status.memory.resident))],
+    ["Free disk", "number optional", reported(disk)],
     ["Memory", "number", reported(memory)],
   ];
   return table(nodes, columns, { row: (node) => ({ class: nodeCondition(node)[0] }) });
@@ -236,6 +238,7 @@ function nodeTable({ nodes, node: serving, now_ms }) {
 function nodeCondition({ state, status }) {
   if (status?.disk_stalled) return ["bad", "Disk stalled"];
   if (status?.memory_alarm) return ["warn", "Memory alarm"];
+  if (status?.disk_low) return ["warn", "Disk low"];
   return [NODE_TONES[state] ?? "bad", format.capitalised(state)];
 }
 

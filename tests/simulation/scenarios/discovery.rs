@@ -1,0 +1,144 @@
+//! The replies by which clients discover the topology: on the client, cluster and Sentinel ports.
+
+use crate::client::{elements, number, text};
+use crate::plan::{CLUSTER_PORT, SENTINEL_PORT, host};
+use crate::scripted::{Client, Cluster, Setup, TIMEOUT, seconds};
+
+/// Connects to a node's cluster port, once the node has the statistics that redirects need.
+fn cluster_client(cluster: &Cluster, id: u16) -> Client {
+    cluster.advance(seconds(1));
+    cluster.try_connect(id, CLUSTER_PORT).unwrap()
+}
+
+/// Returns the first word of each reply, or `(closed` for a broken connection.
+fn kinds(replies: Vec<String>) -> Vec<String> {
+    let words = replies.iter().map(|reply| reply.split(' ').next().unwrap());
+    words.map(|word| if word.starts_with('(') { "(closed" } else { word }.to_owned()).collect()
+}
+
+#[test]
+fn client_port_answers_like_a_redis_without_cluster_support() {
+    Setup::new().run(|cluster| {
+        let subcommands =
+            ["INFO", "SLOTS", "SHARDS", "NODES", "MYID", "KEYSLOT a", "COUNTKEYSINSLOT 1"];
+        let lines = subcommands.map(|subcommand| format!("CLUSTER {subcommand}"));
+        for line in lines.iter().map(String::as_str).chain(["READONLY", "READWRITE"]) {
+            assert_eq!(cluster.call(1, line), "-ERR This instance has cluster support disabled");
+        }
+        assert_eq!(cluster.connect(1).info("cluster_enabled"), "0");
+    });
+}
+
+#[test]
+fn cluster_port_reports_where_keys_are() {
+    Setup::new().run(|cluster| {
+        let mut client = cluster_client(cluster, 1);
+        assert_eq!(client.call("CLUSTER KEYSLOT {user1000}.following"), "3443");
+        let slots = client.query(&["CLUSTER", "SLOTS"]);
+        for (id, key) in (1..).zip(cluster.keys_everywhere("slot")) {
+            let slot = number(&client.query(&["CLUSTER", "KEYSLOT", &key])).unwrap();
+            let mut ranges = elements(&slots).iter().map(elements);
+            let range = ranges
+                .find(|one| (number(&one[0]).unwrap()..=number(&one[1]).unwrap()).contains(&slot));
+            assert_eq!(text(&elements(&range.unwrap()[2])[0]), host(id));
+
+            assert_eq!(cluster.call(1, &format!("MSET {key} 1 {{{key}}}b 2")), "OK");
+            assert_eq!(client.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}")), "2");
+            let keys = |count| client.call(&format!("CLUSTER GETKEYSINSLOT {slot} {count}"));
+            assert_eq!([1, 10].map(keys).map(|keys| keys.matches(&key).count()), [1, 2]);
+        }
+        assert_eq!(client.call("CLUSTER COUNTKEYSINSLOT 16384"), "-ERR Invalid slot");
+        assert_eq!(client.call("CLUSTER SHARDS").matches("\"master\"").count(), 3);
+        let name = text(&client.query(&["CLUSTER", "MYID"]));
+        assert!(cluster_client(cluster, 2).call("CLUSTER NODES").contains(&name));
+
+        cluster.kill(3);
+        cluster.advance(seconds(2));
+        assert!(client.call("CLUSTER NODES").contains("master,fail"));
+        assert!(client.call("CLUSTER INFO").contains("cluster_state:ok"));
+    });
+}
+
+#[test]
+fn no_command_overtakes_a_redirected_one() {
+    Setup::new().run(|cluster| {
+        let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
+        let (set, expire) = (format!("SET {other} new"), format!("EXPIRE {other} 100"));
+        assert_eq!(cluster_client(cluster, 1).exec(&[format!("SET {other} old")]), "[OK]");
+        let (get, get_own, closed) = (format!("GET {other}"), format!("GET {own}"), "(closed");
+        for (lines, expected) in [
+            (&["READONLY", &get, &get_own][..], &["OK", "-MOVED", "nil"][..]),
+            (&[&format!("WATCH {other}")], &["-MOVED"]),
+            (&["MULTI", &expire, "EXEC"], &["OK", "-MOVED", "-EXECABORT"]),
+            (&[&format!("MSET {own} 1 {other} 1"), &get_own], &["-TRYAGAIN", closed]),
+            (&[&format!("WATCH {own}"), &get, &get_own], &["OK", "-ERR", "nil"]),
+            (&["FLUSHALL", &get_own], &["-TRYAGAIN", closed]),
+            (
+                &["MULTI", &get_own, &get, "EXEC", &get_own],
+                &["OK", "QUEUED", "-MOVED", "-EXECABORT", "-TRYAGAIN"],
+            ),
+        ] {
+            let mut client = cluster_client(cluster, 1);
+            assert_eq!(kinds(client.pipeline(&[&set])), ["-MOVED"]);
+            // The rest of a pipeline may arrive late.
+            cluster.advance(seconds(1));
+            assert_eq!(kinds(client.pipeline(lines)), expected, "{lines:?}");
+        }
+        assert_eq!(cluster.call(1, &format!("MGET {own} {other}")), "[nil \"old\"]");
+    });
+}
+
+/// A client would follow a redirect, and run its transaction on a connection that watches nothing.
+#[test]
+fn commands_after_watch_are_not_redirected() {
+    Setup::new().run(|cluster| {
+        let (key, mut client) = (cluster.key_on(2, "key"), cluster_client(cluster, 1));
+        assert!(client.call(&format!("GET {key}")).starts_with("-MOVED"));
+        cluster.advance(seconds(11));
+        assert_eq!(client.pipeline(&[format!("WATCH {key}"), format!("GET {key}")]), ["OK", "nil"]);
+        assert_eq!(cluster.call(2, &format!("SET {key} changed")), "OK");
+        assert_eq!(client.exec(&[format!("SET {key} lost")]), "nil");
+    });
+}
+
+#[test]
+fn sentinel_role_info_and_wait_agree_on_the_replicas() {
+    Setup::new().run(|cluster| {
+        cluster.advance(seconds(1));
+        let (mut client, mut sentinel) =
+            (cluster.connect(1), cluster.try_connect(1, SENTINEL_PORT).unwrap());
+        assert_eq!(client.pipeline(&["SET a 1", "WAIT 2 0"]), ["OK", "1"]);
+        assert_eq!(client.info("connected_slaves"), "1");
+        assert_eq!(elements(&elements(&client.query(&["ROLE"]))[2]).len(), 1);
+        assert!(sentinel.call("SENTINEL MASTER mymaster").contains(r#""num-slaves" "1""#));
+        // A client would send its reads to a listed node, and reject it for its `ROLE`.
+        assert_eq!(sentinel.call("SENTINEL REPLICAS mymaster"), "[]");
+    });
+}
+
+#[test]
+fn isolated_sentinel_closes_the_connection_instead_of_naming_no_master() {
+    Setup::new().run(|cluster| {
+        cluster.isolate(&[1]);
+        let ask = |line| cluster.try_connect(1, SENTINEL_PORT).unwrap().call(line);
+        cluster.wait_for("node 1 notices", TIMEOUT, || {
+            ask("SENTINEL CKQUORUM mymaster").starts_with("-NOQUORUM").then_some(())
+        });
+        for line in ["SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", "SENTINEL SLAVES mymaster"] {
+            assert!(ask(line).starts_with('('), "{line} has a reply");
+        }
+    });
+}
+
+#[test]
+fn client_id_from_another_node_names_no_client() {
+    Setup::new().run(|cluster| {
+        let mut clients = [1, 2].map(|id| [(); 20].map(|()| cluster.connect(id)));
+        let id = clients[0][10].call("CLIENT ID");
+        let other = &mut clients[1][0];
+        assert!(
+            other.call(&format!("CLIENT TRACKING ON REDIRECT {id}")).contains("does not exist")
+        );
+        assert_eq!(other.call(&format!("CLIENT KILL ID {id}")), "0");
+    });
+}

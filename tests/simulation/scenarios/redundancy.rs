@@ -1,0 +1,116 @@
+//! Changes of the replica count and repairs. None may leave a partition weaker than both its old and
+//! its new configuration.
+
+use super::membership::{few_partitions, file, map, parse_map, wait_balanced, wait_healthy};
+use super::moves::fill_with_large_values;
+use super::traffic::{Traffic, assert_filled, fill};
+use crate::scripted::{Cluster, Condition, Setup, TIMEOUT, ms, seconds};
+use quorate_base::ids::NodeId;
+
+/// Calls `check` with the voters of each partition every 20 ms, until all partitions have `replicas`.
+#[track_caller]
+fn watch_growth(cluster: &Cluster, replicas: usize, check: impl Fn(&[NodeId])) {
+    let deadline = cluster.now() + TIMEOUT;
+    loop {
+        let placement = parse_map(&map(cluster, 1)).placement;
+        placement.iter().for_each(|(_, one)| check(&one.replicas));
+        if placement.iter().all(|(_, one)| one.replicas.len() == replicas) {
+            return;
+        }
+        assert!(cluster.now() < deadline, "the partitions do not grow");
+        cluster.advance(ms(20));
+    }
+}
+
+/// Node 3 responds to its peers, but cannot store its copies.
+#[test]
+fn replica_count_falls_while_a_node_is_empty() {
+    Setup::new().with("partitions: 6").run(|cluster| {
+        fill(cluster, 1, 0);
+        cluster.lose_disk(3);
+        cluster.launch(3);
+        cluster.step_until("node 3 serves", || cluster.machine(3).is_serving());
+        cluster.impose(3, Condition::HungDisk);
+        cluster.set_yaml(&file(cluster, &[1, 2, 3], "defaults: { replicas: 1 }"));
+        cluster.admin("apply --force");
+        cluster.advance(seconds(4));
+        assert_filled(cluster, 1, 0);
+
+        cluster.lift(3, Condition::HungDisk);
+        wait_balanced(cluster, &[1, 2, 3], 1);
+        assert_filled(cluster, 3, 0);
+    });
+}
+
+#[test]
+fn growth_from_one_node_survives_the_loss_of_a_new_disk() {
+    for lost in [2, 3] {
+        few_partitions().nodes(1).run(|cluster| {
+            (2..=3).for_each(|id| drop(cluster.machine(id)));
+            fill(cluster, 1, 0);
+            cluster.set_yaml(&file(cluster, &[1, 2, 3], "defaults: { replicas: 3 }"));
+            cluster.admin("apply");
+            (2..=3).for_each(|id| cluster.launch(id));
+            cluster.step_until("a new node votes", || cluster.log(1).contains("are now voters"));
+            cluster.lose_disk(lost);
+            cluster.advance(seconds(2));
+            assert_filled(cluster, 1, 0);
+
+            cluster.launch(lost);
+            watch_growth(cluster, 3, |voters| assert_ne!(voters.len(), 2));
+        });
+    }
+}
+
+#[test]
+fn new_table_survives_the_loss_of_a_disk_at_any_step() {
+    for delay in [100, 300, 600, 1_000, 1_500, 2_500] {
+        few_partitions().run(|cluster| {
+            let tables = "tables: [{ index: 1, durability: interval }]";
+            cluster.set_yaml_of(2, &cluster.yaml());
+            cluster.set_yaml(&file(cluster, &[1, 2, 3], tables));
+            cluster.after(ms(delay), |cluster| {
+                cluster.lose_disk(2);
+                cluster.launch(2);
+            });
+            let _ = cluster.try_admin("apply");
+            cluster.advance(ms(delay));
+            cluster.wait_for("the table is added", 2 * TIMEOUT, || cluster.try_admin("apply").ok());
+            wait_healthy(cluster);
+            fill(cluster, 3, 1);
+            assert_eq!(cluster.call(1, "FLUSHALL"), "OK");
+        });
+    }
+}
+
+#[test]
+fn growth_to_five_replicas_never_depends_on_one_zone() {
+    few_partitions().nodes(6).zones(&["a", "a", "b", "b", "c", "c"]).run(|cluster| {
+        cluster.set_yaml(&file(cluster, &[1, 2, 3, 4, 5, 6], "defaults: { replicas: 5 }"));
+        cluster.admin("apply");
+        watch_growth(cluster, 5, |voters| {
+            for zone in 1..=3 {
+                let others = voters.iter().filter(|node| node.0.div_ceil(2) != zone);
+                assert!(2 * others.count() > voters.len(), "{voters:?} need zone {zone}");
+            }
+        });
+    });
+}
+
+/// At the configured rate, one copy of the 8 MB would take two minutes.
+#[test]
+fn repair_finishes_although_writes_exceed_the_rate_limit() {
+    let log = "replication: { segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB }";
+    Setup::new().with("partitions: 1\nmoves: { rate: 64KiB }").with(log).run(|cluster| {
+        fill_with_large_values(cluster);
+        cluster.admin("snapshot");
+        cluster.lose_disk(3);
+        let (traffic, value) = (Traffic::new(cluster), "y".repeat(20_000));
+        traffic.repeat(1, 0, async move |client, round| {
+            client.call(&format!("SETRANGE large:{} 0 {value}", round % 80)).await.unwrap();
+        });
+        cluster.launch(3);
+        cluster.wait_for("the repair ends", seconds(10), || cluster.try_admin("status").ok());
+        traffic.stop();
+    });
+}
