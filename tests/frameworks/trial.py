@@ -24,12 +24,12 @@ APPS = pathlib.Path(__file__).parent / "apps"
 NODES = (2, 3, 1)
 TIMEOUT = 60.0
 # The programs that an app needs, by file extension. The first is the interpreter.
-RUNTIMES = {".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"], ".go": ["go"]}
-# Debian installs Go libraries as sources in this directory, without modules.
-GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "CGO_ENABLED": "0"}
-# A frame of a known panic in go-redis v5. It removes a subscriber's connection twice if the
-# connection is reset while it resubscribes, as when it reconnects to a process that is being killed.
-GO_REDIS_PANIC = b"pool.(*StickyConnPool).removeUpstream"
+RUNTIMES = {
+    ".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"], ".go": ["go"], ".php": ["php"],
+}
+# .ci/install unpacks Debian's Go libraries, which are sources without modules, in this directory.
+TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", APPS.parents[2] / "target")).resolve()
+GO = {"GO111MODULE": "off", "GOPATH": str(TARGET / "tools/go/usr/share/gocode"), "CGO_ENABLED": "0"}
 
 
 def runtime(app):
@@ -150,7 +150,7 @@ class Trial:
         for node, process in self.cluster.processes.items():
             assert process.poll() is None, f"node {node} exited unexpectedly"
         for program in filter(Program.has_ended, self.programs):
-            may_exit = program.role == "worker" or GO_REDIS_PANIC in program.log.read_bytes()
+            may_exit = program.role == "worker"
             assert self.killed and may_exit, f"{program.name} exited"
             if program.node in self.cluster.processes:
                 print(f"restarting {program.name} after the kills of nodes {self.killed}")

@@ -2,12 +2,13 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
 	"time"
 
-	"gopkg.in/redis.v5"
+	"github.com/redis/go-redis/v9"
 )
 
 func now() float64 { return float64(time.Now().UnixMicro()) / 1e6 }
@@ -29,15 +30,17 @@ func main() {
 	}
 
 	client := redis.NewFailoverClient(&redis.FailoverOptions{
-		MasterName:    "mymaster",
-		SentinelAddrs: sentinels,
-		DialTimeout:   time.Second,
-		ReadTimeout:   time.Second,
+		MasterName:      "mymaster",
+		SentinelAddrs:   sentinels,
+		DialTimeout:     10 * time.Second,
+		ReadTimeout:     500 * time.Millisecond,
+		MaxRetries:      1,
+		MaxRetryBackoff: 100 * time.Millisecond,
 	})
 	for {
 		time.Sleep(100 * time.Millisecond)
 		note := map[string]any{"event": "worked", "began": now()}
-		if err := client.Incr("go-redis").Err(); err != nil {
+		if err := client.Incr(context.Background(), "go-redis").Err(); err != nil {
 			note["event"], note["text"] = "error", err.Error()
 		}
 		note["time"] = now()
