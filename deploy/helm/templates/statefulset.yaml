@@ -8,7 +8,7 @@ spec:
   replicas: {{ .Values.nodes }}
   # No founder becomes ready before all of them run.
   podManagementPolicy: Parallel
-  # A rollout would ignore the disruption budget, and would not wait for a node to catch up.
+  # A rollout would ignore the disruption budget.
   updateStrategy: { type: OnDelete }
   selector:
     matchLabels: {{- include "quorate.selector" . | nindent 6 }}
