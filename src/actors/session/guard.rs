@@ -251,8 +251,7 @@ pub(super) fn authorise(
     // Outside these states, the check passes every command and has no effect.
     let is_unusual = is_subscribed
         || worker.monitors.any()
-        || !worker.node.serves()
-        || worker.node.is_read_only()
+        || !worker.node.accepts_all()
         || spec.flags & CLUSTER_MODE != 0;
     match is_unusual {
         true => check_connection(spec, argv, state, worker, reply),
@@ -262,6 +261,7 @@ pub(super) fn authorise(
 
 /// Applies [`check_state`] to a connection that may have an open `MULTI`.
 #[cold]
+#[inline(never)]
 fn check_connection(
     spec: &'static Spec,
     argv: Argv<'_>,

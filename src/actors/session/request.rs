@@ -162,10 +162,7 @@ fn request(
     if state.has_modes
         && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
     {
-        if matches!(next, None | Some(Next::Close)) {
-            answered(worker, None, gathered);
-        }
-        return next;
+        return intercepted(next, worker, gathered);
     }
     worker.statistics.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
@@ -430,6 +427,16 @@ fn apply_modes(
         note_reads(spec, argv, state);
     }
     Continue(())
+}
+
+/// Completes a request for which [`apply_modes`] has returned the action `next`.
+#[cold]
+#[inline(never)]
+fn intercepted(next: Option<Next>, worker: &WorkerState, gathered: &mut Gathered) -> Option<Next> {
+    if matches!(next, None | Some(Next::Close)) {
+        answered(worker, None, gathered);
+    }
+    next
 }
 
 /// Returns whether this thread has not stalled, so that its subscription table is current and

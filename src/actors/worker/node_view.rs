@@ -24,6 +24,8 @@ pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
     is_read_only: Cell<bool>,
+    /// Whether the node is formed and not read-only. Every request reads this.
+    accepts_all: Cell<bool>,
     stats: RefCell<Arc<NodeStats>>,
     /// The peers to which this node is connected. Unlike the statistics, this is not sampled.
     linked: RefCell<BTreeSet<NodeId>>,
@@ -41,6 +43,7 @@ impl NodeView {
         NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
             is_read_only: Cell::new(setup.settings.is_read_only()),
+            accepts_all: Cell::new(false),
             router,
             stats: RefCell::default(),
             linked: RefCell::default(),
@@ -58,8 +61,13 @@ impl NodeView {
         *self.readiness.borrow() == Readiness::Formed
     }
 
-    /// Returns whether clients' writes are rejected.
+    /// Returns whether the node's state is no reason to reject any command.
     #[inline]
+    pub fn accepts_all(&self) -> bool {
+        self.accepts_all.get()
+    }
+
+    /// Returns whether clients' writes are rejected.
     pub fn is_read_only(&self) -> bool {
         self.is_read_only.get()
     }
@@ -76,6 +84,7 @@ impl NodeView {
             self.router.notify_sentinel(AvailabilityEvent::Formed);
         }
         self.readiness.replace(readiness);
+        self.accepts_all.set(self.serves() && !self.is_read_only());
     }
 
     /// Returns whether `node` is this node, or is connected to it.
@@ -124,6 +133,7 @@ impl NodeView {
         self.idle.set(if is_unchanged { limits.idle } else { Duration::from_secs(idle) });
         self.limits.set(limits);
         self.is_read_only.set(settings.is_read_only());
+        self.accepts_all.set(self.serves() && !self.is_read_only());
         self.stream_block.set(settings.collections().stream_block());
         let stats = NodeStats { settings, ..NodeStats::clone(&self.stats.borrow()) };
         self.stats.replace(Arc::new(stats));
