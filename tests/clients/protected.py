@@ -92,7 +92,7 @@ class Protected(Cluster):
         self.closing.close()
 
     def configure(self, lines):
-        if "users:" in lines and not any(word in lines for word in ("secret:", "tls:", "bind:")):
+        if ("users:" in lines or "acl_file:" in lines) and not any(word in lines for word in ("secret:", "tls:", "bind:")):
             # If clients must authenticate, peers must too.
             lines += "\nsecret: { file: secret.pass }\n"
         self.file.write_text(self.head + lines)

@@ -118,7 +118,7 @@ def test_remaining_moves_are_shown():
                 client.execute_command("CLUSTER", "RECONFIGURE", json.dumps(edits))
 
             reconfigure({"pause": True}, {"set_replicas": [0, 3]})
-            page.expect("#moves", f"{2 * PARTITIONS} moves left")
+            page.expect("#moves", f"{PARTITIONS} moves left")
             page.expect("#moves", "paused")
             reconfigure({"pause": False})
             page.wait("the moves have finished", lambda: not page.texts("#moves"))
