@@ -147,7 +147,10 @@ def test_clients_see_each_key_once_and_follow_a_killed_and_a_returning_node(clus
         for client in clients:
             check(client)
         for client in clients:
-            assert client.set("key:0", "1") and client.flushall() and client.dbsize() == 0
+            assert client.set("key:0", "1")
+            # A connection that has just been redirected rejects FLUSHALL once.
+            eventually(client.flushall)
+            assert client.dbsize() == 0
 
 
 def test_node_without_a_majority_sends_clients_to_the_other_replicas(cluster):
