@@ -236,7 +236,8 @@ fn follower_resynchronises_and_never_skips_a_command() {
         assert_eq!(client.call("KEYS *"), "[\"filler\"]");
 
         // A command fails in the cluster only. Its transaction is rolled back, at every restart.
-        client.call("SET clash text");
+        client.call("CLUSTER WRITABLE");
+        assert_eq!(client.call("SET clash text"), "OK");
         let lines = ["INCR n", "MULTI", "INCR n", "RPUSH clash a", "EXEC", "INCR n"];
         writer.pipeline(&lines.map(String::from));
         follower.fails_with("rejects RPUSH \"clash\": WRONGTYPE");
