@@ -266,18 +266,27 @@ fn late_request_to_decide_does_not_commit_an_aborted_attempt() {
 }
 
 /// The primary commits, but its messages are lost. It is asked again when the intent is gone.
+///
+/// After the reconnection, that request races with the primary's own outcome, and wins about every
+/// second time. The story therefore repeats.
 #[test]
 fn repeated_request_to_decide_gets_the_first_decision() {
     by_decision().detects(Rule::FirstDecisionIsFinal).run(|cluster| {
-        let ([a, b, _], mut client) = (keys(cluster), cluster.connect(4));
-        prepare(cluster, &mut client, &[&a, &b], 2);
-        cluster.cut_only(&[(1, 2), (1, 4)]);
-        cluster.advance(ms(400));
-        [2, 4].into_iter().for_each(|id| cluster.reset(1, id));
-        cluster.kill(4);
-        cluster.heal();
-        cluster.advance(ms(200));
-        assert_eq!(cluster.call(1, &format!("MGET {a} {b}")), r#"["1" "1"]"#);
+        let [a, b, _] = keys(cluster);
+        for round in 1..=10 {
+            let mut client = cluster.connect(4);
+            prepare(cluster, &mut client, &[&a, &b], 2);
+            cluster.cut_only(&[(1, 2), (1, 4)]);
+            cluster.advance(ms(400));
+            [2, 4].into_iter().for_each(|id| cluster.reset(1, id));
+            cluster.kill(4);
+            cluster.heal();
+            cluster.advance(seconds(1));
+            let values = cluster.call(1, &format!("MGET {a} {b}"));
+            assert_eq!(values, format!(r#"["{round}" "{round}"]"#));
+            cluster.start_all();
+            cluster.advance(seconds(10));
+        }
     });
 }
 
