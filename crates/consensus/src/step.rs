@@ -41,12 +41,12 @@ impl Group {
         if message.term >= receiver.term
             && let Some(index) = self.lost_entry(&message)
         {
-            // A diverged replica cannot learn of new voters, so a sender that is newer than all it
-            // knows counts too. A former voter does not: after an unsafe recovery, it can lead a
-            // second group, which is no reason to discard this replica.
-            let (members, sender) = (self.latest_members(), ReplicaId(message.from));
-            let is_new = members.of_node(sender.node()).into_iter().all(|known| known < sender);
-            self.has_diverged |= members.votes(sender) || is_new;
+            // The sender may be a learner here, or unknown, because a diverged replica cannot follow
+            // changes of the members. Only a sole voter can be sure that the sender is not its group's
+            // leader. It meets one if the nodes that an unsafe recovery gave up return with their
+            // disks, and must then keep the data that the operator chose.
+            let members = self.latest_members();
+            self.has_diverged |= !(members.is_single_voter() && members.votes(self.id));
             return Err(format!(
                 "the log of replica {} has lost entry {index}, which is committed here",
                 ReplicaId(message.from)

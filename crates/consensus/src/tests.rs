@@ -1194,6 +1194,43 @@ fn append_conflicting_with_committed_entry_is_rejected() {
     assert_eq!(step(&mut cluster, 2, &probe), Ok(()));
 }
 
+/// Sends replica `to` a heartbeat of a new term from `leader`, and then an append that conflicts with
+/// its last committed entry. Returns whether the replica asks to be rebuilt.
+fn diverges_from(cluster: &mut Cluster, to: u16, leader: ReplicaId) -> bool {
+    let (term, end) = (cluster[to].term() + 1, cluster[to].commit_index());
+    let mut heartbeat = message(MessageType::MsgHeartbeat, 0, to, term);
+    heartbeat.from = leader.0;
+    assert_eq!(step(cluster, to, &heartbeat), Ok(()));
+    let mut probe = message(MessageType::MsgAppend, 0, to, term);
+    (probe.from, probe.index, probe.log_term) = (leader.0, end, term);
+    assert!(step(cluster, to, &probe).unwrap_err().contains("lost entry"));
+    cluster[to].has_diverged()
+}
+
+#[test]
+fn replica_diverges_from_a_leader_that_it_knows_as_a_learner_or_not_at_all() {
+    for is_learner in [false, true] {
+        let mut cluster = Cluster::with_leader(3);
+        write(&mut cluster, 1, b"a");
+        let leader = lose_disk(&mut cluster, 3);
+        if is_learner {
+            step_replacement(&mut cluster, 1, &[leader]);
+        }
+        cluster.run(300);
+        assert_eq!(cluster[2].members().learners.contains(&leader), is_learner);
+        assert!(diverges_from(&mut cluster, 2, leader));
+    }
+}
+
+#[test]
+fn sole_voter_keeps_its_data_when_it_meets_a_second_group() {
+    let mut cluster = Cluster::with_leader(1);
+    write(&mut cluster, 1, b"a");
+    cluster[1].change(MemberChange::AddLearner(replica_id(2))).unwrap();
+    cluster.run(300);
+    assert!(!diverges_from(&mut cluster, 1, replica_id(2)));
+}
+
 /// An isolated leader rejoins with an uncommitted tail. The appends that overwrite the tail and
 /// commit its replacement may arrive before the next drive.
 #[test]
