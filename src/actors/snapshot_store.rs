@@ -22,7 +22,7 @@ use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{PartitionId, ReplicaId};
 use quorate_commands::Redis;
 use quorate_partition::snapshots::{FromSnapshotStore, ToSnapshotStore};
 use quorate_store::tables::KeyHasher;
@@ -30,7 +30,7 @@ use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
 use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -44,9 +44,8 @@ pub struct SnapshotStore {
     router: Option<Arc<Router>>,
     /// The partitions waiting for a snapshot, in request order.
     due: VecDeque<PartitionId>,
-    /// The partitions whose due or active snapshot a follower is waiting for, each with whether the rate
-    /// limit applies to that follower.
-    awaited: BTreeMap<PartitionId, bool>,
+    /// The partitions whose due or active snapshot a follower is waiting for, each with those followers.
+    awaited: BTreeMap<PartitionId, BTreeSet<ReplicaId>>,
     /// The snapshot being written.
     active: Option<ActiveSnapshot>,
     throttle: SnapshotThrottle,
@@ -168,7 +167,10 @@ impl SnapshotStore {
         let written = piece.chunks(CHUNK_BYTES_MAX).try_for_each(|chunk| writer.append(chunk));
         match written {
             Ok(()) => {
-                let rest = if self.awaited.values().any(|is_limited| !is_limited) {
+                let is_limited = |(id, followers): (&PartitionId, &BTreeSet<ReplicaId>)| {
+                    followers.iter().all(|follower| self.is_limited(*id, *follower))
+                };
+                let rest = if !self.awaited.iter().all(is_limited) {
                     // A repair waits for this snapshot, or for one behind it.
                     Duration::ZERO
                 } else if self.awaited.contains_key(&partition) && !self.throttle.is_urgent {
@@ -326,8 +328,7 @@ impl Handler<SnapshotRequest> for SnapshotStore {
             ToSnapshotStore::Awaited(follower) => {
                 let is_active = self.active.as_ref().is_some_and(|one| one.partition == partition);
                 if is_active || self.due.contains(&partition) {
-                    let is_limited = self.is_limited(partition, follower);
-                    *self.awaited.entry(partition).or_insert(true) &= is_limited;
+                    self.awaited.entry(partition).or_default().insert(follower);
                 }
             }
             ToSnapshotStore::Begin { index, meta } => self.begin(partition, index, &meta),

@@ -66,7 +66,7 @@ pub struct Move {
     /// The term of the only leader that may switch the voters, or 0 during the copy. A later leader
     /// with an old map thus cannot carry out a move that has been aborted.
     pub term: u64,
-    /// Whether a replica was unreachable when the move began. Such a move ignores the rate limit.
+    /// Whether one of the partition's replicas is unreachable. The move then ignores the rate limit.
     pub is_repair: bool,
 }
 

@@ -98,7 +98,6 @@ struct Sending {
     offered: Instant,
     /// Whether a requested piece is waiting for the rate limit.
     is_waiting: bool,
-    is_limited: bool,
 }
 
 struct Receiving {
@@ -141,12 +140,6 @@ impl Transfers {
         self.receiving.contains_key(&partition)
     }
 
-    /// Returns whether the rate limit applies to the transfer in progress to a node. It does not while a
-    /// transfer without a limit waits in the same queue.
-    fn is_limited(&self, to: NodeId) -> bool {
-        self.sending.get(&to).into_iter().flatten().all(|sending| sending.is_limited)
-    }
-
     /// Returns the transfer in progress to node `to`, if it matches the partition and index.
     fn in_progress(
         &mut self,
@@ -180,6 +173,13 @@ impl SnapshotStore {
         let moving = map.placement.assignment(partition).and_then(|one| one.moving.as_ref());
         moving.is_some_and(|moving| moving.to.contains(&to.node()) && !moving.is_repair)
             && self.transfers.delivered.get(&(partition, to.node())) != Some(&to)
+    }
+
+    /// Returns whether the rate limit applies to the transfer in progress to a node. It does not while a
+    /// transfer without a limit waits in the same queue.
+    fn is_link_limited(&self, to: NodeId) -> bool {
+        let mut queue = self.transfers.sending.get(&to).into_iter().flatten();
+        queue.all(|sending| self.is_limited(sending.snapshot.partition, sending.to))
     }
 
     /// Returns the pause after writing `bytes` of a snapshot that a follower is waiting for.
@@ -222,7 +222,6 @@ impl SnapshotStore {
             last_activity: now,
             offered: now,
             is_waiting: false,
-            is_limited: self.is_limited(partition, to),
         };
         let queue = self.transfers.sending.entry(to.node()).or_default();
         queue.retain(|other| other.snapshot.partition != partition);
@@ -522,7 +521,7 @@ impl Handler<TransferReceived> for SnapshotStore {
                 sending.last_activity = Instant::now();
                 let bytes = sending.snapshot.bytes.saturating_sub(offset).min(PIECE_BYTES as u64);
                 if bytes > 0 && !std::mem::replace(&mut sending.is_waiting, true) {
-                    let wait = match self.transfers.is_limited(from) {
+                    let wait = match self.is_link_limited(from) {
                         true => self.transfers.sent.reserve(bytes, self.rate()),
                         false => Duration::ZERO,
                     };
@@ -557,7 +556,7 @@ impl Handler<SendPiece> for SnapshotStore {
         sending.is_waiting = false;
         match sending.reader.read_at(offset, PIECE_BYTES) {
             Ok(piece) => {
-                let (bytes, is_limited) = (ByteBuf::from(piece), self.transfers.is_limited(to));
+                let (bytes, is_limited) = (ByteBuf::from(piece), self.is_link_limited(to));
                 self.send_transfer(
                     to,
                     Transfer::Piece { partition, index, offset, bytes, is_limited },

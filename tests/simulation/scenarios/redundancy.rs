@@ -114,3 +114,25 @@ fn repair_finishes_although_writes_exceed_the_rate_limit() {
         traffic.stop();
     });
 }
+
+/// At the limited rate, the copies would take minutes.
+#[test]
+fn move_ignores_the_rate_limit_once_a_replica_fails() {
+    let setup = Setup::new().nodes(5).with("partitions: 1\nmoves: { rate: 64KiB }");
+    setup.run(|cluster| {
+        fill_with_large_values(cluster);
+        cluster.admin("snapshot");
+        let assignment = || parse_map(&map(cluster, 1)).placement.iter().next().unwrap().1.clone();
+        let follower = assignment().replicas[2].0;
+        let settings = "defaults: { replicas: 5 }\nmoves: { rate: 64KiB }";
+        cluster.set_yaml(&file(cluster, &[1, 2, 3, 4, 5], settings));
+        cluster.admin("apply");
+        cluster.advance(seconds(3));
+        assert!(assignment().moving.is_some_and(|moving| !moving.is_repair));
+        cluster.kill(follower);
+        cluster.wait_for("the copies end", seconds(10), || {
+            (assignment().replicas.len() == 5).then_some(())
+        });
+        cluster.launch(follower);
+    });
+}

@@ -306,6 +306,11 @@ impl Controller {
         }
     }
 
+    /// Returns whether any of the nodes is unreachable.
+    fn misses_any(&self, nodes: &[NodeId]) -> bool {
+        nodes.iter().any(|node| !self.reachable.contains(node))
+    }
+
     /// Returns the reports of all leaders, each with its node. A partition may have several.
     fn leader_reports(&self) -> impl Iterator<Item = (NodeId, &LeaderReport)> {
         self.reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
@@ -328,6 +333,9 @@ impl Controller {
         {
             let is_lost = self.is_lost(partition, assignment);
             let Some(moving) = &mut assignment.moving else { continue };
+            if moving.phase == MovePhase::Copy {
+                moving.is_repair = self.misses_any(&assignment.replicas);
+            }
             let has_room = |to: &NodeId| map.members[to].may_hold() && headroom[to].is_some();
             let (is_wanted, is_copying) =
                 (moving.to.iter().all(has_room), moving.phase == MovePhase::Copy);
@@ -440,7 +448,7 @@ impl Controller {
                 |copy: PartitionId| map.placement.assignments[copy.index()].moving.is_some();
             let is_busy = map.schema.copies_of(partition).any(is_moving);
             let assignment = &mut map.placement.assignments[partition.index()];
-            let is_repair = assignment.replicas.iter().any(|node| !self.reachable.contains(node));
+            let is_repair = self.misses_any(&assignment.replicas);
             let moving =
                 Move { id: map.revision, from, to, phase: MovePhase::Copy, term: 0, is_repair };
             // The plan may count on room that another move has yet to make.
