@@ -59,6 +59,7 @@ use quorate_batch::in_flight::InFlight;
 use quorate_commands::acl::redacted;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
+use quorate_commands::cluster_mode::Redirects;
 use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
@@ -198,7 +199,7 @@ struct State {
     /// Whether the client uses tracking or cluster mode. One test for both keeps the path of other
     /// clients short.
     has_modes: bool,
-    redirects: cluster_mode::Redirects,
+    redirects: Redirects,
     /// The keys that the gathered requests access, if tracking is enabled.
     reads: Reads,
     output: Rc<OutputBuffer>,
@@ -228,7 +229,7 @@ impl Session {
             stalled: None,
             state: State {
                 has_modes: client.is_cluster_mode,
-                redirects: cluster_mode::Redirects::default(),
+                redirects: Redirects::default(),
                 client,
                 info_changed: false,
                 queue: None,
@@ -325,11 +326,20 @@ impl Session {
                     self.end_reads();
                 }
             }
+            if self.state.redirects.must_close() && self.is_between_requests() {
+                break;
+            }
             if self.needs_admission() {
                 Box::pin(self.admit()).await;
             }
         }
         self.finish().await
+    }
+
+    /// Returns whether the client has probably sent nothing that is still unanswered. Some clients repeat
+    /// a whole pipeline if the connection closes in the middle of it.
+    fn is_between_requests(&self) -> bool {
+        self.input.is_empty() && !self.has_filled_read && self.state.queue.is_none()
     }
 
     /// Reads from the socket. Returns false if the client has disconnected or the Session must

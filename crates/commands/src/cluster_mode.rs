@@ -3,19 +3,20 @@
 //! A cluster-mode client sends a key's commands to the master of its slot. It sends `DBSIZE`,
 //! `KEYS` and `SCAN` to every master, and combines the replies. Two rules serve such a client:
 //!
-//! - A command on a slot that another node leads is answered with `MOVED` ([`redirectable_slot`]).
+//! - A command on a slot that another node leads is answered with `MOVED` ([`Redirects`]).
 //! - Each partition is counted and scanned by exactly one master ([`NodeShare`]).
 //!
 //! A **master** is a node that leads at least one partition of table 0, and therefore appears in
 //! `CLUSTER SLOTS`.
 
 use super::argv::Argv;
-use super::command::{Merge, Run, Spec};
+use super::command::{Control, Merge, Run, Spec};
 use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
+use super::sort::has_dynamic_keys;
 use super::spec::Redis;
 use super::stats::NodeInfo;
 use quorate_base::ids::{NodeId, PartitionId, Slot};
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, OpHead};
 use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
 use quorate_cluster::topology::Topology;
@@ -24,28 +25,105 @@ use std::collections::BTreeSet;
 /// The multiplier of the 32-bit Fowler-Noll-Vo hash.
 const FNV_PRIME: u32 = 0x0100_0193;
 
-/// Returns the slot of a data command or script call whose keys are all in one slot. Any node
-/// serves other commands, because they have no single leader.
-pub fn redirectable_slot(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Option<Slot> {
-    let (mut slot, mut is_single) = (None, true);
-    let mut visit = |key: &[u8]| {
-        let own = slot_of(key);
-        is_single &= *slot.get_or_insert(own) == own;
-    };
-    if let Some(callee) = spec.callee() {
-        let keys = callee.keys(argv.get(2), argv.len() - 3).ok()?;
-        argv.from(3).take(keys).for_each(visit);
-    } else {
-        let data = spec.data().filter(|_| !matches!(spec.run, Run::Control(_)))?;
-        if data.visit_keys.is_some() {
-            let mut probe = Batch::new();
-            probe.push(place.head(&data, b""), argv.from(1));
-            Redis::keys(&probe.op(0), &mut |_, key| visit(key));
+/// The keys that a command may access.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// No particular key, as with `PING`, `PUBLISH` and `SCAN`.
+    Nothing,
+    /// The keys of one slot. Only such a command has a single leader.
+    Slot(Slot),
+    /// The keys of any slots, as with `MGET a b`, `FLUSHALL` and a script that declares no key.
+    Any,
+}
+
+impl Reach {
+    /// Returns the reach of a command. A script counts with its declared keys.
+    pub fn of(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Reach {
+        let mut reach = Reach::Nothing;
+        let mut visit = |key: &[u8]| {
+            let own = Reach::Slot(slot_of(key));
+            reach = if reach == Reach::Nothing || reach == own { own } else { Reach::Any };
+        };
+        if let Some(callee) = spec.callee() {
+            let Ok(keys) = callee.keys(argv.get(2), argv.len() - 3) else { return Reach::Nothing };
+            argv.from(3).take(keys).for_each(visit);
         } else {
-            spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
+            // `SCAN` and its like cover only this node's share, and change nothing.
+            let has_keys = spec.scope() != Scope::PartitionRead && !spec.is_unwatch();
+            let Some(data) = spec.data().filter(|_| has_keys) else { return Reach::Nothing };
+            if has_dynamic_keys(spec, argv.from(1)) {
+                return Reach::Any;
+            } else if data.visit_keys.is_some() {
+                let mut probe = Batch::new();
+                probe.push(place.head(&data, b""), argv.from(1));
+                Redis::keys(&probe.op(0), &mut |_, key| visit(key));
+            } else {
+                spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
+            }
+        }
+        if reach == Reach::Nothing { Reach::Any } else { reach }
+    }
+
+    /// Returns the slot, if there is exactly one.
+    pub fn slot(self) -> Option<Slot> {
+        match self {
+            Reach::Slot(slot) => Some(slot),
+            Reach::Nothing | Reach::Any => None,
         }
     }
-    slot.filter(|_| is_single)
+}
+
+/// The redirects that one connection has received.
+///
+/// A client repeats a redirected command at another node, so no later command on the same key may run
+/// here first. The node cannot know when the client has done so, because the rest of a pipeline can
+/// arrive arbitrarily late. A connection therefore never serves a slot that it has redirected.
+///
+/// Usually the later commands get the same redirect. One that cannot is rejected too, and so is every
+/// command after it. The connection then closes, and the client repeats them on a new one:
+///
+/// ```text
+/// SET k 1     -MOVED       another node leads k
+/// GET j       "old"        this node leads j
+/// MGET k j    -TRYAGAIN    any node would run it, but it would read k before the SET
+/// SET j new   -MOVED       to this node, because it must not overtake the MGET
+/// ```
+#[derive(Debug, Default)]
+pub struct Redirects {
+    slots: BTreeSet<Slot>,
+    must_close: bool,
+}
+
+impl Redirects {
+    /// Returns whether a command may run here. `is_foreign` tells whether another node leads its slot, and
+    /// `is_in_transaction` whether the client has sent `MULTI` or `WATCH`.
+    pub fn admit(
+        &mut self,
+        spec: &Spec,
+        reach: Reach,
+        is_foreign: bool,
+        is_in_transaction: bool,
+    ) -> bool {
+        // This node can run a transaction wherever its keys are, and a redirect would abort it. After a
+        // `WATCH`, the client would even continue on a connection that watches nothing. `WATCH` therefore
+        // needs a connection without redirects, on which nothing can be rejected later.
+        let is_watch = matches!(spec.run, Run::Control(Control::Watch(_)));
+        self.must_close |= match reach {
+            Reach::Nothing => return true,
+            Reach::Slot(slot) if is_foreign && !is_in_transaction && !is_watch => {
+                self.slots.insert(slot);
+                return false;
+            }
+            Reach::Slot(slot) if !is_watch => self.slots.contains(&slot),
+            Reach::Slot(_) | Reach::Any => !self.slots.is_empty(),
+        };
+        !self.must_close
+    }
+
+    /// Returns whether the connection serves no more keys.
+    pub fn must_close(&self) -> bool {
+        self.must_close
+    }
 }
 
 /// Returns the error that redirects a client to the cluster port of `leader`, if it has one.
@@ -176,14 +254,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_commands_on_one_slot_are_redirected() {
+    fn reach_covers_the_keys_that_a_command_does_not_name() {
         let slot_map = SlotMap::new(SlotRanges::new(6), |_| 0);
         let (hasher, table) = (KeyHasher::new(3), TableIndex::default());
         let place =
             RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
-        let slot = |line: &str| {
+        let reach = |line: &str| {
             let args: ArgvBuf = line.split(' ').collect();
-            redirectable_slot(spec::find(args.argv()).unwrap(), args.argv(), &place)
+            Reach::of(spec::find(args.argv()).unwrap(), args.argv(), &place)
         };
         for line in [
             "get a",
@@ -193,11 +271,18 @@ pub(super) mod tests {
             "zunionstore a 1 {a}b",
             "xread count 1 streams a 0",
             "object encoding a",
+            "watch a",
+            "sort a by nosort",
         ] {
-            assert_eq!(slot(line), Some(slot_of(b"a")), "{line}");
+            assert_eq!(reach(line), Reach::Slot(slot_of(b"a")), "{line}");
         }
-        for line in ["mget a b", "eval x 0 a", "eval x 9 a", "spublish a b", "watch a", "dbsize"] {
-            assert_eq!(slot(line), None, "{line}");
+        for line in
+            ["mget a b", "eval x 0 a", "watch a b", "sort a get b*", "flushall", "swapdb 0 1"]
+        {
+            assert_eq!(reach(line), Reach::Any, "{line}");
+        }
+        for line in ["eval x 9 a", "spublish a b", "dbsize", "keys *", "unwatch", "exec", "ping"] {
+            assert_eq!(reach(line), Reach::Nothing, "{line}");
         }
     }
 }

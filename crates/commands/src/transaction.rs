@@ -268,11 +268,6 @@ impl Queue {
         operations.any(|data| data.code == codes::CLUSTER_CHECKPOINT)
     }
 
-    /// Returns whether a command could not be queued, so that `EXEC` will fail.
-    pub fn is_aborted(&self) -> bool {
-        self.is_aborted
-    }
-
     /// Returns the queued commands in order.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, Argv<'_>)> {
         self.commands.iter().map(|(spec, args)| (*spec, args.argv()))

@@ -2,17 +2,18 @@
 //!
 //! ```text
 //! arguments: | header | function | source, or empty | ACL rules | keys .. | arguments .. |
-//!    header: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 |
+//!    header: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 | port, 2 |
 //! ```
 //!
 //! The numbers are sizes in bytes.
 
 use super::cache::Program;
 use quorate_acl::denials::DenialReason;
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::{Args, Batch, Op, OpHead};
 use quorate_commands::CommandResult;
 use quorate_commands::argv::Argv;
+use quorate_commands::cluster_mode::Reach;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::scripts::{CALL, Callee, READ_ONLY_CALL};
 use quorate_commands::spec::{READONLY, Spec};
@@ -21,7 +22,7 @@ use quorate_store::tables::Access;
 use std::ops::Range;
 use std::sync::Arc;
 
-const HEAD_BYTES: usize = 42;
+const HEAD_BYTES: usize = 44;
 /// The number of operation arguments that precede the keys: the header, function name, source and
 /// ACL rules.
 const PREFIX_ARGS: usize = 4;
@@ -36,6 +37,32 @@ pub enum CallKind {
     /// An ordinary command in a transaction that also contains scripts. The call's arguments are
     /// the command name and its arguments.
     Command,
+}
+
+/// The port through which a call has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// Any port but the cluster port.
+    Client,
+    /// The cluster port, with the slot of the declared keys if they are all in one. The script may then
+    /// access no other slot, or it could overtake a command that was redirected for that slot.
+    Cluster(Option<Slot>),
+}
+
+impl Port {
+    fn encode(self) -> u16 {
+        match self {
+            Port::Client => u16::MAX,
+            Port::Cluster(slot) => slot.map_or(u16::MAX - 1, |slot| slot.0),
+        }
+    }
+
+    fn decode(number: u16) -> Port {
+        match number {
+            u16::MAX => Port::Client,
+            _ => Port::Cluster((number < u16::MAX - 1).then_some(Slot(number))),
+        }
+    }
 }
 
 /// The header of a script call: the inputs that must be identical each time that the call is rerun.
@@ -53,6 +80,8 @@ pub struct ScriptCall {
     pub micros: u64,
     /// The seed for the call's random numbers.
     pub seed: u64,
+    /// The client's port.
+    pub port: Port,
 }
 
 impl ScriptCall {
@@ -62,7 +91,8 @@ impl ScriptCall {
         let (sha, rest) = op.args.get(0).split_first_chunk()?;
         let (&[kind, flags], rest) = rest.split_first_chunk()?;
         let (keys, rest) = rest.split_first_chunk()?;
-        let (micros, seed) = rest.split_first_chunk()?;
+        let (micros, rest) = rest.split_first_chunk()?;
+        let (seed, port) = rest.split_first_chunk()?;
         let kinds = [CallKind::Script, CallKind::Function, CallKind::Command];
         let call = ScriptCall {
             kind: *kinds.get(usize::from(kind))?,
@@ -70,7 +100,8 @@ impl ScriptCall {
             flags: ScriptFlags(flags),
             keys: u32::from_le_bytes(*keys) as usize,
             micros: u64::from_le_bytes(*micros),
-            seed: u64::from_le_bytes(seed.try_into().ok()?),
+            seed: u64::from_le_bytes(*seed),
+            port: Port::decode(u16::from_le_bytes(port.try_into().ok()?)),
         };
         (call.keys <= ScriptCall::arguments(op).len()).then_some(call)
     }
@@ -114,7 +145,8 @@ impl ScriptCall {
         head[20..22].copy_from_slice(&[self.kind as u8, self.flags.0]);
         head[22..26].copy_from_slice(&(self.keys as u32).to_le_bytes());
         head[26..34].copy_from_slice(&self.micros.to_le_bytes());
-        head[34..].copy_from_slice(&self.seed.to_le_bytes());
+        head[34..42].copy_from_slice(&self.seed.to_le_bytes());
+        head[42..].copy_from_slice(&self.port.encode().to_le_bytes());
         head
     }
 }
@@ -128,6 +160,7 @@ pub struct CallList {
     restrictions: Arc<[u8]>,
     /// The flags added to each appended call.
     flags: ScriptFlags,
+    is_cluster_mode: bool,
 }
 
 impl CallList {
@@ -148,6 +181,12 @@ impl CallList {
     #[inline]
     pub fn report_commands(&mut self, reports: bool) {
         self.set_flag(REPORTS_COMMANDS, reports);
+    }
+
+    /// Sets whether calls that are appended from now on have arrived through the cluster port.
+    #[inline]
+    pub fn set_cluster_mode(&mut self, is_cluster_mode: bool) {
+        self.is_cluster_mode = is_cluster_mode;
     }
 
     #[inline]
@@ -183,7 +222,11 @@ impl CallList {
             Some(name) => (CallKind::Function, &name[..]),
             None => (CallKind::Script, &[][..]),
         };
-        let call = ScriptCall { kind, sha: program.sha, flags, keys, micros, seed };
+        let port = match self.is_cluster_mode {
+            true => Port::Cluster(Reach::of(spec, argv, place).slot()),
+            false => Port::Client,
+        };
+        let call = ScriptCall { kind, sha: program.sha, flags, keys, micros, seed, port };
         self.append(&call, function, argv.tail(3), place);
         self.texts.push(program.text.clone());
         Ok(())
@@ -199,8 +242,9 @@ impl CallList {
     ) {
         let reads = spec.access() == Access::Read;
         let flags = if reads { ScriptFlags::NO_WRITES } else { ScriptFlags::default() };
-        let (kind, sha) = (CallKind::Command, Sha([0; 20]));
-        self.append(&ScriptCall { kind, sha, flags, keys: 0, micros: 0, seed }, b"", argv, place);
+        let (kind, sha, port) = (CallKind::Command, Sha([0; 20]), Port::Client);
+        let call = ScriptCall { kind, sha, flags, keys: 0, micros: 0, seed, port };
+        self.append(&call, b"", argv, place);
         self.texts.push(Arc::default());
     }
 

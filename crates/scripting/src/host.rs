@@ -1,7 +1,7 @@
 //! The implementation of `redis.call`: checks whether a script may run a command, and dispatches
 //! it.
 
-use super::call::{CallKind, Notice, REPORTS_COMMANDS, ScriptCall};
+use super::call::{CallKind, Notice, Port, REPORTS_COMMANDS, ScriptCall};
 use super::tally::{CallCounts, CommandTally};
 use super::{RetryReason, RunContext, ScriptLimits};
 use quorate_acl::denials::Denial;
@@ -11,11 +11,13 @@ use quorate_batch::in_flight::KEEP_BYTES_MAX;
 use quorate_batch::source::KeySource;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
+use quorate_commands::cluster_mode::Reach;
+use quorate_commands::gate::Rejection;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::session;
-use quorate_commands::spec::{self, ADMIN, FAST, NOSCRIPT, Run, Spec, WRITE};
+use quorate_commands::spec::{self, ADMIN, CLUSTER_MODE, FAST, NOSCRIPT, Run, Spec, WRITE};
 use quorate_commands::stats::NodeStats;
 use quorate_commands::workspace::{AbortReason, Workspace};
 use quorate_lua::{Host, ScriptFlags, Stop};
@@ -23,6 +25,8 @@ use quorate_pubsub::TopicKind;
 
 pub(super) const NO_MEMORY: &str =
     "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'";
+
+const OTHER_SLOT: &str = "ERR Script attempted to access keys that do not hash to the same slot: declare them, or use the client port";
 
 /// The number of fast commands between two deadline checks. Any other command counts as half of
 /// this.
@@ -199,6 +203,21 @@ impl<'a> ScriptHost<'a> {
         }
         if self.call.flags.has(ScriptFlags::NO_WRITES) && spec.may_write() {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
+        }
+        match self.call.port {
+            Port::Client if spec.flags & CLUSTER_MODE != 0 => {
+                return Err(Rejection::NoClusterMode.error(spec));
+            }
+            Port::Cluster(Some(slot))
+                if ![Reach::Nothing, Reach::Slot(slot)].contains(&Reach::of(
+                    spec,
+                    argv,
+                    &self.place,
+                )) =>
+            {
+                return Err(OTHER_SLOT.into());
+            }
+            Port::Client | Port::Cluster(_) => {}
         }
         let longest = self.limits.value;
         if bytes > longest && argv.from(0).any(|arg| arg.len() > longest) {

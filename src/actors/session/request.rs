@@ -433,7 +433,7 @@ fn apply_modes(
 #[cold]
 #[inline(never)]
 fn intercepted(next: Option<Next>, worker: &WorkerState, gathered: &mut Gathered) -> Option<Next> {
-    if matches!(next, None | Some(Next::Close)) {
+    if next.is_none() {
         answered(worker, None, gathered);
     }
     next

@@ -145,6 +145,7 @@ impl Session {
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
         calls.list.report_commands(worker.monitors.any());
+        calls.list.set_cluster_mode(self.state.client.is_cluster_mode);
         for index in 0..calls.len() {
             let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
@@ -406,6 +407,7 @@ impl Session {
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
         list.report_commands(worker.monitors.any());
+        list.set_cluster_mode(client.is_cluster_mode);
         for (spec, args) in queue.into_commands() {
             let (argv, place, next) = (args.argv(), place(&client, &worker), list.ops().len());
             worker.hot_keys.sample_request(client.table, spec, argv);

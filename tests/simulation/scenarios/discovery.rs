@@ -25,6 +25,9 @@ fn client_port_answers_like_a_redis_without_cluster_support() {
         for line in lines.iter().map(String::as_str).chain(["READONLY", "READWRITE"]) {
             assert_eq!(cluster.call(1, line), "-ERR This instance has cluster support disabled");
         }
+        let script = ["EVAL", "return redis.call('CLUSTER', 'INFO')", "0"];
+        assert!(cluster.connect(1).call_words(&script).contains("cluster support disabled"));
+        assert!(cluster_client(cluster, 1).call_words(&script).contains("cluster_state:ok"));
         assert_eq!(cluster.connect(1).info("cluster_enabled"), "0");
     });
 }
@@ -65,26 +68,55 @@ fn no_command_overtakes_a_redirected_one() {
         let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
         let (set, expire) = (format!("SET {other} new"), format!("EXPIRE {other} 100"));
         assert_eq!(cluster_client(cluster, 1).exec(&[format!("SET {other} old")]), "[OK]");
-        let (get, get_own, closed) = (format!("GET {other}"), format!("GET {own}"), "(closed");
-        for (lines, expected) in [
-            (&["READONLY", &get, &get_own][..], &["OK", "-MOVED", "nil"][..]),
-            (&[&format!("WATCH {other}")], &["-MOVED"]),
-            (&["MULTI", &expire, "EXEC"], &["OK", "-MOVED", "-EXECABORT"]),
-            (&[&format!("MSET {own} 1 {other} 1"), &get_own], &["-TRYAGAIN", closed]),
-            (&[&format!("WATCH {own}"), &get, &get_own], &["OK", "-ERR", "nil"]),
-            (&["FLUSHALL", &get_own], &["-TRYAGAIN", closed]),
+        let (get, get_own) = (format!("GET {other}"), format!("GET {own}"));
+        for (lines, expected, closes) in [
+            (&["READONLY", &get, &get_own][..], &["OK", "-MOVED", "nil"][..], false),
+            (&["MULTI", &get_own, "EXEC"], &["OK", "QUEUED", "[nil]"], false),
+            (&["MULTI", &expire, "EXEC"], &["OK", "-MOVED", "-EXECABORT"], true),
+            (&[&format!("MSET {own} 1 {other} 1"), &get_own], &["-TRYAGAIN", "-MOVED"], true),
+            (&[&format!("SORT {own} GET *")], &["-TRYAGAIN"], true),
+            (&["EVAL return 0", "PING"], &["-TRYAGAIN", "PONG"], true),
+            (&["FLUSHALL"], &["-TRYAGAIN"], true),
             (
-                &["MULTI", &get_own, &get, "EXEC", &get_own],
-                &["OK", "QUEUED", "-MOVED", "-EXECABORT", "-TRYAGAIN"],
+                &[&format!("WATCH {other}"), "MULTI", &get_own, "EXEC"],
+                &["-MOVED", "OK", "-MOVED", "-EXECABORT"],
+                true,
             ),
         ] {
             let mut client = cluster_client(cluster, 1);
             assert_eq!(kinds(client.pipeline(&[&set])), ["-MOVED"]);
-            // The rest of a pipeline may arrive late.
-            cluster.advance(seconds(1));
+            // The rest of a pipeline may arrive arbitrarily late.
+            cluster.advance(seconds(15));
             assert_eq!(kinds(client.pipeline(lines)), expected, "{lines:?}");
+            assert_eq!(client.call("PING") != "PONG", closes, "{lines:?}");
         }
         assert_eq!(cluster.call(1, &format!("MGET {own} {other}")), "[nil \"old\"]");
+    });
+}
+
+#[test]
+fn redirected_slot_needs_a_new_connection_after_its_leader_has_returned() {
+    Setup::new().run(|cluster| {
+        let (key, mut client) = (cluster.key_on(2, "key"), cluster_client(cluster, 1));
+        assert!(client.call(&format!("SET {key} new")).starts_with("-MOVED"));
+        let (get, partition) = (format!("GET {key}"), cluster.partition_of(&key));
+        cluster.admin(&format!("transfer-leader {partition} 1"));
+        assert!(client.call(&get).ends_with(&format!("{}:{CLUSTER_PORT}", host(1))));
+        assert_eq!(kinds(client.pipeline(&[&get])), ["(closed"]);
+        assert_eq!(cluster.try_connect(1, CLUSTER_PORT).unwrap().call(&get), "nil");
+    });
+}
+
+#[test]
+fn script_on_the_cluster_port_stays_in_the_slot_of_its_declared_keys() {
+    Setup::new().run(|cluster| {
+        let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
+        let (mut client, script) =
+            (cluster_client(cluster, 1), "return redis.call('INCR', ARGV[1])");
+        assert_eq!(client.call_words(&["EVAL", script, "1", &own, &format!("{{{own}}}2")]), "1");
+        assert!(client.call_words(&["EVAL", script, "1", &own, &other]).contains("the same slot"));
+        assert_eq!(client.call_words(&["EVAL", script, "2", &own, &other, &other]), "1");
+        assert_eq!(cluster.connect(1).call_words(&["EVAL", script, "1", &own, &other]), "2");
     });
 }
 
@@ -93,8 +125,6 @@ fn no_command_overtakes_a_redirected_one() {
 fn commands_after_watch_are_not_redirected() {
     Setup::new().run(|cluster| {
         let (key, mut client) = (cluster.key_on(2, "key"), cluster_client(cluster, 1));
-        assert!(client.call(&format!("GET {key}")).starts_with("-MOVED"));
-        cluster.advance(seconds(11));
         assert_eq!(client.pipeline(&[format!("WATCH {key}"), format!("GET {key}")]), ["OK", "nil"]);
         assert_eq!(cluster.call(2, &format!("SET {key} changed")), "OK");
         assert_eq!(client.exec(&[format!("SET {key} lost")]), "nil");
