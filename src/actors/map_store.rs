@@ -42,10 +42,6 @@ const IDLE_ROUND: Duration = Duration::from_secs(1);
 /// How long a drained or vacated node keeps its clients, so that the Sentinels can redirect them.
 const REDIRECT_TIME: Duration = Duration::from_secs(1);
 
-/// The disk space that a node needs, as a multiple of its tables' size: a snapshot, and a log of up to
-/// twice that size.
-const DISK_FACTOR: u64 = 3;
-
 /// The fixed parts of a MapStore.
 #[derive(Debug)]
 pub struct MapStoreSetup {
@@ -323,7 +319,7 @@ impl MapStore {
             report.details.generation = generation;
             parts.into_iter().for_each(|part| report.merge(part));
             if let Some(disk) = *store.setup.disk_usage.borrow() {
-                report.limit_capacity(disk.used.saturating_add(disk.available) / DISK_FACTOR);
+                report.limit_capacity(disk.table_capacity());
             }
             match node == store.own() {
                 true => store.controller.on_report(node, report),

@@ -375,16 +375,11 @@ impl Metrics {
     }
 
     fn partitions(&self) -> Vec<PartitionInfo> {
-        let slot_ranges = SlotRanges::new(self.config.partitions());
         let placement = self.router.topology.placement();
         let stats = |id: PartitionId| {
-            let (slots, leader) = (slot_ranges.slots_of(id), self.router.leader(id));
+            let leader = self.router.leader(id);
             let others = placement.replicas(id).iter().filter(|node| **node != leader);
-            PartitionInfo {
-                slots: (*slots.start(), *slots.end()),
-                leader: leader.0,
-                followers: others.map(|node| node.0).collect(),
-            }
+            PartitionInfo { leader: leader.0, followers: others.map(|node| node.0).collect() }
         };
         (0..self.config.partitions()).map(PartitionId).map(stats).collect()
     }
@@ -559,6 +554,7 @@ impl Metrics {
         let memory = json!({
             "used": snapshot.table_bytes,
             "limit": snapshot.memory_limit,
+            "available": self.config.node_memory,
             "resident": (self.env.usage)().map(|usage| usage.resident),
             "full": details.is_full,
             "alarm": self.router.memory_alarm.is_raised(now.mono),
@@ -576,6 +572,7 @@ impl Metrics {
             "disk": self.disk_usage().map(|disk| json!({
                 "used": disk.used,
                 "free": disk.available,
+                "table_capacity": disk.table_capacity(),
                 "low": self.is_disk_low(),
             })),
             "layout": layout(&self.config, &map.placement),

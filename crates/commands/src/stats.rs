@@ -193,11 +193,9 @@ impl NodeStats {
     }
 }
 
-/// The slot range of a partition and the nodes that replicate it.
+/// The nodes that replicate a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionInfo {
-    /// The inclusive slot range.
-    pub slots: (u16, u16),
     /// The id of the last known leader.
     pub leader: u16,
     /// The ids of the other nodes that have a replica.

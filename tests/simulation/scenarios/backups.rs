@@ -4,7 +4,7 @@ use crate::client::{elements, number, text};
 use crate::connection::Connection;
 use crate::machine::Exit;
 use crate::plan::CLIENT_PORT;
-use crate::scripted::{Client, Cluster, Setup, TIMEOUT};
+use crate::scripted::{Client, Cluster, Setup, TIMEOUT, seconds};
 use quorate_resp::Value;
 use std::cell::Cell;
 use std::fs;
@@ -308,6 +308,21 @@ fn restore_checks_percentages_and_key_lengths_before_it_deletes() {
             cluster.admin_fails(&format!("restore {path} --force --settings"), reason);
             assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
         }
+    });
+}
+
+#[test]
+fn restore_checks_the_disk_space_before_it_deletes() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        write_filler(cluster, 400, 30_000);
+        cluster.admin(&format!("backup {path}"));
+        start_afresh(cluster, &[1, 2, 3], "partitions: 6\nreplication: { segment: 1MiB }");
+        assert_eq!(cluster.call(1, "SET live 1"), "OK");
+        (1..=3).for_each(|id| cluster.set_free_space(id, 20 << 20));
+        cluster.advance(seconds(2));
+        cluster.admin_fails(&format!("restore {path} --force"), "but the disk space allows");
+        assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
     });
 }
 

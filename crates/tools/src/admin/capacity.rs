@@ -1,8 +1,8 @@
 //! Checks whether a backup fits in a cluster, before `restore --force` deletes the cluster's keys.
 //!
 //! Tables with an eviction policy always fit. The others must stay below their own budgets, and
-//! together below the nodes' memory limits. For example, 30 MiB in a table with three replicas need
-//! 18 MiB on each of five nodes.
+//! together below the nodes' memory limits and disk capacities. For example, 30 MiB in a table with three
+//! replicas need 18 MiB on each of five nodes.
 
 use super::load::{KEY_TOO_LONG, SLOT_BYTES};
 use super::progress::human_bytes;
@@ -63,15 +63,14 @@ impl SpaceNeeded {
             ));
         }
         let mut settings = memory_settings(client)?;
-        let current = limit(settings.get("maxmemory").map(String::as_str), 0).unwrap_or(0);
         settings.extend(restored.clone());
         let setting = |name: &str| settings.get(name).map(String::as_str);
-        // By default, `maxmemory` is half of the memory to which its percentage refers.
-        let total = limit(setting("maxmemory"), 2 * current);
         let statuses = || cluster.nodes.iter().map(|node| node.status.as_ref());
+        let available = statuses().flatten().filter_map(|one| one["memory"]["available"].as_u64());
+        let total = limit(setting("maxmemory"), available.min().unwrap_or(0));
         let classes = statuses().flatten().find_map(|status| status["tables"].as_array());
         let nodes = cluster.nodes.len() as u64;
-        let (mut one_replica, mut all_replicas) = (0, 0);
+        let (mut in_memory, mut on_disk) = (Demand::default(), Demand::default());
         for class in classes.into_iter().flatten() {
             let replicas = class["replicas"].as_u64().unwrap_or(1).min(nodes);
             for table in class["tables"].as_array().into_iter().flatten().filter_map(Json::as_u64) {
@@ -89,22 +88,43 @@ impl SpaceNeeded {
                 {
                     return Err(too_large(bytes * replicas / nodes, &name, budget));
                 }
-                (one_replica, all_replicas) =
-                    (one_replica + bytes, all_replicas + bytes * replicas);
+                in_memory.add(bytes, replicas);
+                if class["durability"] != "none" {
+                    on_disk.add(bytes, replicas);
+                }
             }
         }
-        // A node stores at most one replica, however much memory it has.
-        let usable = |status: Option<&Json>| {
-            let own = status.and_then(|status| status["memory"]["limit"].as_u64());
-            let bytes = match restored.get("maxmemory") {
-                Some(_) => total,
-                None => own.filter(|bytes| *bytes > 0),
-            };
-            bytes.map_or(one_replica, |bytes| bytes.min(one_replica))
-        };
-        match statuses().map(usable).sum::<u64>() {
-            total if total >= all_replicas => Ok(()),
-            total => Err(too_large(all_replicas / nodes, "maxmemory", total / nodes)),
+        let memory = statuses().map(|status| match restored.get("maxmemory") {
+            Some(_) => total,
+            None => status?["memory"]["limit"].as_u64().filter(|bytes| *bytes > 0),
+        });
+        in_memory.check(memory.collect(), "maxmemory")?;
+        let disks = statuses().map(|status| status?["disk"]["table_capacity"].as_u64());
+        on_disk.check(disks.collect(), "the disk space")
+    }
+}
+
+/// The bytes that some tables need.
+#[derive(Default)]
+struct Demand {
+    one_replica: u64,
+    all_replicas: u64,
+}
+
+impl Demand {
+    fn add(&mut self, bytes: u64, replicas: u64) {
+        self.one_replica += bytes;
+        self.all_replicas += bytes * replicas;
+    }
+
+    /// Checks the demand against each node's limit, which is `None` if it has none or is unreachable.
+    fn check(&self, limits: Vec<Option<u64>>, name: &str) -> Result<(), String> {
+        let nodes = limits.len() as u64;
+        // A node stores at most one replica, however much room it has.
+        let usable = |limit: Option<u64>| limit.unwrap_or(u64::MAX).min(self.one_replica);
+        match limits.into_iter().map(usable).sum::<u64>() {
+            total if total >= self.all_replicas => Ok(()),
+            total => Err(too_large(self.all_replicas / nodes, name, total / nodes)),
         }
     }
 }
