@@ -46,6 +46,8 @@ pub struct Membership {
     pub release: u32,
     /// Whether the operator upgrades the machines to the next release.
     pub is_upgraded: bool,
+    /// Whether the operator destroys disks.
+    pub replaces_disks: bool,
 }
 
 impl Membership {
@@ -59,6 +61,7 @@ impl Membership {
             is_resized: false,
             release: NEWEST,
             is_upgraded: false,
+            replaces_disks: false,
         }
     }
 
@@ -74,6 +77,8 @@ impl Membership {
             membership.replicas = if count < shape.replicas { 1 } else { shape.replicas };
         }
         membership.is_upgraded = pick(rng, &[false, false, true]);
+        // Eventual tables are checked less strictly in a run that may lose disks.
+        membership.replaces_disks = !has_tables || rng.bool();
         membership
     }
 }
@@ -94,7 +99,7 @@ pub async fn operate(context: &Context, faults_ended: impl Fn() -> bool) -> Chec
             machine.install();
         } else if context.plan.membership.is_upgraded && operator.rng.bool() {
             operator.upgrade(machine).await?;
-        } else if context.plan.may_replace_disks() && operator.rng.u8(..3) == 0 {
+        } else if context.plan.may_replace_disk(machine.id) && operator.rng.u8(..3) == 0 {
             operator.replace_disk(machine).await;
         } else {
             let edit = operator.random_edit(machine);

@@ -141,10 +141,17 @@ impl Plan {
         !self.has_fault(FaultKind::LostDisk) && !self.yaml.contains("index")
     }
 
-    /// Returns whether the operator may destroy disks. All acknowledged writes must be on a majority of
-    /// them, and the schedule must destroy none.
-    pub fn may_replace_disks(&self) -> bool {
-        self.may_set_replicas() && !may_lose_acknowledged_entries(&parse(&self.yaml))
+    /// Returns whether the operator may destroy a node's disk. It never does if the schedule destroys
+    /// disks too, and it spares the same majority as the schedule.
+    pub fn may_replace_disk(&self, node: u16) -> bool {
+        self.membership.replaces_disks
+            && !self.has_fault(FaultKind::LostDisk)
+            && (node == 1 || !may_lose_acknowledged_entries(&parse(&self.yaml)))
+    }
+
+    /// Returns whether the schedule or the operator may destroy a disk.
+    pub fn loses_disks(&self) -> bool {
+        self.has_fault(FaultKind::LostDisk) || self.membership.replaces_disks
     }
 
     /// Returns a node's configuration, with a log so short that a light load causes snapshots. It

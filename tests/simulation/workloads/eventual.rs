@@ -60,7 +60,7 @@ pub async fn is_durable(context: &Context) -> Checked<bool> {
     let is_synced = classes.any(|it| it["mode"] == "eventual" && it["durability"] == "sync");
     let has = |kind| context.plan.has_fault(kind);
     let loses_cache = has(FaultKind::PowerLoss) || has(FaultKind::SyncError);
-    Ok(!has(FaultKind::LostDisk) && (is_synced || !loses_cache))
+    Ok(!context.plan.loses_disks() && (is_synced || !loses_cache))
 }
 
 pub async fn run(context: &Context) -> Checked {

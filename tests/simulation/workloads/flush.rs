@@ -5,7 +5,6 @@
 use super::SIBLINGS_TABLE;
 use super::eventual::{converged, is_durable};
 use crate::client::{Call, Checked, Client, Outcome, Request, elements, ensure, show, tick};
-use crate::faults::FaultKind;
 use crate::run::Context;
 use futures::future::{try_join_all, try_join3};
 use quorate_resp::Value;
@@ -26,7 +25,7 @@ pub async fn run(context: &Context) -> Checked {
     let history = RefCell::new(History::default());
     let strong = Client::several(context, "strong", 2).map(|it| use_strong(it, &history));
     // A replica that has lost its disk can briefly show flushed keys.
-    let is_final = !context.plan.has_fault(FaultKind::LostDisk);
+    let is_final = !context.plan.loses_disks();
     let eventual = Client::several(context, "eventual", 3)
         .map(|it| use_eventual(it.with(format!("SELECT {SIBLINGS_TABLE}")), is_final, &history));
     let flusher = flush(Client::new(context, "flush"), &history);
