@@ -22,6 +22,7 @@ impl Group {
             leads: self.raw.raft.state == StateRole::Leader,
         };
         let Some(mut message) = wire::read(message, &receiver)? else { return Ok(()) };
+        self.reject_second_group(&message)?;
         self.wake_for(&message);
         if message.msg_type == MessageType::MsgAppend && message.index == 0 && self.needs_snapshot()
         {
@@ -42,11 +43,8 @@ impl Group {
             && let Some(index) = self.lost_entry(&message)
         {
             // The sender may be a learner here, or unknown, because a diverged replica cannot follow
-            // changes of the members. Only a sole voter can be sure that the sender is not its group's
-            // leader. It meets one if the nodes that an unsafe recovery gave up return with their
-            // disks, and must then keep the data that the operator chose.
-            let members = self.latest_members();
-            self.has_diverged |= !(members.is_single_voter() && members.votes(self.id));
+            // changes of the members.
+            self.has_diverged = true;
             return Err(format!(
                 "the log of replica {} has lost entry {index}, which is committed here",
                 ReplicaId(message.from)
@@ -128,6 +126,28 @@ impl Group {
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(e) => Err(format!("message from replica {from}: {e}")),
         }
+    }
+
+    /// Fails if another replica acts as the leader of a sole voter, which only that voter could have
+    /// allowed. This happens if the nodes that an unsafe recovery gave up return with their disks. Their
+    /// group must not overwrite the data that the operator chose.
+    fn reject_second_group(&self, message: &Message) -> Result<(), String> {
+        let is_from_leader = matches!(
+            message.msg_type,
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
+        );
+        let members = self.latest_members();
+        if is_from_leader
+            && members.is_single_voter()
+            && members.votes(self.id)
+            && message.term >= self.term()
+        {
+            return Err(format!(
+                "replica {} leads a second group: restart its node with an empty data directory",
+                ReplicaId(message.from)
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the index at which a leader's message conflicts with the entries that are committed here.

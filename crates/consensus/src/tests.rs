@@ -1228,7 +1228,14 @@ fn sole_voter_keeps_its_data_when_it_meets_a_second_group() {
     write(&mut cluster, 1, b"a");
     cluster[1].change(MemberChange::AddLearner(replica_id(2))).unwrap();
     cluster.run(300);
-    assert!(!diverges_from(&mut cluster, 1, replica_id(2)));
+    let (term, end) = (cluster[1].term(), cluster[1].commit_index());
+    let mut probe = message(MessageType::MsgAppend, 2, 1, term + 1);
+    (probe.index, probe.log_term) = (end, term + 1);
+    for sent in [message(MessageType::MsgHeartbeat, 2, 1, term + 1), probe] {
+        assert!(step(&mut cluster, 1, &sent).unwrap_err().contains("second group"));
+    }
+    assert!(!cluster[1].has_diverged());
+    assert_eq!((cluster[1].term(), cluster.leader()), (term, Some(1)));
 }
 
 /// An isolated leader rejoins with an uncommitted tail. The appends that overwrite the tail and
