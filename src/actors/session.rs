@@ -315,6 +315,10 @@ impl Session {
                     Next::Run(barrier) => Box::pin(self.run_barrier(barrier)).await?,
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
                     Next::Defer(deferral) => Box::pin(self.await_resumption(deferral)).await?,
+                    Next::Reject(error) => {
+                        self.out.extend_from_slice(&error);
+                        self.write_out().await?;
+                    }
                     Next::Malformed(error) => {
                         Reply::new(&mut self.out, false).error_bytes(&error);
                         self.write_out().await?;

@@ -198,6 +198,14 @@ impl InFlight {
         self.immediate.get(self.immediate.len() - 1)
     }
 
+    /// Removes the command that [`InFlight::end_immediate`] has just appended, and returns its reply.
+    pub fn take_last_immediate(&mut self) -> Vec<u8> {
+        self.order.pop();
+        self.immediate.ends.pop();
+        let start = self.immediate.start(self.immediate.len());
+        self.immediate.bytes.split_off(start)
+    }
+
     /// Discards the bytes written to [`InFlight::immediate`] since the last finished reply.
     pub fn discard_immediate(&mut self) {
         self.immediate.discard_partial();

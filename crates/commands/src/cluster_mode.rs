@@ -108,15 +108,18 @@ impl Redirects {
         // `WATCH`, the client would even continue on a connection that watches nothing. `WATCH` therefore
         // needs a connection without redirects, on which nothing can be rejected later.
         let is_watch = matches!(spec.run, Run::Control(Control::Watch(_)));
-        self.must_close |= match reach {
+        let overtakes = match reach {
             Reach::Nothing => return true,
-            Reach::Slot(slot) if is_foreign && !is_in_transaction && !is_watch => {
+            Reach::Slot(slot) if is_foreign && !is_in_transaction => {
                 self.slots.insert(slot);
+                // A transaction that follows in the pipeline must not run without its `WATCH`.
+                self.must_close |= is_watch;
                 return false;
             }
             Reach::Slot(slot) if !is_watch => self.slots.contains(&slot),
             Reach::Slot(_) | Reach::Any => !self.slots.is_empty(),
         };
+        self.must_close |= overtakes;
         !self.must_close
     }
 

@@ -57,6 +57,8 @@ pub(super) enum Next {
     Block(BlockedCall, u64),
     /// Wait, and then process the held request again.
     Defer(Deferral),
+    /// Send this error for a script call that follows the gathered calls.
+    Reject(Vec<u8>),
     /// Send this protocol error, and close the connection.
     Malformed(Vec<u8>),
     /// Close the connection.
@@ -116,6 +118,11 @@ impl Session {
                 }
                 self.slowlog_args = slowlog_args(argv);
                 next = waits;
+                break;
+            }
+            if calls > 0 && calls == self.gathered.calls() {
+                // The call was rejected, and the gathered replies are sent before those of the calls.
+                next = Next::Reject(self.gathered.in_flight.take_last_immediate());
                 break;
             }
             calls = self.gathered.calls();

@@ -120,12 +120,39 @@ fn script_on_the_cluster_port_stays_in_the_slot_of_its_declared_keys() {
     });
 }
 
+#[test]
+fn rejected_script_is_answered_after_the_scripts_before_it() {
+    Setup::new().run(|cluster| {
+        let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
+        let call = |command, key| format!("{command} return(1) 1 {key}");
+        let lines = [call("EVAL", &own), call("EVAL", &other), call("EVAL", &own)];
+        assert_eq!(kinds(cluster_client(cluster, 1).pipeline(&lines)), ["1", "-MOVED", "1"]);
+
+        assert_eq!(cluster.call(1, "CONFIG SET quorate-read-only yes"), "OK");
+        let lines = [call("EVAL_RO", &own), call("EVAL", &own), "PING".into()];
+        assert_eq!(kinds(cluster.connect(1).pipeline(&lines)), ["1", "-READONLY", "PONG"]);
+    });
+}
+
+/// ioredis would send the transaction to the leader after its next refresh of the slots.
+#[test]
+fn watch_is_redirected_together_with_its_transaction() {
+    Setup::new().run(|cluster| {
+        let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
+        let lines = [&format!("WATCH {other}"), "MULTI", &format!("SET {own} 1"), "EXEC"];
+        let replies = cluster_client(cluster, 1).pipeline(&lines);
+        assert_eq!(kinds(replies), ["-MOVED", "OK", "-MOVED", "-EXECABORT"]);
+    });
+}
+
 /// A client would follow a redirect, and run its transaction on a connection that watches nothing.
 #[test]
 fn commands_after_watch_are_not_redirected() {
     Setup::new().run(|cluster| {
-        let (key, mut client) = (cluster.key_on(2, "key"), cluster_client(cluster, 1));
-        assert_eq!(client.pipeline(&[format!("WATCH {key}"), format!("GET {key}")]), ["OK", "nil"]);
+        let (key, mut client) = (cluster.key_on(1, "key"), cluster_client(cluster, 1));
+        assert_eq!(client.call(&format!("WATCH {key}")), "OK");
+        cluster.admin(&format!("transfer-leader {} 2", cluster.partition_of(&key)));
+        assert_eq!(client.call(&format!("GET {key}")), "nil");
         assert_eq!(cluster.call(2, &format!("SET {key} changed")), "OK");
         assert_eq!(client.exec(&[format!("SET {key} lost")]), "nil");
     });
