@@ -47,16 +47,20 @@ pub async fn run(context: &Context) -> Checked {
     .await
 }
 
+/// The error of a backup while the workload `tables` changes a storage class.
+const TABLE_CHANGE: &[&str] = &["TRYAGAIN the table is changing"];
+
 /// Takes and checks a backup. Returns `None` if a fault has interrupted it.
 async fn back_up(client: &mut Client, receipts: &RefCell<Additions>) -> Checked<Option<()>> {
     // All attempts use one name, so that each can release the snapshots of an earlier one.
     let name = "00000000000000ba";
-    let call = client.call(Request::new(format!("CLUSTER BACKUP {name}"))).await?;
+    let request = |verb| Request::new(format!("CLUSTER {verb} {name}")).allowing(TABLE_CHANGE);
+    let call = client.call(request("BACKUP")).await?;
     let items = match call.reply() {
+        Some(Value::Error(_)) | None => None,
         Some(reply) => download(client, reply).await?,
-        None => None,
     };
-    client.query(format!("CLUSTER RELEASE {name}")).await?;
+    client.call(request("RELEASE")).await?;
     let Some(items) = items else { return Ok(None) };
     let values = |prefix: &str| -> Vec<Value> {
         let items = items.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
