@@ -131,6 +131,7 @@ fn rejected_script_is_answered_after_the_scripts_before_it() {
         assert_eq!(cluster.call(1, "CONFIG SET quorate-read-only yes"), "OK");
         let lines = [call("EVAL_RO", &own), call("EVAL", &own), "PING".into()];
         assert_eq!(kinds(cluster.connect(1).pipeline(&lines)), ["1", "-READONLY", "PONG"]);
+        assert_eq!(cluster.call(1, "CONFIG SET quorate-read-only no"), "OK");
     });
 }
 
