@@ -107,9 +107,10 @@ fn setbit(call: &mut Call<'_>) -> CommandResult {
         call.reply.int(i64::from(set));
         return Ok(());
     }
-    let value = call.tables.value_mut(call.table, call.hash, key, length);
-    let before = bit_of(value, bit);
-    put_bit(value, bit, set);
+    let byte = (bit / 8) as usize;
+    let value = call.tables.range_mut(call.table, call.hash, key, byte..byte + 1);
+    let before = bit_of(value, bit % 8);
+    put_bit(value, bit % 8, set);
     call.reply.int(i64::from(before));
     Ok(())
 }
@@ -502,9 +503,14 @@ fn bitfield(call: &mut Call<'_>) -> CommandResult {
         }
     }
     let length = length.max(required_len);
-    let value = call.tables.value_mut(call.table, call.hash, call.args.get(0), length);
+    call.tables.range_mut(call.table, call.hash, call.args.get(0), length..length);
     call.reply.array(fields.len());
     for (width, bit, action) in fields {
+        // A field that is only read may lie beyond the end of the string.
+        let [start, end] = [bit / 8, (bit + u64::from(width.bits)).div_ceil(8)];
+        let range = (start as usize).min(length)..(end as usize).min(length);
+        let value = call.tables.range_mut(call.table, call.hash, call.args.get(0), range);
+        let bit = bit % 8;
         let before = width.read(value, bit);
         let Some(after) = action.outcome(width, before) else {
             call.reply.nil();

@@ -74,6 +74,7 @@ pub(super) fn raise(call: &mut Call<'_>) -> CommandResult {
     };
     let (fence, hash) = (epoch.max(stored(call.tables)), call.tables.hasher().hash(KEY));
     call.tables.put(TableIndex::CATALOG, hash, KEY, &fence.to_le_bytes(), Expires::Never);
+    call.tables.undo.affect_all();
     call.reply.ok();
     Ok(())
 }

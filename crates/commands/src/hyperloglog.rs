@@ -88,7 +88,7 @@ fn add(call: &mut Call<'_>) -> CommandResult<bool> {
             return Ok(false);
         }
         if found.is_dense() {
-            let bytes = call.tables.value_mut(call.table, call.hash, args.get(0), DENSE_BYTES);
+            let bytes = call.tables.range_mut(call.table, call.hash, args.get(0), 0..DENSE_BYTES);
             return Ok(add_to_dense(bytes, args.iter().skip(first)));
         }
         sketch = SketchBuf::copy_of(found);

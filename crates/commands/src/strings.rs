@@ -434,8 +434,9 @@ fn setrange(call: &mut Call<'_>) -> CommandResult {
         return Err(TOO_LONG);
     }
     let length = length.max(end);
-    let bytes = call.tables.value_mut(call.table, call.hash, call.args.get(0), length);
-    bytes[offset..end].copy_from_slice(value);
+    call.tables
+        .range_mut(call.table, call.hash, call.args.get(0), offset..end)
+        .copy_from_slice(value);
     call.reply.count(length);
     Ok(())
 }

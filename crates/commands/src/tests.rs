@@ -13,11 +13,11 @@ use super::reply::Reply;
 use super::stats::NodeStats;
 use super::transaction::{Exec, Queue, WatchedKeys};
 use super::{Redis, resolve, spec};
-use quorate_base::ids::{Millis, PartitionId};
+use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::{Answered, StateMachine};
-use quorate_batch::{Batch, OpHead, Replies};
+use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_cluster::slots::{SlotMap, SlotRanges};
-use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::tables::{Access, KeyHasher, Keyspace, Savepoint, Tables, ValueBuf};
 use quorate_txn::protocol::{LockKey, Mode, ReadKind, TxnRequest};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -245,12 +245,48 @@ impl Cluster {
             Redis::keys(&op, &mut |table, key| {
                 assert_eq!(self.slot_map.partition_of_key(table, key), partition);
             });
+            if Redis::access(op.head.code) == Access::Write {
+                assert_can_be_undone(&op, tables, self.now);
+            }
             tables.begin(self.now, Redis::access(op.head.code));
             Redis::run(&op, tables, self.now, &mut replies.bytes);
             replies.end();
         }
         replies
     }
+}
+
+/// Returns all stored items, including the expired ones.
+fn contents(keyspace: &Keyspace) -> BTreeMap<(TableIndex, Vec<u8>), (ValueBuf, Option<Millis>)> {
+    let mut items = BTreeMap::new();
+    for table in TableIndex::stored() {
+        keyspace.for_each(table, &mut |item| {
+            items.insert((table, item.key().to_vec()), (item.value().into(), item.expires()));
+        });
+    }
+    items
+}
+
+/// Runs a write tentatively, and rolls it back. Every write in these tests thereby checks its undo.
+fn assert_can_be_undone(op: &Op<'_>, tables: &mut Tables, now: Millis) {
+    let is_observed =
+        tables.observers.is_recording_events() || !tables.observers.waiters.is_empty();
+    // The check reads all keys, which is too slow for the tests that have thousands.
+    let is_large = tables.keyspace.len(op.head.table) > 40 || tables.bytes() > 100_000;
+    if is_observed || is_large || tables.eventual().is_some() {
+        return;
+    }
+    let (before, counts) = (contents(&tables.keyspace), tables.counts);
+    tables.begin(now, Access::Write);
+    tables.set_tentative(true);
+    Redis::run(op, tables, now, &mut Vec::new());
+    tables.set_tentative(false);
+    let (after, name) = (contents(&tables.keyspace), spec::by_code(op.head.code).unwrap().0.name);
+    assert_eq!(tables.as_committed(|keyspace| contents(keyspace)), before, "undo of {name}");
+    assert_eq!(contents(&tables.keyspace), after, "redo of {name}");
+    tables.roll_back(Savepoint::default());
+    assert_eq!(contents(&tables.keyspace), before, "rollback of {name}");
+    tables.counts = counts;
 }
 
 /// Formats a batch's operations as commands.

@@ -351,6 +351,16 @@ impl KeyEventLog {
         self.events.is_empty()
     }
 
+    /// Moves the events from index `first` on to `held`, where they wait for their log entry.
+    pub fn hold(&mut self, first: usize, held: &mut Vec<KeyEvent>) {
+        held.extend(self.events.drain(first.min(self.events.len())..));
+    }
+
+    /// Appends held events whose log entry has been committed.
+    pub fn release(&mut self, mut held: Vec<KeyEvent>) {
+        self.events.append(&mut held);
+    }
+
     /// Takes the pending events, in order.
     pub fn take(&mut self) -> Vec<KeyEvent> {
         self.begun = 0;

@@ -7,6 +7,7 @@
 //! | [`Keyspace`] | The stored items, expired or not, and their point-in-time copies |
 //! | [`ExpiryTracker`] | Whether expiry is suspended, and the expired keys that reads have found |
 //! | [`Observers`] | Watched keys, blocked clients and keyspace events |
+//! | [`UndoLog`] | The earlier state of the keys that uncommitted writes have changed |
 //! | [`AccessTracker`] | The hits and insertions that guide eviction |
 //! | [`Backups`], [`Verifier`] | The backup and the digest in progress |
 //! | [`EventualReplica`] | The replication state of eventual tables |
@@ -26,6 +27,7 @@ mod keyspace;
 mod observers;
 mod overlay;
 mod restore;
+mod undo;
 mod verification;
 
 use crate::access_stats::AccessStats;
@@ -52,6 +54,8 @@ pub use overlay::Overlay;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, TableIndex, TableSet};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
+pub use undo::{Savepoint, UndoLog};
 pub use verification::{ContentDigest, Verifier};
 
 /// The tables of one partition.
@@ -62,6 +66,8 @@ pub struct Tables {
     pub expiry: ExpiryTracker,
     /// The watchers, blocked clients and keyspace events.
     pub observers: Observers,
+    /// The uncommitted changes.
+    pub undo: UndoLog,
     /// The record of accesses, for eviction.
     pub accesses: AccessTracker,
     /// The backup in progress.
@@ -163,6 +169,7 @@ impl Tables {
             keyspace: Keyspace::new(hasher),
             expiry: ExpiryTracker::new(),
             observers: Observers::default(),
+            undo: UndoLog::default(),
             accesses: AccessTracker::default(),
             backups: Backups::default(),
             verifier: Verifier::default(),
@@ -221,7 +228,7 @@ impl Tables {
     /// change, so they differ between replicas.
     #[inline]
     pub fn get(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
-        let (items, place, accesses) = self.lookup(table, hash, key)?;
+        let (items, place, accesses, _) = self.lookup(table, hash, key)?;
         let item = items.at(place);
         accesses.on_hit(table, item);
         Some(item)
@@ -230,7 +237,7 @@ impl Tables {
     /// Returns the key's item without updating its access statistics, as `OBJECT` requires.
     #[inline]
     pub fn peek(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
-        let (items, place, _) = self.lookup(table, hash, key)?;
+        let (items, place, ..) = self.lookup(table, hash, key)?;
         Some(items.at(place))
     }
 
@@ -303,7 +310,7 @@ impl Tables {
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPosition, &mut AccessTracker)> {
+    ) -> Option<(&mut Table, CellPosition, &mut AccessTracker, &mut UndoLog)> {
         let reads = u64::from(self.access == Access::Read);
         let Some((items, place)) = self.keyspace.find_mut(table, hash, key) else {
             self.counts.misses += reads;
@@ -313,7 +320,8 @@ impl Tables {
         if items.at(place).is_due(self.now) && !self.expiry.is_held() {
             let is_gone = match self.access {
                 Access::Write => {
-                    let expired = expiry::remove_due(items, place, self.now, &mut self.garbage);
+                    let bins = (&mut self.undo, &mut self.garbage);
+                    let expired = expiry::remove_due((items, place), (table, hash), self.now, bins);
                     self.counts.expirations += u64::from(expired.is_gone());
                     let rule = self.eventual.as_ref().and_then(|copy| copy.rule(table));
                     let key = KeyRef { table, hash, name: key };
@@ -336,7 +344,7 @@ impl Tables {
             }
         }
         self.counts.hits += reads;
-        Some((items, place, &mut self.accesses))
+        Some((items, place, &mut self.accesses, &mut self.undo))
     }
 }
 
@@ -357,7 +365,7 @@ impl Tables {
             Expires::Never | Expires::Keep => None,
             Expires::At(moment) => Some(moment),
         };
-        let Some((items, place)) = self.hit_mut(table, hash, key) else {
+        let Some((items, place, undo)) = self.hit_mut(table, hash, key) else {
             self.insert(table, hash, Item::new(key, value, fresh));
             return;
         };
@@ -365,11 +373,11 @@ impl Tables {
             Expires::Keep => items.at(place).expires(),
             Expires::Never | Expires::At(_) => fresh,
         };
-        if items.overwrite(place, value, expires) {
+        if !undo.is_recording && items.overwrite(place, value, expires) {
             return;
         }
-        let mut old = items.edit(place, |old| old.replace(value, expires));
-        self.garbage.add(old.take_large());
+        let old = items.edit(place, |old| old.replace(value, expires));
+        self.discard(old, table, hash);
     }
 
     /// Sets the key to a string with the given encoding. The expiry may be in the past, because a
@@ -382,12 +390,13 @@ impl Tables {
     ) {
         let KeyRef { table, hash, name } = key;
         self.observers.touch(table, hash);
-        let Some((items, place)) = self.hit_mut(table, hash, name) else {
+        let Some((items, place, undo)) = self.hit_mut(table, hash, name) else {
             let mut item = Item::new(name, value, expires);
             item.set_encoding(encoding);
             self.insert(table, hash, item);
             return;
         };
+        undo.before_edit(table, hash, items.at(place));
         items.edit(place, |item| {
             item.set(value, expires);
             item.set_encoding(encoding);
@@ -399,7 +408,8 @@ impl Tables {
         let KeyRef { table, hash, name } = key;
         self.put(table, hash, name, &[], expires);
         let value = value.unpacked(self.keyspace.hasher);
-        if let Some((items, place)) = self.live_mut(table, hash, name) {
+        // The record of `put` also undoes this edit.
+        if let Some((items, place, _)) = self.live_mut(table, hash, name) {
             items.edit(place, |item| match value {
                 ValueBuf::Encoded(encoding, content) => item.set_encoded(encoding, &content),
                 ValueBuf::Large(large) => item.set_large(large),
@@ -410,7 +420,10 @@ impl Tables {
     /// Sets the encoding of the key's value without changing its bytes, so that `OBJECT ENCODING`
     /// matches Redis. Does nothing if the key is absent.
     pub fn set_encoding(&mut self, table: TableIndex, hash: u64, key: &[u8], encoding: Encoding) {
-        if let Some((items, place)) = self.live_mut(table, hash, key) {
+        if let Some((items, place, undo)) = self.live_mut(table, hash, key)
+            && items.at(place).encoding() != encoding
+        {
+            undo.before_string_edit((table, hash), items.at(place), 0..0);
             items.edit(place, |item| item.set_encoding(encoding));
         }
     }
@@ -419,25 +432,35 @@ impl Tables {
     /// preserves its expiry otherwise.
     pub fn append(&mut self, table: TableIndex, hash: u64, key: &[u8], suffix: &[u8]) -> usize {
         self.observers.touch(table, hash);
-        let Some((items, place)) = self.live_mut(table, hash, key) else {
+        let Some((items, place, undo)) = self.live_mut(table, hash, key) else {
             self.insert(table, hash, Item::new(key, suffix, None));
             return suffix.len();
         };
+        let len = items.at(place).value().content().len();
+        undo.before_string_edit((table, hash), items.at(place), len..len + suffix.len());
         items.edit(place, |item| item.append(suffix))
     }
 
-    /// Truncates or zero-extends the key's string to `len` bytes and returns it for writing.
-    /// Creates the key if it is absent, and preserves its expiry otherwise.
-    pub fn value_mut(&mut self, table: TableIndex, hash: u64, key: &[u8], len: usize) -> &mut [u8] {
+    /// Returns a range of the key's string for writing. Extends the string with zeros if it ends
+    /// earlier. Creates the key if it is absent, and preserves its expiry otherwise.
+    pub fn range_mut(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        key: &[u8],
+        range: Range<usize>,
+    ) -> &mut [u8] {
         self.observers.touch(table, hash);
         let place = match self.live_mut(table, hash, key) {
-            None => self.insert(table, hash, Item::zeroed(key, len, None)).1,
-            Some((items, place)) => {
+            None => self.insert(table, hash, Item::zeroed(key, range.end, None)).1,
+            Some((items, place, undo)) => {
+                let len = items.at(place).value().content().len().max(range.end);
+                undo.before_string_edit((table, hash), items.at(place), range.clone());
                 items.edit(place, |item| item.resize(len));
                 place
             }
         };
-        self.keyspace.table_mut(table).map_or(&mut [], |items| items.value_mut(place))
+        self.keyspace.table_mut(table).map_or(&mut [], |items| &mut items.value_mut(place)[range])
     }
 
     /// Replaces the key's expiry. Returns `false` if the key is absent.
@@ -448,7 +471,8 @@ impl Tables {
         key: &[u8],
         expires: Option<Millis>,
     ) -> bool {
-        let Some((items, place)) = self.live_mut(table, hash, key) else { return false };
+        let Some((items, place, undo)) = self.live_mut(table, hash, key) else { return false };
+        undo.before_expiry(table, hash, items.at(place));
         items.edit(place, |item| item.set_expires(expires));
         self.observers.touch(table, hash);
         true
@@ -456,9 +480,9 @@ impl Tables {
 
     /// Removes the key. Returns `false` if it was absent.
     pub fn remove(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> bool {
-        let Some((items, place)) = self.live_mut(table, hash, key) else { return false };
-        let large = items.remove(place).take_large();
-        self.garbage.add(large);
+        let Some((items, place, _)) = self.live_mut(table, hash, key) else { return false };
+        let removed = items.remove(place);
+        self.discard(removed, table, hash);
         self.observers.touch(table, hash);
         true
     }
@@ -480,28 +504,17 @@ impl Tables {
             }
             return;
         };
-        let large = match held {
-            None => items.remove(place).take_large(),
+        let old = match held {
+            None => items.remove(place),
             Some((value, expires)) => {
-                let large = items.edit(place, |item| {
-                    let large = item.take_large();
-                    match value {
-                        ValueBuf::Encoded(encoding, content) => {
-                            item.set(&content, expires);
-                            item.set_encoding(encoding);
-                        }
-                        ValueBuf::Large(value) => {
-                            item.set_expires(expires);
-                            item.set_large(value);
-                        }
-                    }
-                    large
-                });
+                let new = Item::of(&key, value, expires);
+                new.as_ref().set_access_stats(items.at(place).access_stats());
+                let old = items.edit(place, |item| std::mem::replace(item, new));
                 self.accesses.on_hit(table, items.at(place));
-                large
+                old
             }
         };
-        self.garbage.add(large);
+        self.discard(old, table, hash);
     }
 
     /// Inserts an item from a snapshot, even if it has expired. Returns `false` if the key already
@@ -534,6 +547,7 @@ impl Tables {
             }
             self.observers.on_table_change(table);
         }
+        self.undo.swapped(one, other);
         self.keyspace.swap(one, other);
     }
 
@@ -546,7 +560,10 @@ impl Tables {
             }
         }
         self.observers.on_table_change(table);
-        self.keyspace.clear(table);
+        match self.undo.is_recording {
+            true => self.keyspace.exchange_cleared(table, self.undo.cleared(table)),
+            false => self.keyspace.clear(table),
+        }
     }
 
     /// Removes all keys of all tables. This is the only way to clear an eventual table.
@@ -557,16 +574,17 @@ impl Tables {
         }
     }
 
-    /// Like [`Tables::lookup`], but asserts that the current operation may write.
+    /// Like [`Tables::lookup`], but asserts that the current operation may write. The caller must record
+    /// its change in the returned log.
     #[inline]
     fn live_mut(
         &mut self,
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPosition)> {
+    ) -> Option<(&mut Table, CellPosition, &mut UndoLog)> {
         assert!(self.access == Access::Write, "a read-only operation must not write");
-        self.lookup(table, hash, key).map(|(items, place, _)| (items, place))
+        self.lookup(table, hash, key).map(|(items, place, _, undo)| (items, place, undo))
     }
 
     /// Like [`Tables::live_mut`], but also updates the item's access statistics.
@@ -576,19 +594,41 @@ impl Tables {
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPosition)> {
+    ) -> Option<(&mut Table, CellPosition, &mut UndoLog)> {
         assert!(self.access == Access::Write, "a read-only operation must not write");
-        let (items, place, accesses) = self.lookup(table, hash, key)?;
+        let (items, place, accesses, undo) = self.lookup(table, hash, key)?;
         accesses.on_hit(table, items.at(place));
-        Some((items, place))
+        Some((items, place, undo))
     }
 
     /// Inserts an item. Its key must be absent.
     #[inline]
     fn insert(&mut self, table: TableIndex, hash: u64, item: Item) -> (&mut Table, CellPosition) {
+        if self.undo.is_recording {
+            self.undo.inserted(table, hash, item.as_ref().key());
+        }
         let (items, place) = self.keyspace.insert(table, hash, item);
         self.accesses.on_insert(table, hash, items.at(place));
         (items, place)
+    }
+
+    #[inline]
+    fn discard(&mut self, item: Item, table: TableIndex, hash: u64) {
+        discard(item, (table, hash), &mut self.undo, &mut self.garbage);
+    }
+}
+
+/// Frees an item that has been replaced or removed, unless that change may still be undone.
+#[inline]
+fn discard(
+    item: Item,
+    (table, hash): (TableIndex, u64),
+    undo: &mut UndoLog,
+    garbage: &mut Garbage,
+) {
+    let needless = if undo.is_recording { undo.keep(table, hash, item) } else { Some(item) };
+    if let Some(mut item) = needless {
+        garbage.add(item.take_large());
     }
 }
 
@@ -603,7 +643,8 @@ impl Tables {
         if !items.at(place).is_due(now) {
             return false;
         }
-        let expired = expiry::remove_due(items, place, now, &mut self.garbage);
+        let bins = (&mut self.undo, &mut self.garbage);
+        let expired = expiry::remove_due((items, place), (table, hash), now, bins);
         self.counts.expirations += u64::from(expired.is_gone());
         self.observers.on_expiry(KeyRef { table, hash, name: key }, expired, is_eventual);
         true
@@ -694,9 +735,9 @@ impl Tables {
     }
 
     /// Returns the bytes that will be freed without further deletions: deleted collections, cleared
-    /// tables, and the data that snapshots and backups have buffered.
+    /// tables, undo records, and the data that snapshots and backups have buffered.
     pub fn garbage_bytes(&self) -> usize {
-        self.garbage.bytes() + self.keyspace.transient_bytes()
+        self.garbage.bytes() + self.undo.bytes() + self.keyspace.transient_bytes()
     }
 
     /// Returns the table's memory usage under `policy`, or `None` if the table is not allocated.
@@ -724,12 +765,12 @@ impl Tables {
             events.begin(false);
         }
         let hash = self.keyspace.hasher.hash(key);
-        let Some((items, place)) = self.live_mut(table, hash, key) else { return };
+        let Some((items, place, _)) = self.live_mut(table, hash, key) else { return };
         if only_expiring && items.at(place).expires().is_none() {
             return;
         }
-        let large = items.remove(place).take_large();
-        self.garbage.add(large);
+        let removed = items.remove(place);
+        self.discard(removed, table, hash);
         self.counts.evictions += 1;
         self.observers.touch(table, hash);
         if let Some(events) = self.observers.events_mut() {

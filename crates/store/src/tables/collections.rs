@@ -178,7 +178,7 @@ impl Tables {
         let builder = self.builder();
         let mut packed = std::mem::take(&mut self.packed);
         packed.clear();
-        let Some((items, place)) = self.hit_mut(table, hash, name) else {
+        let Some((items, place, undo)) = self.hit_mut(table, hash, name) else {
             let (draft, result) = change(builder.draft(Form::Packed(initial, &mut packed)));
             if draft.changed && !draft.is_empty() {
                 let item = match draft.form {
@@ -206,6 +206,7 @@ impl Tables {
                 let (draft, made) = change(builder.draft(Form::Packed(encoding, &mut packed)));
                 (changed, is_empty, result) = (draft.changed, draft.is_empty(), made);
                 if changed && !is_empty {
+                    undo.before_edit(table, hash, items.at(place));
                     items.edit(place, |item| match draft.form {
                         Form::Grown(large) => item.set_large(large),
                         Form::Packed(encoding, content) => item.set_encoded(encoding, content),
@@ -214,6 +215,7 @@ impl Tables {
                 }
             }
             Value::Large(_) => {
+                undo.before_edit(table, hash, items.at(place));
                 (changed, is_empty, garbage, result) = items.edit(place, |item| {
                     let Some(large) = item.large_mut() else {
                         unreachable!("the collection was just seen to be large")
@@ -224,8 +226,8 @@ impl Tables {
             }
         }
         if changed && is_empty {
-            let large = items.remove(place).take_large();
-            self.garbage.add(large);
+            let removed = items.remove(place);
+            self.discard(removed, table, hash);
         }
         for large in garbage {
             self.garbage.add(Some(large));

@@ -13,6 +13,7 @@
 //! Nothing expires while the partition has a [hold](super::Tables::add_hold).
 
 use super::garbage::Garbage;
+use super::undo::UndoLog;
 use crate::events::Expired;
 use crate::item::ItemRef;
 use crate::large::Large;
@@ -135,12 +136,16 @@ impl Expiries {
 /// Removes an item that is due at `now`, or some of its expired hash fields if live ones remain.
 #[cold]
 pub(super) fn remove_due(
-    items: &mut Table,
-    place: CellPosition,
+    (items, place): (&mut Table, CellPosition),
+    (table, hash): (TableIndex, u64),
     now: Millis,
-    garbage: &mut Garbage,
+    (undo, garbage): (&mut UndoLog, &mut Garbage),
 ) -> Expired {
-    let expired = match items.at(place).is_expired(now) {
+    let is_expired = items.at(place).is_expired(now);
+    if !is_expired {
+        undo.before_edit(table, hash, items.at(place));
+    }
+    let expired = match is_expired {
         true => Expired::Key,
         false => items.edit(place, |item| {
             let Some(Large::Hash(fields)) = item.large_mut() else { return Expired::Fields };
@@ -149,7 +154,7 @@ pub(super) fn remove_due(
         }),
     };
     if expired.is_gone() {
-        garbage.add(items.remove(place).take_large());
+        super::discard(items.remove(place), (table, hash), undo, garbage);
     }
     expired
 }

@@ -56,6 +56,7 @@ impl Tables {
         } else {
             self.put(TableIndex::CATALOG, hash, KEY, names.as_bytes(), Expires::Never);
         }
+        self.undo.affect_all();
         self.expiry.set_held(!names.is_empty());
     }
 

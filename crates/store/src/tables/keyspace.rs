@@ -9,6 +9,7 @@ use crate::key::{KeyHasher, KeyRef};
 use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
+use std::collections::BTreeMap;
 
 /// The maximum number of items for which a cleared table is freed immediately. A larger table is
 /// freed incrementally.
@@ -28,6 +29,8 @@ pub struct Keyspace {
     /// Cleared tables. They are kept until their running copies finish, and then freed
     /// incrementally.
     retired: Vec<Table>,
+    /// The tables whose clearing may still be undone, by the position of their undo record.
+    cleared: BTreeMap<u64, Box<Table>>,
     /// Whether snapshots and digests leave out the client tables, because their keys exist only in
     /// the leader's memory.
     pub is_ephemeral: bool,
@@ -157,7 +160,8 @@ impl Keyspace {
     /// Returns the bytes of the cleared tables, and of the data that copies have buffered.
     pub(super) fn transient_bytes(&self) -> usize {
         let copies = self.all_in_memory().map(Table::all_copied_ahead);
-        self.retired.iter().map(Table::bytes).chain(copies).sum()
+        let cleared = self.cleared.values().map(Box::as_ref).chain(&self.retired);
+        cleared.map(Table::bytes).chain(copies).sum()
     }
 
     #[inline]
@@ -167,7 +171,13 @@ impl Keyspace {
 
     /// Iterates over all tables in memory, including cleared ones.
     fn all_in_memory(&self) -> impl Iterator<Item = &Table> {
-        self.tables.iter().flatten().map(Box::as_ref).chain(&self.retired)
+        let tables = self.tables.iter().flatten().chain(self.cleared.values());
+        tables.map(Box::as_ref).chain(&self.retired)
+    }
+
+    fn all_in_memory_mut(&mut self) -> impl Iterator<Item = &mut Table> {
+        let tables = self.tables.iter_mut().flatten().chain(self.cleared.values_mut());
+        tables.map(Box::as_mut).chain(&mut self.retired)
     }
 }
 
@@ -175,7 +185,13 @@ impl Keyspace {
 impl Keyspace {
     pub(super) fn new(hasher: KeyHasher) -> Keyspace {
         let tables = [const { None }; STORED_TABLES];
-        Keyspace { tables, hasher, retired: Vec::new(), is_ephemeral: false }
+        Keyspace {
+            tables,
+            hasher,
+            retired: Vec::new(),
+            cleared: BTreeMap::new(),
+            is_ephemeral: false,
+        }
     }
 
     /// Preallocates an empty table for `items` items.
@@ -228,9 +244,27 @@ impl Keyspace {
         self.tables.swap(one.index(), other.index());
     }
 
-    /// Empties the table. It is retired if it is too large to free at once, or is being copied.
+    /// Empties the table.
     pub(super) fn clear(&mut self, table: TableIndex) {
         let cleared = self.tables[table.index()].take();
+        self.retire(cleared);
+    }
+
+    /// Exchanges the table with the contents that are kept for the undo record at position `at`. The
+    /// first exchange empties the table.
+    pub(super) fn exchange_cleared(&mut self, table: TableIndex, at: u64) {
+        let stored = std::mem::replace(&mut self.tables[table.index()], self.cleared.remove(&at));
+        self.cleared.extend(stored.map(|stored| (at, stored)));
+    }
+
+    /// Gives up the contents that are kept for the undo record at position `at`.
+    pub(super) fn retire_cleared(&mut self, at: u64) {
+        let cleared = self.cleared.remove(&at);
+        self.retire(cleared);
+    }
+
+    /// Frees a cleared table, or retires it if it is too large to free at once or is being copied.
+    fn retire(&mut self, cleared: Option<Box<Table>>) {
         let stays = |table: &Table| table.has_active_copy() || table.len() > CLEARED_ITEMS_MAX;
         self.retired.extend(cleared.map(|table| *table).filter(stays));
     }
@@ -282,15 +316,13 @@ impl Keyspace {
     pub fn copy_some(&mut self, purpose: CopyPurpose, out: &mut Vec<u8>, budget: usize) -> bool {
         let hasher = self.hasher;
         let full = out.len().saturating_add(budget.max(1));
-        let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
-        let mut tables = tables.chain(&mut self.retired);
-        tables.any(|table| table.copy_some(purpose, out, full, |key| hasher.hash(key)))
+        self.all_in_memory_mut()
+            .any(|table| table.copy_some(purpose, out, full, |key| hasher.hash(key)))
     }
 
     /// Abandons the copy with this purpose, if one is in progress.
     pub fn abandon_copy(&mut self, purpose: CopyPurpose) {
-        let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
-        tables.chain(&mut self.retired).for_each(|table| table.abandon_copy(purpose));
+        self.all_in_memory_mut().for_each(|table| table.abandon_copy(purpose));
     }
 
     /// Returns the number of buffered bytes that writes forced the copy to take early and that

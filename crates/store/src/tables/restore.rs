@@ -23,7 +23,8 @@ impl Tables {
         piece: &[u8],
     ) -> Result<(), &'static str> {
         let KeyRef { table, hash, name } = key;
-        let found = self.live_mut(table, hash, name).map(|(items, place)| items.at(place).value());
+        let found =
+            self.live_mut(table, hash, name).map(|(items, place, _)| items.at(place).value());
         if encoding.is_string() {
             let len = found
                 .and_then(|value| value.string().ok())
@@ -34,7 +35,7 @@ impl Tables {
             if start > len || end > VALUE_BYTES_MAX {
                 return Err("piece is beyond the end of its string");
             }
-            self.value_mut(table, hash, name, len.max(end))[start..end].copy_from_slice(piece);
+            self.range_mut(table, hash, name, start..end).copy_from_slice(piece);
             return Ok(());
         }
         let is_unordered =
@@ -63,7 +64,10 @@ impl Tables {
         let large = Box::new(large);
         match self.live_mut(table, hash, name) {
             None => drop(self.insert(table, hash, Item::of(name, ValueBuf::Large(large), None))),
-            Some((items, place)) => items.edit(place, |item| item.set_large(large)),
+            Some((items, place, undo)) => {
+                undo.before_edit(table, hash, items.at(place));
+                items.edit(place, |item| item.set_large(large));
+            }
         }
         self.observers.touch(table, hash);
         Ok(())
@@ -93,9 +97,11 @@ impl Tables {
     /// over the whole collection, so working on a clone would copy most of its blocks.
     fn merge_in_place(&mut self, key: KeyRef<'_>, piece: &[u8]) -> Result<(), &'static str> {
         let hasher = self.keyspace.hasher;
-        let merged = self.live_mut(key.table, key.hash, key.name).and_then(|(items, place)| {
-            items.edit(place, |item| Some(item.large_mut()?.merge(piece, hasher)))
-        });
+        let merged =
+            self.live_mut(key.table, key.hash, key.name).and_then(|(items, place, undo)| {
+                undo.before_edit(key.table, key.hash, items.at(place));
+                items.edit(place, |item| Some(item.large_mut()?.merge(piece, hasher)))
+            });
         merged.unwrap_or(Err("piece belongs to a different value"))?;
         self.observers.touch(key.table, key.hash);
         Ok(())

@@ -14,20 +14,62 @@ fn index(table: u8) -> TableIndex {
 /// One step of a model-based test. Keys are numbers, so that a small range makes steps reuse keys.
 #[derive(Clone, Debug)]
 enum Step {
-    Begin { later: u64, access: Access },
-    Get { key: u16 },
-    Put { key: u16, len: usize, expires: Option<Expiry> },
-    Append { key: u16, len: usize },
-    Write { key: u16, len: usize },
-    SetExpiry { key: u16, expires: Option<u64> },
-    Remove { key: u16 },
+    Begin {
+        later: u64,
+        access: Access,
+    },
+    Get {
+        key: u16,
+    },
+    Put {
+        key: u16,
+        len: usize,
+        expires: Option<Expiry>,
+    },
+    Append {
+        key: u16,
+        len: usize,
+    },
+    Write {
+        key: u16,
+        len: usize,
+    },
+    SetExpiry {
+        key: u16,
+        expires: Option<u64>,
+    },
+    Remove {
+        key: u16,
+    },
     Clear,
-    Expire { key: u16, ago: u64 },
+    Expire {
+        key: u16,
+        ago: u64,
+    },
     TakeExpired,
-    KeyState { key: u16 },
-    Install { key: u16, held: Option<(usize, Option<u64>)> },
-    Sweep { budget: usize },
-    Scan { budget: usize },
+    KeyState {
+        key: u16,
+    },
+    Install {
+        key: u16,
+        held: Option<(usize, Option<u64>)>,
+    },
+    Sweep {
+        budget: usize,
+    },
+    Scan {
+        budget: usize,
+    },
+    /// Takes a savepoint, and makes the following writes tentative.
+    Save,
+    /// Commits up to the second savepoint.
+    Commit,
+    /// Returns to the last savepoint.
+    RollBack,
+    /// Ends the running script, or begins one.
+    Script {
+        is_abandoned: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +117,7 @@ fn run(steps: &[(u8, Step)], seed: u64) {
     let hasher = KeyHasher::new(seed);
     let mut tables = Tables::new(hasher);
     let mut model = Model { writes: true, ..Model::default() };
+    let (mut saved, mut script) = (Vec::new(), None);
     for (number, (table, step)) in steps.iter().enumerate() {
         let table = index(*table);
         let at = |key: &u16| (table, format!("key:{key}").into_bytes());
@@ -84,6 +127,37 @@ fn run(steps: &[(u8, Step)], seed: u64) {
                 model.now = Millis(model.now.0 + later);
                 model.writes = *access == Access::Write;
                 tables.begin(model.now, *access);
+            }
+            Step::Script { is_abandoned } => match script.take() {
+                Some((savepoint, items)) if *is_abandoned => {
+                    tables.roll_back(savepoint);
+                    model.items = items;
+                }
+                Some(_) => tables.release_nested(),
+                None if saved.is_empty() => {}
+                None => script = Some((tables.undo.nested_savepoint(), model.items.clone())),
+            },
+            Step::Save | Step::Commit | Step::RollBack if script.is_some() => {}
+            Step::Save => {
+                saved.push((tables.undo.savepoint(), model.items.clone()));
+                tables.set_tentative(true);
+            }
+            Step::Commit if saved.len() > 1 => {
+                saved.remove(0);
+                tables.commit(saved[0].0);
+                let committed = saved[0].1.keys().filter(|at| at.0 == table).count();
+                assert_eq!(tables.as_committed(|keyspace| keyspace.len(table)), committed);
+                for at in model.items.keys().chain(saved[0].1.keys()) {
+                    let has_changed = model.items.get(at) != saved[0].1.get(at);
+                    assert!(!has_changed || tables.undo.affects(at.0, hash(at)));
+                }
+            }
+            Step::Commit => {}
+            Step::RollBack => {
+                let Some((savepoint, items)) = saved.pop() else { continue };
+                tables.roll_back(savepoint);
+                tables.set_tentative(!saved.is_empty());
+                model.items = items;
             }
             Step::Get { key } => {
                 let at = at(key);
@@ -122,9 +196,10 @@ fn run(steps: &[(u8, Step)], seed: u64) {
                 let at = at(key);
                 model.live(&at);
                 let held = model.items.entry(at.clone()).or_insert(EMPTY);
-                held.value.content_mut().resize(*len, 0);
+                let len = held.value.bytes().max(*len);
+                held.value.content_mut().resize(len, 0);
                 held.value = ValueBuf::Encoded(Encoding::Raw, held.value.content_mut().clone());
-                let value = tables.value_mut(table, hash(&at), &at.1, *len);
+                let value = tables.range_mut(table, hash(&at), &at.1, 0..len);
                 assert_eq!(value, held.value.borrow().content());
                 if let (Some(last), Some(same)) =
                     (value.last_mut(), held.value.content_mut().last_mut())
@@ -246,6 +321,10 @@ fn run(steps: &[(u8, Step)], seed: u64) {
         .iter()
         .map(|(at, held)| Item::new(&at.1, held.value.borrow().content(), held.expires).bytes())
         .sum();
+    tables.release_nested();
+    let end = tables.undo.savepoint();
+    tables.commit(end);
+    tables.set_tentative(false);
     tables.begin(model.now, Access::Write);
     let before = tables.bytes();
     for at in model.items.keys() {
@@ -289,11 +368,15 @@ fn step(keys: u16) -> impl Strategy<Value = Step> {
 /// Generates a step on one key or, occasionally, on a whole table.
 fn mixed(keys: u16) -> impl Strategy<Value = (u8, Step)> {
     let whole = prop_oneof![
+        4 => Just(Step::Save),
+        3 => Just(Step::Commit),
+        2 => Just(Step::RollBack),
+        8 => any::<bool>().prop_map(|is_abandoned| Step::Script { is_abandoned }),
         1 => Just(Step::Clear),
         3 => (1..100usize).prop_map(|budget| Step::Sweep { budget }),
         3 => (1..100usize).prop_map(|budget| Step::Scan { budget }),
     ];
-    (0..3u8, prop_oneof![20 => step(keys), 1 => whole])
+    (0..3u8, prop_oneof![5 => step(keys), 1 => whole])
 }
 
 proptest! {
@@ -524,7 +607,7 @@ impl goldenscript::Runner for Runner {
             }
             "write" => {
                 let (key, len) = (pos(&mut args)?, pos(&mut args)?.parse()?);
-                let value = tables.value_mut(table, hash(key), key.as_bytes(), len);
+                let value = tables.range_mut(table, hash(key), key.as_bytes(), 0..len);
                 writeln!(out, "{key}: {}", text(value))?;
             }
             "expiry" => {
@@ -591,5 +674,51 @@ fn scripts() {
     for script in ["values", "expiry", "key_snapshots"] {
         let mut runner = Runner { tables: Tables::new(KeyHasher::new(1)) };
         goldenscript::run(&mut runner, format!("tests/golden/table/{script}")).unwrap();
+    }
+}
+
+#[test]
+fn entry_keeps_a_large_value_once_however_often_it_is_replaced() {
+    let mut tables = Tables::new(KeyHasher::new(1));
+    let (KeyRef { table, hash, name }, value) = (tables.key(index(0), b"key"), vec![7; 100_000]);
+    tables.put(table, hash, name, &value, Expires::Never);
+    tables.set_tentative(true);
+    for round in 0..40 {
+        // The later rounds are scripts.
+        if round >= 20 {
+            tables.undo.nested_savepoint();
+        }
+        tables.range_mut(table, hash, name, 0..value.len()).fill(round);
+        tables.set_expiry(table, hash, name, Some(Millis(9)));
+        tables.remove(table, hash, name);
+        tables.put(table, hash, name, &value, Expires::Never);
+        tables.release_nested();
+    }
+    assert!(tables.undo.bytes() < 2 * value.len(), "{} bytes", tables.undo.bytes());
+    tables.roll_back(Savepoint::default());
+    let item = tables.get(table, hash, name).unwrap();
+    assert_eq!((item.value().content(), item.expires()), (&value[..], None));
+}
+
+#[test]
+fn clone_counts_in_full_once_its_original_is_deleted() {
+    for is_script in [false, true] {
+        let mut tables = Tables::new(KeyHasher::new(1));
+        let key = tables.key(index(0), b"set");
+        let add = |tables: &mut Tables, member: usize| {
+            tables.edit_set(key, |set| set.insert(format!("member:{member}").as_bytes())).unwrap();
+        };
+        (0..20_000).for_each(|member| add(&mut tables, member));
+        tables.set_tentative(true);
+        add(&mut tables, 20_000);
+        assert!(tables.undo.bytes() < 10_000);
+        if is_script {
+            tables.undo.nested_savepoint();
+        }
+        tables.remove(key.table, key.hash, key.name);
+        tables.release_nested();
+        assert!(tables.undo.bytes() > 200_000);
+        tables.roll_back(Savepoint::default());
+        assert_eq!(tables.set(key).unwrap().len(), 20_000);
     }
 }
