@@ -202,13 +202,6 @@ impl Bucket {
             && enabled(Rule::ExpiredRequestsAreRejected)
     }
 
-    /// Passes the deadline of another node's parked batch to the core, on the core's clock. The
-    /// sender may report an unknown outcome from then on, so later reads wait for the batch's
-    /// proposed writes.
-    fn note_deadline(&mut self, parked: Parked, deadline: Now) {
-        self.core.note_deadline(parked, deadline.mono.saturating_sub(self.epoch));
-    }
-
     /// Enables keyspace events in the core only while some client needs them.
     fn update_keyspace_events(&mut self) {
         let needs_events =
@@ -551,17 +544,14 @@ impl Handler<Granted> for Bucket {
     fn handle(&mut self, granted: Granted, _: &mut Context<Self>) {
         let now = self.now();
         let Granted { partition, ticket } = granted;
-        let forwarded = self.core.batch_of(ticket).and_then(|parked| {
-            Some((parked, self.parked.get(parked.place as usize)?.as_ref()?.deadline()?))
-        });
+        let parked = self.core.batch_of(ticket);
+        let deadline =
+            parked.and_then(|one| self.parked.get(one.place as usize)?.as_ref()?.deadline());
         // Another node may have abandoned its request during the wait for the lock.
-        match self.is_past(forwarded.map(|(_, deadline)| deadline)) {
+        match self.is_past(deadline) {
             true => self.core.withdraw(ticket, &mut self.out),
             false if !enabled(Rule::GrantsResumeRequests) => {}
             false => self.core.granted(partition, ticket, now, &mut self.out),
-        }
-        if let Some((parked, deadline)) = forwarded {
-            self.note_deadline(parked, deadline);
         }
         self.reply_to_completed();
     }

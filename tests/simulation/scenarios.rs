@@ -15,6 +15,7 @@ mod dormancy;
 mod drain;
 mod eventual;
 mod eviction;
+mod execution;
 mod expiry;
 mod failover;
 mod failpoints;

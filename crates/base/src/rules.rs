@@ -152,6 +152,25 @@ rules! {
     /// follower applies them too.
     FollowerReadsCarryCommits,
 
+    // Execution ahead of the commit.
+
+    /// A reply that depends on an uncommitted write waits for its commit, even if it changes nothing.
+    RepliesWaitForEarlierWrites,
+    /// A command on a whole table, such as `DBSIZE`, waits for the uncommitted writes of all keys.
+    ScansWaitForEarlierWrites,
+    /// A script that has read an uncommitted write waits for its commit.
+    ScriptsWaitForEarlierWrites,
+    /// Keyspace events are sent only after their write is committed.
+    EventsWaitForTheCommit,
+    /// A leader's snapshot leaves out its uncommitted writes.
+    SnapshotsAreCommitted,
+    /// A leader undoes its uncommitted writes when it steps down.
+    DeposedLeadersUndo,
+    /// A leader undoes the writes of an entry that raft has not accepted.
+    RejectedEntriesAreUndone,
+    /// A leader undoes the writes of a script that it abandons, for example at a key of another partition.
+    AbandonedScriptsAreUndone,
+
     // Links.
 
     /// A link is closed and redialled if one of its data connections stays silent.

@@ -102,6 +102,12 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns whether a read's reply is only a hint, which no client sees. It then need not wait for the
+    /// uncommitted writes that it reflects.
+    fn is_hint(_: &Op<'_>, _reply: &[u8]) -> bool {
+        false
+    }
+
     /// Returns the two tables whose contents the operation exchanges, if it does so.
     fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
         None

@@ -1,13 +1,14 @@
 //! The interface through which a Lua script reads keys, either from a Bucket's partitions or from
 //! the keys that a transaction has locked.
 //!
-//! A script never modifies its source. It writes to copies, so a run can be abandoned at any point.
+//! A run can be abandoned at any point. It therefore writes to copies, unless the source can undo its
+//! writes.
 
 use crate::Op;
 use crate::refusal::Refusal;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_store::key_state::HeldValue;
-use quorate_store::tables::KeyRef;
+use quorate_store::tables::{KeyRef, Tables};
 use quorate_store::value::ValueType;
 use std::collections::BTreeMap;
 
@@ -35,6 +36,12 @@ pub trait KeySource {
     /// Opens a key and returns the timestamp at which commands on it run. Returns `None` if the
     /// source does not cover the key, which ends the run.
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis>;
+
+    /// Returns a partition's own tables, if the source undoes the changes of an abandoned run. Commands on
+    /// opened keys then run on these tables instead of on copies.
+    fn tables(&mut self, _: PartitionId) -> Option<&mut Tables> {
+        None
+    }
 
     /// Returns a copy of an opened key's value. The copy of a large collection shares its blocks
     /// with the original.

@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | HasTurn, any, any | Pop from `a`. |
 //! | Behind, any, any | Wait for the turn on `a`, or until the clients ahead have emptied it. |
-//! | Empty, HasTurn, any | Pop from `b`, in a transaction that fails unless `a` is empty. |
+//! | Empty, HasTurn, any | Pop from `b`, in one operation or transaction that fails unless `a` is empty. |
 //! | Empty, Empty, Empty | Sleep. At the timeout, return nil if one read finds all three empty. |
 //!
 //! After a failed attempt the client rejoins the queues at its old places.
@@ -43,6 +43,7 @@ use super::routing::{ReplyLayout, RoutingContext};
 use super::streams::read::XreadRequest;
 use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
+    push_guarded,
 };
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::rules::{Rule, enabled};
@@ -587,8 +588,11 @@ impl BlockedCall {
             }
         };
         let argv = argv.argv();
+        let is_beside = |head: OpHead| {
+            self.keys[..guarded].iter().all(|key| key.head.partition == head.partition)
+        };
         match plan(self.spec, argv, place) {
-            Plan::One(head) if guarded == 0 => self.pop_in_batch(head, argv),
+            Plan::One(head) if is_beside(head) => self.pop_in_batch(head, argv, guarded),
             Plan::One(head) => {
                 let mut ops = self.guards(guarded);
                 ops.push(head, argv.from(1));
@@ -603,9 +607,9 @@ impl BlockedCall {
         }
     }
 
-    /// Returns a batch that takes the turn, runs the command and leaves the partition's queues. The
-    /// leader can then pass the turn on before the command is committed.
-    fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>) -> Pop {
+    /// Returns a batch that takes the turn, runs the command if the first `guarded` keys are empty, and
+    /// leaves the partition's queues. The leader can then pass the turn on before the command is committed.
+    fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>, guarded: usize) -> Pop {
         let (mut batch, mut leaves) = (Batch::new(), Batch::new());
         for (index, key) in self.keys.iter().enumerate() {
             if key.head.partition != head.partition || !key.is_queued || key.is_joining() {
@@ -618,7 +622,10 @@ impl BlockedCall {
             self.push(&mut leaves, index, QueueStep::Leave);
         }
         let at = batch.len();
-        batch.push(head, argv.from(1));
+        match guarded {
+            0 => batch.push(head, argv.from(1)),
+            _ => push_guarded(&mut batch, &self.guards(guarded), head, argv),
+        }
         leaves.iter().for_each(|op| batch.push_op(&op));
         Pop::One(head.partition, batch, at)
     }

@@ -71,7 +71,8 @@ opcodes! {
 
     // Blocking commands and transactions
     BLPOP = 360, BRPOP = 361, BLMOVE = 362, BRPOPLPUSH = 363, BLMPOP = 364, BZPOPMIN = 365,
-    BZPOPMAX = 366, BZMPOP = 367, GUARD = 378, WAIT_IN_QUEUE = 379, WATCH = 400, UNWATCH = 401,
+    BZPOPMAX = 366, BZMPOP = 367, GUARD = 378, WAIT_IN_QUEUE = 379, GUARDED = 380,
+    WATCH = 400, UNWATCH = 401,
 
     // Eventual tables
     V_GET = 450, V_SET = 451, V_DEL = 452, MERGE = 453, LEAVES = 455,

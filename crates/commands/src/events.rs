@@ -168,8 +168,8 @@ pub(super) fn run_with_events(
         // A script effect records its events when it runs the command that it wraps.
         return run(call);
     }
-    if matches!(data.code, codes::CLUSTER_CHECKPOINT | codes::FENCED) {
-        // A checkpoint has no events, and `FENCED` records those of the command that it wraps.
+    if matches!(data.code, codes::CLUSTER_CHECKPOINT | codes::FENCED | codes::GUARDED) {
+        // A checkpoint has no events, and the others record those of the command that they wrap.
         return run(call);
     }
     if spec.access() == Access::Read {

@@ -3,7 +3,10 @@
 //! A key is copied into the [`Overlay`] no later than its first write. Writes are recorded as
 //! [`effects`], each addressed to one partition. Nothing outside the workspace changes, so an
 //! aborted run has no side effects.
+//!
+//! The leader of a replicated partition can undo writes, so a script needs no copies there: see `direct`.
 
+mod direct;
 mod replay;
 mod several;
 mod whole;
@@ -76,6 +79,9 @@ pub struct Workspace {
     copied_bytes: usize,
     bytes_max: usize,
     rng_state: u64,
+    /// Whether the commands have run on the source's own tables, and the bytes that they have added there.
+    is_direct: bool,
+    made: usize,
 }
 
 impl Workspace {
@@ -95,6 +101,8 @@ impl Workspace {
             copied_bytes: 0,
             bytes_max,
             rng_state: 0,
+            is_direct: false,
+            made: 0,
         }
     }
 
@@ -172,9 +180,15 @@ impl Workspace {
             command.push(head, argv.from(1));
         }
         let op = command.op(0);
-        let executed = match one {
-            Some(_) => self.execute_one(spec, &op, source, reply),
-            None => self.execute_several(spec, &op, place, source, reply),
+        let name = || op.args.get((spec.keys.first as usize).saturating_sub(1));
+        let key = one.map(|head| KeyRef { table: head.table, hash: head.hash, name: name() });
+        // Only copies can tell which keys each command has changed.
+        let executed = if self.changed.is_none() && source.tables(head.partition).is_some() {
+            self.execute_directly((spec, &op, key), place, source, reply)
+        } else if one.is_some() {
+            self.execute_one(spec, &op, source, reply)
+        } else {
+            self.execute_several(spec, &op, place, source, reply)
         };
         command.clear();
         self.command = command;
@@ -216,21 +230,13 @@ impl Workspace {
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
         let (access, begun) = (spec.access(), reply.len());
-        if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
-            let held = self.overlay.tables.keyspace.value_bytes(
-                op.head.table,
-                op.head.hash,
-                op.args.get(0),
-            );
-            let growth = Redis::growth(op, &mut || held);
-            if growth > budget.saturating_sub(self.grown)
-                && self.kind == Some(codes::GROWING_EFFECT)
-            {
-                Redis::refuse(&Refusal::OutOfMemory, reply);
-                return Ok(false);
-            }
-            self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
-            self.grown = self.grown.saturating_add(growth);
+        let keyspace = &self.overlay.tables.keyspace;
+        let held = match spec.flags & GROWS_VALUES {
+            0 => 0,
+            _ => keyspace.value_bytes(op.head.table, op.head.hash, op.args.get(0)),
+        };
+        if !self.reserve_growth(spec, op, || held, budget, reply)? {
+            return Ok(false);
         }
         self.overlay.tables.begin(timestamp, access);
         match &mut self.changed {
@@ -255,6 +261,30 @@ impl Workspace {
         let written = &reply[begun..];
         Ok(access == Access::Write
             && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN")))
+    }
+
+    /// Counts the bytes by which an operation may enlarge its value, whose size `held` returns. Replies
+    /// with an error and returns false if they exceed the memory `budget`.
+    #[inline]
+    fn reserve_growth(
+        &mut self,
+        spec: &Spec,
+        op: &Op<'_>,
+        mut held: impl FnMut() -> usize,
+        budget: usize,
+        reply: &mut Vec<u8>,
+    ) -> Result<bool, AbortReason> {
+        if spec.access() != Access::Write || spec.flags & GROWS_VALUES == 0 {
+            return Ok(true);
+        }
+        let growth = Redis::growth(op, &mut held);
+        if growth > budget.saturating_sub(self.grown) && self.kind == Some(codes::GROWING_EFFECT) {
+            Redis::refuse(&Refusal::OutOfMemory, reply);
+            return Ok(false);
+        }
+        self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
+        self.grown = self.grown.saturating_add(growth);
+        Ok(true)
     }
 
     /// Records an operation as an effect, to be logged and replayed at `timestamp`. Fails if the
@@ -306,6 +336,11 @@ impl Workspace {
         &self.effects
     }
 
+    /// Returns whether the effects have already run on the source's tables.
+    pub fn is_direct(&self) -> bool {
+        self.is_direct
+    }
+
     /// Adds the relative TTLs that the run has set to `ttls`, so that they can be postponed by the
     /// script's running time.
     pub fn record_ttls(&self, ttls: &mut ScriptTtls) {
@@ -347,7 +382,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
-        self.changed = None;
+        (self.changed, self.is_direct, self.made) = (None, false, 0);
         (self.grown, self.replay) = (0, ReplayTime::default());
         (self.emptied, self.cost, self.copied_bytes) = ([false; TABLES], TxnCost::default(), 0);
     }

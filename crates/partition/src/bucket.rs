@@ -2,8 +2,8 @@
 //!
 //! A batch runs in passes: prefetch the hash slots, the items and the collection contents, then
 //! execute. Its cache misses thus overlap, which is the largest single gain on the hot path. An
-//! operation that must wait for a lock or for the log leaves a *hole* in the batch's replies. The
-//! batch is parked until all holes are filled.
+//! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the batch's
+//! replies. The batch is parked until all holes are closed.
 //!
 //! Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition with pending
 //! work. Requests that arrived together are therefore proposed, logged and sent together.
@@ -444,6 +444,7 @@ impl<M: StateMachine> Bucket<M> {
                     let touched = partition.has_ready();
                     match took {
                         ExecuteStatus::Done => {}
+                        ExecuteStatus::Held => holes += 1,
                         ExecuteStatus::Proposed => {
                             holes += 1;
                             let tables = partition.replica().tables();
@@ -705,7 +706,13 @@ impl<M: StateMachine> Bucket<M> {
             _ => drop(partition.granted(ticket, None, now, &mut reply, &mut out.effects)),
         }
         self.mark_dirty(id);
-        if let (Some((waiter, ..)), Some(ExecuteStatus::Done)) = (known, took) {
+        if let (Some((waiter, ..)), Some(ExecuteStatus::Done | ExecuteStatus::Held)) =
+            (known, &took)
+        {
+            if let Some(waiting) = self.parking.get_mut(waiter.parked) {
+                // The outcome of a held reply closes a second hole.
+                waiting.holes += usize::from(took == Some(ExecuteStatus::Held));
+            }
             self.fill(waiter, &reply, out);
         }
     }
@@ -762,6 +769,7 @@ impl<M: StateMachine> Bucket<M> {
         let outcomes = std::mem::take(&mut turn.outcomes);
         for &(waiter, outcome) in &outcomes {
             match outcome {
+                OpOutcome::Committed(count) => self.close(waiter.parked, count as usize, out),
                 OpOutcome::Replied(reply) => {
                     self.fill(waiter, turn.replies.get(reply as usize), out)
                 }

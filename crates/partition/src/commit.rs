@@ -58,8 +58,7 @@ enum Deferred {
     /// A `Lock` that holds its locks. It is granted once the given number of proposed mutations is
     /// applied, so that its reads and key snapshots reflect them.
     Grant(Box<Lock>, u64),
-    /// A `Prepare` that holds its locks. Its watched keys can be checked, and the values of a group
-    /// commit measured, once the given number of mutations is applied.
+    /// A `Prepare` that holds its locks. It continues once the given number of mutations is applied.
     Prepare(Box<Prepare>, u64),
     /// A check that unlogged locks are still held. Only a confirmed leader may answer it: one that
     /// has a lease, or that a quorum has confirmed after the check arrived.

@@ -1,8 +1,6 @@
 //! Estimates of an operation's memory growth, processing cost and reply size, made before it runs.
 
 use crate::op::ExecuteStatus;
-use crate::pending::PendingValue;
-use crate::proposals::ProposalPipeline;
 use crate::replica::Replica;
 use quorate_base::ids::{Millis, TableIndex, TxnId};
 use quorate_batch::machine::{
@@ -134,26 +132,6 @@ pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (T
         bytes.get_or_insert_with(|| tables.keyspace.value_bytes_of(table, key));
     });
     (destination, bytes.unwrap_or(0))
-}
-
-/// Returns whether the values that a group commit reads cannot be measured yet, because writes
-/// to them are proposed but not applied. The prepare is then deferred.
-pub(crate) fn awaits_values<M: StateMachine>(
-    tables: &Tables,
-    pipeline: Option<&mut ProposalPipeline>,
-    prepare: &Prepare,
-) -> bool {
-    let (Some(batch), Some(pipeline)) = (value_dependent_batch::<M>(prepare), pipeline) else {
-        return false;
-    };
-    let mut awaits = false;
-    for op in batch.iter() {
-        M::keys(&op, &mut |table, key| {
-            let pending = pipeline.pending_value(tables.key(table, key));
-            awaits |= !matches!(pending, PendingValue::Applied);
-        });
-    }
-    awaits
 }
 
 /// Returns whether a part of an attempt with voters may exceed its fraction of the

@@ -3,8 +3,8 @@
 //!
 //! A partition executes single operations and its parts of multi-partition transactions. All
 //! replicas must reach the same state, and a prepared transaction must survive a leader change.
-//! Replicated state therefore changes only through the raft log, and a new leader rebuilds its
-//! locks from that state. This crate performs no I/O: callers pass in messages and the time, and
+//! Every change is therefore in the raft log, and a new leader rebuilds its locks from the replicated
+//! state. This crate performs no I/O: callers pass in messages and the time, and
 //! execute the returned effects.
 //!
 //! # Terms
@@ -30,9 +30,10 @@
 //!  Poll    -- reject unless already prepared -> the missing vote
 //! ```
 //!
-//! Each mutation is *proposed* with a *completion*, the action to run after it is applied. An
+//! Each mutation is *proposed* with a *completion*, the action to run once it is committed. An
 //! in-memory partition applies the mutation immediately. A replicated partition passes it to its
-//! proposal pipeline and continues when raft commits the entry.
+//! proposal pipeline and continues when raft commits the entry. Its leader has executed the writes
+//! within the partition by then, and only their replies have waited: see the module `local`.
 //!
 //! # Example
 //!
@@ -52,9 +53,9 @@
 //! | `partition` | [`Partition`], which composes the parts below and runs the ready cycle |
 //! | `commit` | The leader's side of two-phase commit, and recovery of in-doubt transactions |
 //! | [`snapshots`], `sweep`, `backups` | Creating and installing snapshots; expiry; backup timeouts |
-//! | `local`, `estimates` | Running and proposing mutations; estimates of their cost |
+//! | `local`, `estimates` | Executing and proposing mutations; estimates of their cost |
 //! | `locks` | The leader's lock holders and queued requests |
-//! | `proposals`, `pending` | The proposal pipeline; values of proposed but unapplied writes |
+//! | `proposals` | The proposal pipeline, with the replies and events that wait for a commit |
 //! | [`snapshot`], [`replica`], [`record`] | The deterministic state machine and its formats |
 //! | `clock`, `liveness`, `effect`, `op` | The hybrid clock, the view of other nodes, shared types |
 
@@ -71,7 +72,6 @@ mod local;
 mod locks;
 mod op;
 mod partition;
-mod pending;
 mod prefetch;
 mod proposals;
 pub mod record;

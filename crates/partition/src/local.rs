@@ -1,9 +1,27 @@
 //! This node's replica of a partition, with the log that feeds it and the clock that timestamps its
 //! mutations.
 //!
-//! An in-memory partition has no log and applies each mutation at once. A replicated partition
-//! proposes the mutation, and applies it when raft commits the entry. Expiries and evictions are
-//! mutations too, so that all replicas stay identical.
+//! An in-memory partition has no log, and applies each mutation at once. The leader of a replicated
+//! partition also executes each write at once, on its current state. It then adds the write to the open
+//! entry, and *holds* the reply until that entry commits. If the entry is lost instead, the tables undo
+//! the write. This is the order of a database with a write-ahead log, and of MemoryDB (SIGMOD 2024).
+//!
+//! A reply that logs nothing is held too, if it could reveal an uncommitted write or a stale state:
+//!
+//! ```text
+//! SET a 1       +OK    held for entry 7, which is open
+//! GET a         "1"    held for entry 7, because it has seen that write
+//! SETNX a 2     0      the same, although it is not logged
+//! GET b         "x"    sent at once, provided that the leader has a lease
+//! ```
+//!
+//! Without a lease, a reply needs an entry that is proposed after it. An earlier entry would prove only
+//! durability: it can commit under a new leader, which may already have overwritten the key.
+//!
+//! Expiries and evictions are executed and logged like writes, so that all replicas stay identical. The
+//! mutations of transactions that span partitions take effect only when their entry commits, and their
+//! locks keep other requests off their keys until then. So do all writes to eventual tables, which a
+//! replica sends to its peers as soon as they are in its tables.
 
 mod leader_only;
 
@@ -11,16 +29,16 @@ use crate::clock::HybridClock;
 use crate::estimates::oversized;
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
-use crate::pending::PendingValue;
 use crate::proposals::{Completion, ProposalPipeline};
 use crate::record::Entry;
 use crate::replica::{Applied, Mutation, Replica};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
-use quorate_store::tables::{Access, KeyRef};
+use quorate_store::tables::Access;
+use quorate_txn::protocol::Prepare;
 
 /// The smallest forward jump of the partition clock, in ms, that is logged as a warning.
 const CLOCK_JUMP_WARN_MS: u64 = 3_600_000;
@@ -70,11 +88,10 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Runs or proposes an operation whose keys are free.
+    /// Runs an operation whose keys are free.
     ///
-    /// `may_overtake` allows a read to run ahead of unapplied proposals. It must be false for a
-    /// read that waited for a lock, because earlier operations of the same client may have been
-    /// proposed in previous log entries.
+    /// `may_overtake` allows a reply ahead of uncommitted proposals. It must be false for an operation
+    /// that waited for a lock, because earlier operations of its batch may be in previous log entries.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     pub(crate) fn run(
@@ -89,48 +106,196 @@ impl<M: StateMachine> LocalReplica<M> {
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
         let timestamp = self.timestamp(now);
-        if self.is_leader_only && !reads && self.may_skip_log(op, now, waiter, may_overtake) {
-            self.replica.run(op, timestamp, reply);
-            return ExecuteStatus::Done;
-        }
-        let Some(pipeline) = &mut self.pipeline else {
+        let Some(pipeline) = &self.pipeline else {
             match reads {
                 true => self.replica.read(op, timestamp, reply),
                 false => self.replica.run(op, timestamp, reply),
             }
-            if let Some(expired) = self.replica.expired() {
-                for (table, key) in expired {
-                    // The holder of a read lock may still read the key at an earlier timestamp.
-                    if !locks.is_locked(table, &key) {
-                        self.replica.apply(
-                            Mutation::Expire(table, &key),
-                            timestamp,
-                            &mut Vec::new(),
-                        );
-                    }
-                }
-            }
+            self.remove_expired(locks, timestamp);
             return ExecuteStatus::Done;
         };
-        if reads && (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter) {
+        let is_in_order =
+            !pipeline.holds_batch_of(waiter) && (may_overtake || pipeline.backlog() == 0);
+        if !self.executes_ahead() {
+            let may_read = reads && is_in_order && self.has_lease(now);
+            return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
+        }
+        if self.is_leader_only && !reads && is_in_order && self.may_skip_log(op, now) {
+            self.replica.run(op, timestamp, reply);
+            return ExecuteStatus::Done;
+        }
+        let (first_event, start) = (self.event_count(), reply.len());
+        let is_logged = match reads {
+            true => {
+                self.replica.clear_expired();
+                self.replica.read(op, timestamp, reply);
+                self.remove_expired(locks, timestamp)
+            }
+            false => self.write(op, timestamp, reply),
+        };
+        if !is_logged
+            && is_in_order
+            && (!self.sees_uncommitted(op) || M::is_hint(op, &reply[start..]))
+            && self.has_lease(now)
+        {
+            return ExecuteStatus::Done;
+        }
+        self.hold_reply(waiter, now);
+        self.hold_events(first_event);
+        ExecuteStatus::Held
+    }
+
+    /// Runs a read of an eventual table if it `may_read`, and otherwise proposes the operation.
+    #[inline(never)]
+    fn run_after_commit(
+        &mut self,
+        op: &Op<'_>,
+        timestamp: Millis,
+        waiter: OpWaiter,
+        (may_read, allowance): (bool, usize),
+        reply: &mut Vec<u8>,
+    ) -> ExecuteStatus {
+        if may_read {
             let start = reply.len();
             self.replica.clear_expired();
             self.replica.read(op, timestamp, reply);
             if self.replica.expired().is_none() {
                 return ExecuteStatus::Done;
             }
-            // A later leader's clock may be behind this one. The expiry must therefore be logged
-            // before any client observes it.
+            // The expiry must be logged before any client observes it.
             reply.truncate(start);
         }
-        if reads && let Some(status) = oversized(&mut self.replica, op, timestamp, allowance) {
+        if M::access(op.head.code) == Access::Read
+            && let Some(status) = oversized(&mut self.replica, op, timestamp, allowance)
+        {
             return status;
         }
-        pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
-        if let Some((pending, proposed)) = pipeline.pending() {
-            pending.note::<M>(op, self.replica.tables().hasher(), proposed);
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
         }
         ExecuteStatus::Proposed
+    }
+
+    /// Returns whether the leader executes writes before their entry commits.
+    #[inline]
+    pub(crate) fn executes_ahead(&self) -> bool {
+        self.pipeline.is_some() && self.replica.tables().eventual().is_none()
+    }
+
+    /// Returns whether no other node can have become leader.
+    #[inline]
+    pub(crate) fn has_lease(&mut self, now: Now) -> bool {
+        self.pipeline.as_mut().is_none_or(|pipeline| pipeline.has_lease(now))
+    }
+
+    /// Executes a write on unlocked keys, and logs it unless it has changed nothing. Returns whether it
+    /// has logged the write.
+    #[inline]
+    pub(crate) fn write(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) -> bool {
+        if self.pipeline.is_none() {
+            self.replica.run(op, timestamp, reply);
+            return false;
+        }
+        let (before, first_event) = (self.replica.tables().undo.changes(), self.event_count());
+        self.tentatively(|replica| replica.run_ahead(op, timestamp, reply));
+        // A command on the whole partition can have effects outside the keys, such as starting a digest.
+        let has_effect =
+            self.replica.tables().undo.changes() != before || M::scope(op.head.code) != Scope::Keys;
+        if let Some(pipeline) = self.pipeline.as_mut().filter(|_| has_effect) {
+            pipeline.log(op, timestamp);
+            self.hold_events(first_event);
+        }
+        has_effect
+    }
+
+    /// Executes and logs a transaction that has no other participant. Its Coordinator gets the replies
+    /// after the commit.
+    pub(crate) fn commit_alone(&mut self, prepare: Box<Prepare>, now: Now) {
+        let (txn, timestamp, first_event) = (prepare.txn, self.timestamp(now), self.event_count());
+        let Some(pipeline) = &mut self.pipeline else { return };
+        if prepare.synced {
+            pipeline.sync();
+        }
+        pipeline.log_transaction(&prepare, timestamp);
+        let replies = self.tentatively(|replica| replica.run_alone(*prepare, timestamp));
+        self.hold_events(first_event);
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.hold(Completion::Executed(txn, Box::new(replies)));
+        }
+    }
+
+    /// Calls `write`, and records how to undo its changes of the tables.
+    #[inline]
+    fn tentatively<T>(&mut self, write: impl FnOnce(&mut Replica<M>) -> T) -> T {
+        self.replica.tables_mut().set_tentative(true);
+        let result = write(&mut self.replica);
+        self.replica.tables_mut().set_tentative(false);
+        result
+    }
+
+    /// Returns whether the result of an operation may depend on an uncommitted write.
+    #[inline]
+    fn sees_uncommitted(&mut self, op: &Op<'_>) -> bool {
+        let tables = self.replica.tables_mut();
+        if tables.undo.is_empty() {
+            return false;
+        }
+        if op.head.table == TableIndex::CATALOG {
+            return tables.undo.affects_table(TableIndex::CATALOG);
+        }
+        if M::scope(op.head.code) != Scope::Keys || M::has_dynamic_keys(op) {
+            return enabled(Rule::ScansWaitForEarlierWrites);
+        }
+        let (hasher, mut sees) = (tables.hasher(), false);
+        M::keys(op, &mut |table, key| sees = sees || tables.undo.affects(table, hasher.hash(key)));
+        sees && enabled(Rule::RepliesWaitForEarlierWrites)
+    }
+
+    /// Holds a reply until all writes so far are committed, and this replica has proved that it still
+    /// led when it computed the reply.
+    #[inline]
+    pub(crate) fn hold_reply(&mut self, waiter: OpWaiter, now: Now) {
+        let Some(pipeline) = &mut self.pipeline else { return };
+        let has_entry =
+            pipeline.has_open_entry() || pipeline.has_entries() && pipeline.has_lease(now);
+        if !has_entry {
+            pipeline.set_time(self.clock.next(now, self.replica.last_timestamp()));
+        }
+        pipeline.hold_reply(waiter);
+    }
+
+    /// Returns the number of unsent keyspace events, or `None` if none are recorded.
+    #[inline]
+    pub(crate) fn event_count(&mut self) -> Option<usize> {
+        self.replica.tables_mut().observers.events_mut().map(|events| events.len())
+    }
+
+    /// Holds the keyspace events from index `first` on until all writes so far are committed.
+    #[inline]
+    pub(crate) fn hold_events(&mut self, first: Option<usize>) {
+        if let Some(first) = first.filter(|_| enabled(Rule::EventsWaitForTheCommit))
+            && let Some(events) = self.replica.tables_mut().observers.events_mut()
+            && let Some(pipeline) = &mut self.pipeline
+        {
+            events.hold(first, pipeline.held_events());
+        }
+    }
+
+    /// Removes the expired keys that reads have found, and returns whether there were any.
+    ///
+    /// A later leader's clock may be behind this one, so the reads must then wait until their time is
+    /// in the log.
+    #[inline]
+    pub(crate) fn remove_expired(&mut self, locks: &Locks, timestamp: Millis) -> bool {
+        let Some(expired) = self.replica.expired() else { return false };
+        self.pipeline.iter_mut().for_each(|pipeline| pipeline.set_time(timestamp));
+        for (table, key) in expired {
+            // The holder of a read lock may still read the key at an earlier timestamp.
+            if !locks.is_locked(table, &key) {
+                self.submit(Mutation::Expire(table, &key), Completion::Nothing, timestamp);
+            }
+        }
+        true
     }
 
     /// Returns the partition's timestamp at `now`. Call this only on the leader.
@@ -155,8 +320,29 @@ impl<M: StateMachine> LocalReplica<M> {
         completion: Completion,
         now: Now,
     ) -> Option<(Completion, Applied)> {
+        let timestamp = self.timestamp(now);
+        self.submit(mutation, completion, timestamp)
+    }
+
+    fn submit(
+        &mut self,
+        mutation: Mutation<'_>,
+        completion: Completion,
+        timestamp: Millis,
+    ) -> Option<(Completion, Applied)> {
+        let first_event = self.event_count();
+        // The caller has checked the locks. They cover all intents that a follower has at this position.
+        match mutation {
+            _ if !self.executes_ahead() || self.replica.tables().expiry.is_held() => {}
+            Mutation::Expire(table, key) => {
+                self.tentatively(|replica| replica.tables_mut().expire(table, key, timestamp));
+            }
+            Mutation::Evict { table, key, only_expiring } => self.tentatively(|replica| {
+                replica.tables_mut().evict(table, key, only_expiring, timestamp);
+            }),
+            _ => {}
+        }
         let Some(pipeline) = &mut self.pipeline else {
-            let timestamp = self.timestamp(now);
             return Some((completion, self.replica.apply(mutation, timestamp, &mut Vec::new())));
         };
         // Some transactions must survive a power failure. An unknown one is assumed to.
@@ -170,48 +356,35 @@ impl<M: StateMachine> LocalReplica<M> {
         if must_sync {
             pipeline.sync();
         }
+        // The writes of an eventual table run at the time at which their entry is closed.
+        if self.replica.tables().eventual().is_none() {
+            pipeline.set_time(timestamp);
+        }
         pipeline.propose(mutation, completion);
+        self.hold_events(first_event);
         None
     }
 
-    /// Removes an expired key that is not locked, or proposes its removal. Returns the number of
-    /// mutations that this took.
+    /// Removes an expired key that is not locked. Returns the number of mutations that this took.
     pub(crate) fn expire(&mut self, table: TableIndex, key: &[u8], timestamp: Millis) -> usize {
-        let mut removed = 0;
-        for _ in 0..self.replica.tables().expiry_steps(table, key, timestamp) {
-            removed += usize::from(match &mut self.pipeline {
-                Some(pipeline) => {
-                    pipeline.propose_expiry(table, key, self.replica.tables().hasher());
-                    true
-                }
-                None => {
-                    let mutation = Mutation::Expire(table, key);
-                    self.replica.apply(mutation, timestamp, &mut Vec::new()) == Applied::Done
-                }
-            });
-        }
-        removed
+        let steps = 0..self.replica.tables().expiry_steps(table, key, timestamp);
+        let removes = |_: &usize| {
+            let applied = self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
+            applied.is_none_or(|(_, applied)| applied == Applied::Done)
+        };
+        steps.filter(removes).count()
     }
 
-    /// Evicts a key of `bytes` bytes that is not locked, or proposes its eviction.
+    /// Evicts a key that is not locked.
     #[inline]
-    pub(crate) fn evict(
-        &mut self,
-        table: TableIndex,
-        key: &[u8],
-        only_expiring: bool,
-        bytes: usize,
-        now: Now,
-    ) {
-        let mutation = Mutation::Evict { table, key, only_expiring };
-        let skips_log = self.is_leader_only && self.is_absent_from_log(table, key);
-        let Some(pipeline) = self.pipeline.as_mut().filter(|_| !skips_log) else {
-            let timestamp = self.timestamp(now);
+    pub(crate) fn evict(&mut self, table: TableIndex, key: &[u8], only_expiring: bool, now: Now) {
+        let (mutation, timestamp) =
+            (Mutation::Evict { table, key, only_expiring }, self.timestamp(now));
+        if self.is_leader_only && self.is_absent_from_log(table, key) {
             self.replica.apply(mutation, timestamp, &mut Vec::new());
-            return;
-        };
-        pipeline.propose(mutation, Completion::Nothing);
-        pipeline.note_eviction(table, key, bytes, self.replica.tables().hasher());
+        } else {
+            self.submit(mutation, Completion::Nothing, timestamp);
+        }
     }
 
     /// Logs a node's new incarnation, so that transactions of its earlier incarnations can no
@@ -229,11 +402,6 @@ impl<M: StateMachine> LocalReplica<M> {
                 self.replica.apply(mutation, timestamp, &mut Vec::new());
             }
         }
-    }
-
-    /// Returns the value that a key will have once all proposals are applied, if that is known.
-    pub(crate) fn pending_value(&mut self, key: KeyRef<'_>) -> PendingValue<'_> {
-        self.pipeline.as_mut().map_or(PendingValue::Applied, |pipeline| pipeline.pending_value(key))
     }
 
     /// Returns whether the backlog of unapplied proposals is long enough to pause background

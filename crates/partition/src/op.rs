@@ -11,11 +11,6 @@ pub struct Parked {
     pub(crate) generation: u32,
 }
 
-impl Parked {
-    /// A handle that refers to no batch. A reply addressed to it is discarded.
-    pub(crate) const NONE: Parked = Parked { place: u32::MAX, generation: 0 };
-}
-
 /// A reference to one operation of a parked batch, to which a reply is delivered after a wait for
 /// the log or a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +26,10 @@ pub(crate) struct OpWaiter {
 pub(crate) enum ExecuteStatus {
     /// The operation ran, and its reply was appended to the buffer.
     Done,
-    /// The operation was proposed. Its reply will be delivered to its [`OpWaiter`].
+    /// The operation ran, and its reply was appended to the buffer. The reply must not be sent until
+    /// its [`OpWaiter`] has received [`OpOutcome::Committed`].
+    Held,
+    /// The operation was proposed without running. Its reply will be delivered to its [`OpWaiter`].
     Proposed,
     /// The operation did not run, because one of these lock requests conflicts with a holder or a
     /// waiter.
@@ -46,13 +44,15 @@ pub(crate) enum ExecuteStatus {
 /// The final result of an operation that was submitted to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpOutcome {
+    /// The held replies of this many consecutive operations are final.
+    Committed(u32),
     /// The operation ran. The value is the index of its reply in the ready cycle's output.
     Replied(u32),
     /// The operation is a read and was skipped, because too many reply bytes are already buffered.
     Skipped,
-    /// The operation was never proposed and may be retried at the leader.
+    /// The operation was never proposed, has had no effect, and may be retried at the leader.
     NotLeader,
-    /// The operation was proposed but not executed, because another leader's entry replaced it.
+    /// The operation has had no effect, because another leader's entry replaced its own.
     LeadershipLost,
     /// The operation was proposed and may or may not have been executed.
     Unknown,

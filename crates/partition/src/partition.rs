@@ -198,7 +198,7 @@ impl<M: StateMachine> Partition<M> {
             && !(self.is_led_here() && Sweep::steps_per_round(tables) > 0)
     }
 
-    /// Runs a single operation, or proposes it on behalf of `waiter`, if this node is the leader.
+    /// Runs a single operation on behalf of `waiter`, if this node is the leader.
     /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
     /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
     /// instead. `allowance` is the batch's limit on its replies in bytes.
@@ -222,6 +222,14 @@ impl<M: StateMachine> Partition<M> {
             return ExecuteStatus::Done;
         }
         self.local.run(op, locks, now, waiter, true, allowance, reply)
+    }
+
+    /// Removes the expired keys that a script has read, and returns whether there were any.
+    pub(crate) fn remove_expired(&mut self, now: Now) -> bool {
+        let timestamp = self.local.timestamp(now);
+        self.leader
+            .as_ref()
+            .is_some_and(|leader| self.local.remove_expired(&leader.locks, timestamp))
     }
 
     /// Queues a single operation that [`Partition::execute`] reported as blocked. The Bucket stores
@@ -324,9 +332,6 @@ impl<M: StateMachine> Partition<M> {
     ) {
         let local = &mut self.local;
         self.follower_reads.serve(local, now, effects);
-        if let Some(pipeline) = &mut local.pipeline {
-            pipeline.prune_pending();
-        }
         self.confirmations.send(local, effects);
         self.sent_replies.evict(now.mono, |txn| local.replica.is_reported_finished(txn));
         let (leader, mut cx) = self.split(now, effects);

@@ -1,39 +1,38 @@
 //! The proposal pipeline of a replicated partition. It batches mutations into raft entries and runs
-//! each mutation's completion when its entry is applied.
+//! each mutation's completion when its entry is committed.
 //!
 //! When its mailbox is empty, the Bucket runs a *ready cycle* for each partition with pending work.
 //! The cycle proposes the open entry, drives the raft group and applies committed entries. A
 //! proposal has three possible results:
 //!
-//! - Its entry commits in the term that proposed it: the mutation is applied.
-//! - Another leader's entry commits at that index: the mutation was definitely not executed.
+//! - Its entry commits in the term that proposed it: the mutation takes effect.
+//! - Another leader's entry commits at that index: the mutation has definitely had no effect.
 //! - Neither is observed before a timeout: the outcome is unknown.
 //!
 //! Transaction outcomes are logged as *markers*. No client waits for markers, so they are prepended
 //! to the next entry. They get their own entry only when the partition is idle.
 
-mod evictions;
-
-use self::evictions::ProposedEvictions;
 use crate::op::{OpOutcome, OpWaiter, Parked};
-use crate::pending::{PendingValue, PendingWrites};
 use crate::record::{EntryWriter, OutcomeMarker};
 use crate::replica::Mutation;
-use quorate_base::ids::{Millis, Now, PartitionId, TABLES, TableIndex, TxnId};
-use quorate_base::rules::{Rule, enabled};
+use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
+use quorate_base::rules::{Rule, enabled, limit};
+use quorate_batch::{Op, Replies};
 use quorate_consensus::{Group, Output, Position, ReadIndexTicket, ReplicaId};
-use quorate_store::key_state::HeldValue;
-use quorate_store::tables::{KeyHasher, KeyRef};
-use quorate_txn::protocol::Decide;
-use std::collections::VecDeque;
+use quorate_store::events::KeyEvent;
+use quorate_store::tables::{Savepoint, Tables};
+use quorate_txn::protocol::{Decide, Prepare};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The time in ms after a proposal at which a deposed leader stops waiting for the entry and
 /// reports an unknown outcome.
 pub(crate) const UNKNOWN_AFTER_MS: u64 = 3_000;
 
-/// The time in ms after which an unapplied single-participant commit counts as stalled. Later reads
-/// must then wait for it.
-pub(crate) const STALLED_AFTER_MS: u64 = 1_000;
+/// The size in bytes of the undo log above which the open entry waits for the earlier ones to commit,
+/// unless it reaches `WAITING_ENTRY_BYTES_MAX`. Each entry can keep its own copy of a large value, so a slow
+/// disk would otherwise let small commands such as `RENAME` fill the memory.
+const UNDO_BYTES_MAX: usize = 16 << 20;
+const WAITING_ENTRY_BYTES_MAX: usize = 1 << 20;
 
 /// The remaining lease time in ms below which a read triggers a renewal.
 const RENEW_BELOW_MS: u64 = 150;
@@ -41,13 +40,17 @@ const RENEW_BELOW_MS: u64 = 150;
 /// The number of raft ticks after which waiting outcome markers get their own entry.
 const MARKER_TICKS_MAX: u8 = 2;
 
-/// The action to run after a mutation is applied.
+/// The action to run after a mutation is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Completion {
     /// No action. Any message that matters will be retried.
     Nothing,
-    /// Delivers the reply of a single operation.
+    /// Releases the replies of this many consecutive operations or scripts, which the leader has executed.
+    Release(OpWaiter, u32),
+    /// Delivers the reply of an operation that runs when its entry is applied.
     Reply(OpWaiter),
+    /// Sends the replies of a single-partition transaction that the leader has executed.
+    Executed(TxnId, Box<Replies>),
     /// Sends the vote on a prepared transaction part.
     Vote(TxnId),
     /// Marks a mutation that a deferred lock grant waits for. The grant is re-evaluated once the
@@ -79,6 +82,20 @@ pub(crate) enum Completion {
     },
 }
 
+impl Completion {
+    /// Returns the single operations that wait for the mutation.
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = OpWaiter> {
+        let run = match *self {
+            Completion::Release(first, count) => Some((first, count)),
+            Completion::Reply(waiter) => Some((waiter, 1)),
+            _ => None,
+        };
+        run.into_iter().flat_map(|(first, count)| {
+            (first.index..first.index + count).map(move |index| OpWaiter { index, ..first })
+        })
+    }
+}
+
 /// A log entry that has been proposed but not yet applied.
 #[derive(Debug)]
 pub(crate) struct ProposedEntry {
@@ -86,6 +103,10 @@ pub(crate) struct ProposedEntry {
     since: u64,
     pub(crate) completions: Vec<Completion>,
     pub(crate) markers: Vec<OutcomeMarker>,
+    /// The keyspace events of the entry's writes.
+    pub(crate) events: Vec<KeyEvent>,
+    /// The end of the entry's writes in the undo log, or `None` if the tables do not contain them.
+    pub(crate) executed: Option<Savepoint>,
     /// The number of later mutations that were rejected instead of proposed. They count as resolved
     /// together with this entry, because mutations are counted in order.
     rejected: u64,
@@ -98,15 +119,14 @@ impl ProposedEntry {
         completions: Vec<Completion>,
         markers: Vec<OutcomeMarker>,
     ) -> Self {
-        ProposedEntry { position, since, completions, markers, rejected: 0 }
+        let (events, executed) = (Vec::new(), None);
+        ProposedEntry { position, since, completions, markers, events, executed, rejected: 0 }
     }
 
     /// Gives the entry's single operations an outcome other than a reply.
     fn fail(self, outcome: OpOutcome, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
         for completion in self.completions {
-            if let Completion::Reply(waiter) = completion {
-                outcomes.push((waiter, outcome));
-            }
+            outcomes.extend(completion.waiters().map(|waiter| (waiter, outcome)));
         }
     }
 }
@@ -125,17 +145,19 @@ pub(crate) enum ReadMode {
 pub struct ProposalPipeline {
     group: Group,
     writer: EntryWriter,
-    /// The completions of the mutations in `writer`, in the same order.
+    /// The completions of the open entry, in the order of its mutations.
     completions: Vec<Completion>,
+    /// The keyspace events of the open entry.
+    events: Vec<KeyEvent>,
+    /// The start of the open entry's writes in the undo log.
+    savepoint: Savepoint,
+    /// Whether the undo log was too large in the last ready cycle. See `UNDO_BYTES_MAX`.
+    is_undo_large: bool,
     /// Outcome markers to prepend to the next entry. They are retained until raft accepts an entry:
     /// their keys are already unlocked, so no write to those keys may precede them in the log.
     markers: Vec<OutcomeMarker>,
     /// The number of raft ticks for which `markers` has been waiting.
     marker_ticks: u8,
-    /// Proposed writes that hold no locks and whose outcome may be reported as unknown. Each item
-    /// has the number of mutations proposed so far, and the monotonic time from which reads must
-    /// wait for them. Both values ascend.
-    unlocked: VecDeque<(u64, u64)>,
     in_flight: VecDeque<ProposedEntry>,
     proposed: u64,
     resolved: u64,
@@ -144,13 +166,12 @@ pub struct ProposalPipeline {
     leads: bool,
     /// The latest read index request that a quorum has confirmed.
     confirmed: Option<ReadIndexTicket>,
-    /// The batch that most recently added an operation to the open entry. Its later reads must go
-    /// through the log, so that they see its writes.
+    /// The batch whose operation has most recently had to wait. Its later operations must wait too, or
+    /// they would overtake that operation if it were retried.
     batch: Option<Parked>,
-    /// The effects of unapplied proposals on keys. Tracked only while scripts or group commits need
-    /// them.
-    pending: Option<PendingWrites>,
-    evictions: ProposedEvictions,
+    /// The transactions that an uncommitted mutation may finish, each with the number of mutations up to
+    /// that one. All attempts of a transaction share the id of its first.
+    finishing: BTreeMap<TxnId, u64>,
     /// The last term in which this replica has proposed its writer id.
     writer_term: u64,
     /// Whether the partition is about to continue without a log, so that it must stop proposing.
@@ -175,17 +196,18 @@ impl ProposalPipeline {
             group,
             writer: EntryWriter::new(),
             completions: Vec::new(),
+            events: Vec::new(),
+            savepoint: Savepoint::default(),
+            is_undo_large: false,
             markers: Vec::new(),
             marker_ticks: 0,
-            unlocked: VecDeque::new(),
             in_flight: VecDeque::new(),
             proposed: 0,
             resolved: 0,
             leads: false,
             confirmed: None,
             batch: None,
-            pending: None,
-            evictions: ProposedEvictions::default(),
+            finishing: BTreeMap::new(),
             writer_term: 0,
             is_closing: false,
         }
@@ -231,7 +253,16 @@ impl ProposalPipeline {
     /// Returns whether a ready cycle has an entry to propose or raft output to handle.
     #[inline]
     pub(crate) fn has_ready(&self) -> bool {
-        !self.writer.is_empty() || self.markers_are_due() || self.group.has_output()
+        (!self.writer.is_empty() || self.markers_are_due()) && !self.must_wait()
+            || self.group.has_output()
+    }
+
+    /// Returns whether no entry may be proposed until an earlier one is committed.
+    #[inline]
+    fn must_wait(&self) -> bool {
+        self.is_undo_large
+            && !self.in_flight.is_empty()
+            && self.writer.bytes() < WAITING_ENTRY_BYTES_MAX
     }
 
     /// Returns whether no mutations, markers or entries are pending.
@@ -243,6 +274,81 @@ impl ProposalPipeline {
     /// table.
     pub fn sync(&mut self) {
         self.writer.sync();
+    }
+
+    /// Sets the timestamp of the following mutations. The next ready cycle proposes an entry even if none
+    /// follows.
+    #[inline]
+    pub(crate) fn set_time(&mut self, timestamp: Millis) {
+        self.writer.set_time(timestamp);
+    }
+
+    /// Adds a write that the leader has executed to the open entry.
+    #[inline]
+    pub(crate) fn log(&mut self, op: &Op<'_>, timestamp: Millis) {
+        self.writer.set_time(timestamp);
+        self.writer.run(op);
+    }
+
+    /// Adds a single-partition transaction that the leader is about to execute to the open entry.
+    /// [`ProposalPipeline::hold`] must follow.
+    pub(crate) fn log_transaction(&mut self, prepare: &Prepare, timestamp: Millis) {
+        self.writer.set_time(timestamp);
+        self.writer.executed(prepare);
+        self.finishing.insert(TxnId { attempt: 0, ..prepare.txn }, self.proposed + 1);
+    }
+
+    /// Returns whether an uncommitted mutation may finish an attempt of this transaction.
+    pub(crate) fn may_finish(&self, txn: TxnId) -> bool {
+        let last = self.finishing.get(&TxnId { attempt: 0, ..txn });
+        last.is_some_and(|proposed| !self.has_resolved(*proposed))
+    }
+
+    /// Runs `completion` once all mutations so far are committed. There must be an uncommitted one.
+    #[inline]
+    pub(crate) fn hold(&mut self, completion: Completion) {
+        self.proposed += 1;
+        self.latest_entry().0.push(completion);
+    }
+
+    /// Holds a reply until all mutations so far are committed. There must be an uncommitted one.
+    #[inline]
+    pub(crate) fn hold_reply(&mut self, waiter: OpWaiter) {
+        self.batch = Some(waiter.parked);
+        match self.latest_entry().0.last_mut() {
+            Some(Completion::Release(first, count))
+                if first.parked == waiter.parked && first.index + *count == waiter.index =>
+            {
+                *count += 1;
+            }
+            _ => self.hold(Completion::Release(waiter, 1)),
+        }
+    }
+
+    /// Returns the keyspace events that are sent once all mutations so far are committed.
+    pub(crate) fn held_events(&mut self) -> &mut Vec<KeyEvent> {
+        self.latest_entry().1
+    }
+
+    /// Returns the completions and the events of the last entry, whether it is open or proposed.
+    #[inline]
+    fn latest_entry(&mut self) -> (&mut Vec<Completion>, &mut Vec<KeyEvent>) {
+        match self.in_flight.back_mut().filter(|_| self.writer.is_empty()) {
+            Some(entry) => (&mut entry.completions, &mut entry.events),
+            None => (&mut self.completions, &mut self.events),
+        }
+    }
+
+    /// Returns whether an entry is open, or proposed and not yet committed.
+    #[inline]
+    pub(crate) fn has_entries(&self) -> bool {
+        !self.writer.is_empty() || !self.in_flight.is_empty()
+    }
+
+    /// Returns whether an earlier operation of the waiter's batch is waiting for the log.
+    #[inline]
+    pub(crate) fn holds_batch_of(&self, waiter: OpWaiter) -> bool {
+        self.batch == Some(waiter.parked)
     }
 
     /// Adds a mutation to the open entry, which the next ready cycle proposes to raft. `completion`
@@ -261,68 +367,15 @@ impl ProposalPipeline {
             Mutation::Prepare(prepare, lock_requests) => {
                 self.writer.prepare(&prepare, lock_requests)
             }
-            Mutation::Decide(txn, decision) => self.writer.decide(txn, decision),
+            Mutation::Decide(txn, decision) => {
+                self.finishing.insert(TxnId { attempt: 0, ..txn }, self.proposed);
+                self.writer.decide(txn, decision);
+            }
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
             Mutation::Watermarks(watermarks, from) => self.writer.low_watermarks(&watermarks, from),
             Mutation::Began(node, incarnation) => self.writer.new_incarnation(node, incarnation),
         }
         self.completions.push(completion);
-    }
-
-    /// Proposes the removal of an expired key.
-    pub(crate) fn propose_expiry(&mut self, table: TableIndex, key: &[u8], hasher: KeyHasher) {
-        self.propose(Mutation::Expire(table, key), Completion::Nothing);
-        if let Some(pending) = &mut self.pending {
-            pending.mark_unknown(table, hasher.hash(key), self.proposed);
-        }
-    }
-
-    /// Records that the latest proposal evicts a key of `bytes` bytes.
-    #[inline]
-    pub(crate) fn note_eviction(
-        &mut self,
-        table: TableIndex,
-        key: &[u8],
-        bytes: usize,
-        hasher: KeyHasher,
-    ) {
-        self.evictions.push(self.proposed, table, bytes);
-        if let Some(pending) = &mut self.pending {
-            pending.mark_unknown(table, hasher.hash(key), self.proposed);
-        }
-    }
-
-    /// Returns the bytes that the unapplied evictions will free in each table.
-    #[inline]
-    pub(crate) fn unapplied_evictions(&mut self) -> &[usize; TABLES] {
-        self.evictions.unapplied(self.resolved)
-    }
-
-    /// Returns the value that a key will have once all proposals are applied, if that is known. The
-    /// first call starts the tracking of pending writes.
-    pub(crate) fn pending_value(&mut self, key: KeyRef<'_>) -> PendingValue<'_> {
-        let pending = self.pending.get_or_insert_with(|| PendingWrites::new(self.proposed));
-        pending.pending_value(key, self.resolved)
-    }
-
-    /// Records the value that the most recently proposed mutations will leave in a key, so that a
-    /// later script can read it before it is applied. Does nothing if tracking is off.
-    pub(crate) fn record_pending_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
-        if let Some(pending) = &mut self.pending {
-            pending.record_value(key, held, self.proposed);
-        }
-    }
-
-    /// Returns the pending write tracker and the number of proposed mutations, or `None` if
-    /// tracking is off.
-    #[inline]
-    pub(crate) fn pending(&mut self) -> Option<(&mut PendingWrites, u64)> {
-        Some((self.pending.as_mut()?, self.proposed))
-    }
-
-    /// Prunes the pending write tracker, and drops it once it is unused.
-    pub(crate) fn prune_pending(&mut self) {
-        self.pending.take_if(|pending| !pending.tick(self.resolved));
     }
 
     /// Queues an outcome marker for the start of the next entry.
@@ -375,32 +428,6 @@ impl ProposalPipeline {
         self.group.transfer(transferee)
     }
 
-    /// Records that the latest proposal commits a transaction that holds no locks. Reads will wait
-    /// for it if it stalls.
-    pub(crate) fn note_unlocked(&mut self, mono: u64) {
-        self.hold_reads_from(mono + STALLED_AFTER_MS);
-    }
-
-    /// Makes reads wait for all mutations proposed so far, if these are not applied by `deadline`,
-    /// in monotonic ms. Their clients may then be told that the outcome is unknown, and a later
-    /// read must be conclusive.
-    pub(crate) fn hold_reads_from(&mut self, deadline: u64) {
-        while self.unlocked.pop_back_if(|(_, later)| *later >= deadline).is_some() {}
-        self.unlocked.push_back((self.proposed, deadline));
-    }
-
-    /// Returns whether an operation may read the applied state without going through the log.
-    ///
-    /// This requires a lease, and the operation's own batch must have no earlier proposal in the
-    /// open entry. No commit may be stalled either: its client may be told that the outcome is
-    /// unknown, and a later read must then be conclusive.
-    #[inline]
-    pub(crate) fn may_read(&mut self, now: Now, waiter: OpWaiter) -> bool {
-        self.batch != Some(waiter.parked)
-            && self.unlocked.front().is_none_or(|(_, deadline)| now.mono < *deadline)
-            && self.has_lease(now)
-    }
-
     /// Returns whether this replica holds the leader lease. Requests a renewal if the lease is
     /// missing or about to expire.
     #[inline]
@@ -428,9 +455,18 @@ impl ProposalPipeline {
     }
 
     /// Proposes the open entry to raft, with the queued outcome markers first. If there is no open
-    /// entry, proposes any overdue markers alone. Returns the entry's completions if it was
-    /// rejected.
-    pub(crate) fn propose_entry(&mut self, timestamp: Millis, mono: u64) -> Vec<Completion> {
+    /// entry, proposes any overdue markers alone. If raft rejects the entry, undoes its writes in
+    /// `tables` and returns its completions.
+    pub(crate) fn propose_entry(
+        &mut self,
+        tables: &mut Tables,
+        timestamp: Millis,
+        mono: u64,
+    ) -> Vec<Completion> {
+        self.is_undo_large = tables.undo.bytes() > limit(UNDO_BYTES_MAX, 1 << 10);
+        if self.must_wait() {
+            return Vec::new();
+        }
         if self.writer.is_empty() {
             if self.markers_are_due() {
                 self.propose_markers(timestamp, mono);
@@ -444,18 +480,30 @@ impl ProposalPipeline {
         }
         let entry = self.writer.take_with_markers(&markers, timestamp);
         let completions = std::mem::take(&mut self.completions);
+        let events = std::mem::take(&mut self.events);
         self.batch = None;
-        match self.leads.then(|| self.group.propose(entry)).flatten() {
-            Some(position) => {
-                self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
-                Vec::new()
+        let Some(position) = self.leads.then(|| self.group.propose(entry)).flatten() else {
+            self.markers.append(&mut markers);
+            if enabled(Rule::RejectedEntriesAreUndone) {
+                tables.roll_back(self.savepoint);
             }
-            None => {
-                self.markers.append(&mut markers);
-                // The values predicted for the rejected mutations will never be written.
-                self.pending = None;
-                completions
-            }
+            return completions;
+        };
+        self.savepoint = tables.undo.savepoint();
+        let executed = tables.eventual().is_none().then_some(self.savepoint);
+        let entry = ProposedEntry::new(position, mono, completions, markers);
+        self.in_flight.push_back(ProposedEntry { events, executed, ..entry });
+        Vec::new()
+    }
+
+    /// Undoes the writes of all uncommitted entries, because this replica no longer leads. If an entry
+    /// commits after all, it is applied as on any follower, and its held replies are still correct.
+    pub(crate) fn undo(&mut self, tables: &mut Tables) {
+        if enabled(Rule::DeposedLeadersUndo) {
+            tables.roll_back(Savepoint::default());
+            self.in_flight
+                .iter_mut()
+                .for_each(|entry| (entry.executed, entry.events) = (None, Vec::new()));
         }
     }
 
@@ -511,8 +559,8 @@ impl ProposalPipeline {
         }
     }
 
-    /// Ends a ready cycle. Reads stop waiting for the mutations that it has resolved. A deposed
-    /// leader reports an unknown outcome for its entries that have timed out.
+    /// Ends a ready cycle. A deposed leader reports an unknown outcome for its entries that have timed
+    /// out.
     #[inline]
     pub(crate) fn end_cycle(&mut self, mono: u64, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
         // The group may commit nothing for a long time, or may never commit an entry at this index.
@@ -524,19 +572,25 @@ impl ProposalPipeline {
             self.resolved += entry.completions.len() as u64 + entry.rejected;
             entry.fail(OpOutcome::Unknown, outcomes);
         }
-        while self.unlocked.pop_front_if(|(proposed, _)| *proposed <= self.resolved).is_some() {}
+        if !self.finishing.is_empty() {
+            self.finishing.retain(|_, proposed| *proposed > self.resolved);
+        }
     }
 
     /// Starts a term as leader. Every proposal of an earlier term is either applied by now or can
     /// never commit, because entries of this term will replace it.
-    pub(crate) fn become_leader(&mut self, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
-        self.leads = true;
+    pub(crate) fn become_leader(
+        &mut self,
+        savepoint: Savepoint,
+        outcomes: &mut Vec<(OpWaiter, OpOutcome)>,
+    ) {
+        (self.leads, self.savepoint) = (true, savepoint);
         for entry in self.in_flight.drain(..) {
             entry.fail(OpOutcome::LeadershipLost, outcomes);
         }
         (self.proposed, self.resolved) = (0, 0);
         self.confirmed = None;
-        self.pending = None;
+        self.finishing.clear();
     }
 
     /// Discards the open entry after the loss of leadership, and returns its completions.
@@ -544,8 +598,7 @@ impl ProposalPipeline {
         self.leads = false;
         self.writer = EntryWriter::new();
         self.markers.clear();
-        self.unlocked.clear();
-        self.evictions = ProposedEvictions::default();
+        self.events.clear();
         std::mem::take(&mut self.completions)
     }
 }

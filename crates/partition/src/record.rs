@@ -1,7 +1,8 @@
 //! The binary format of a partition's log entries.
 //!
 //! An entry contains a timestamp and the ordered mutations that the leader batched into one
-//! proposal. It is applied as a whole, at that timestamp. Numbers are little-endian.
+//! proposal. It is applied as a whole. Each mutation runs at the time at which the leader proposed it,
+//! so a *time* section advances the timestamp for the mutations after it. Numbers are little-endian.
 //!
 //! ```text
 //! | version | timestamp | section | section | ..
@@ -84,6 +85,8 @@ enum SectionKind {
     Watermarks = 9,
     Evict = 10,
     Writer = 11,
+    Time = 12,
+    Executed = 13,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -99,6 +102,8 @@ pub struct EntryWriter {
     heads: Vec<u8>,
     mutations: usize,
     synced: bool,
+    /// The first and the latest timestamp that was set for the mutations.
+    times: Option<(Millis, Millis)>,
 }
 
 /// Returns whether an entry must be synced before it is acknowledged, even if its table does not
@@ -116,10 +121,10 @@ impl EntryWriter {
         EntryWriter::default()
     }
 
-    /// Returns whether the writer contains no mutations.
+    /// Returns whether the writer contains no mutation and no timestamp.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.mutations == 0
+        self.mutations == 0 && self.times.is_none()
     }
 
     /// Returns the number of mutations in the writer.
@@ -137,6 +142,19 @@ impl EntryWriter {
             heads => SECTION_BYTES + OPS_HEADER_BYTES + self.data.len() + self.ends.len() + heads,
         };
         PREFIX_BYTES + self.sections.len() + open
+    }
+
+    /// Sets the timestamp of the following mutations, and makes the entry non-empty.
+    #[inline]
+    pub(crate) fn set_time(&mut self, timestamp: Millis) {
+        match &mut self.times {
+            Some((_, latest)) if *latest >= timestamp => {}
+            Some((_, latest)) => {
+                *latest = timestamp;
+                self.section(SectionKind::Time, |out| out.extend(timestamp.0.to_le_bytes()));
+            }
+            None => self.times = Some((timestamp, timestamp)),
+        }
     }
 
     /// Appends a single operation.
@@ -181,6 +199,12 @@ impl EntryWriter {
         });
     }
 
+    /// Appends the prepare of a single-partition transaction that the leader has executed.
+    pub(crate) fn executed(&mut self, prepare: &Prepare) {
+        self.section(SectionKind::Executed, |_| {});
+        self.prepare(prepare, &[]);
+    }
+
     /// Appends the decision to commit or abort a transaction.
     pub fn decide(&mut self, txn: TxnId, decision: Decision) {
         self.section(SectionKind::Decide, |out| put_outcome(out, txn, decision));
@@ -222,15 +246,16 @@ impl EntryWriter {
         self.synced = true;
     }
 
-    /// Returns an entry with all mutations appended since the last call, to be applied at
-    /// `timestamp`.
+    /// Returns an entry with all mutations appended since the last call. They are applied at
+    /// `timestamp`, unless they have their own.
     pub fn take(&mut self, timestamp: Millis) -> Bytes {
         self.take_with_markers(&[], timestamp)
     }
 
-    /// Returns an entry with `markers` followed by all appended mutations, to be applied at
-    /// `timestamp`.
+    /// Returns an entry with `markers` followed by all appended mutations. They are applied at
+    /// `timestamp`, unless they have their own.
     pub fn take_with_markers(&mut self, markers: &[OutcomeMarker], timestamp: Millis) -> Bytes {
+        let timestamp = self.times.take().map_or(timestamp, |(first, _)| first);
         let markers_bytes = markers.len() * MARKER_BYTES;
         let section_bytes = if markers.is_empty() { 0 } else { SECTION_BYTES + markers_bytes };
         let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
@@ -314,6 +339,11 @@ pub enum Section<'a> {
     Began(NodeId, Incarnation),
     /// The id under which the later entries of an eventual table write.
     Writer(ReplicaId),
+    /// The timestamp of the later mutations.
+    Time(Millis),
+    /// The next section is the prepare of a transaction that has no other participant, and that the
+    /// leader has executed. It commits unconditionally.
+    Executed,
 }
 
 impl<'a> Entry<'a> {
@@ -333,7 +363,7 @@ impl<'a> Entry<'a> {
         Ok(Entry { entry, at: PREFIX_BYTES, timestamp: Millis(u64::from_le_bytes(*timestamp)) })
     }
 
-    /// Returns the timestamp at which the entry's mutations are applied.
+    /// Returns the timestamp at which the entry's first mutations are applied.
     pub fn timestamp(&self) -> Millis {
         self.timestamp
     }
@@ -379,6 +409,12 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Began as u8 => read_began(content),
             kind if kind == SectionKind::Writer as u8 => {
                 content.try_into().ok().map(|id| Section::Writer(ReplicaId(u64::from_le_bytes(id))))
+            }
+            kind if kind == SectionKind::Time as u8 => {
+                content.try_into().ok().map(|time| Section::Time(Millis(u64::from_le_bytes(time))))
+            }
+            kind if kind == SectionKind::Executed as u8 => {
+                content.is_empty().then_some(Section::Executed)
             }
             kind if kind == SectionKind::Part as u8 => {
                 PreparedPart::read(content, at).map(Section::Part)

@@ -5,7 +5,11 @@
 //! log always produces the same state. Leader-only state, such as locks, queues and parked
 //! requests, is outside it.
 //!
-//! There is one exception to log order. A leader that learns of a commit applies the intent's
+//! A leader's tables are ahead of the log in two ways. First, it executes writes before it proposes
+//! them, records how to undo them, and skips them when their entry commits
+//! ([`Replica::apply_executed_entry`]). Everything else in the replica changes only at that point.
+//!
+//! Second, a leader that learns of a commit applies the intent's
 //! writes immediately ([`Replica::apply_early`]), before the outcome is logged. The intent remains
 //! without its writes and keeps other entries off its keys until the outcome arrives. The writes
 //! run at the timestamp of the prepare. All replicas therefore converge at that entry, including
@@ -51,6 +55,7 @@ use quorate_store::tables::{Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
+use quorate_txn::prepared_part::PrepareHead;
 use quorate_txn::protocol::{Decision, LockKey, LockRequest, Mode, Prepare, TxnStatus, Watched};
 use std::marker::PhantomData;
 
@@ -258,6 +263,13 @@ impl<M: StateMachine> Replica<M> {
         M::run(op, &mut self.tables, timestamp, reply);
     }
 
+    /// Runs a write ahead of its log entry. The replica's timestamp stays that of the log.
+    #[inline]
+    pub(crate) fn run_ahead(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
+        self.tables.begin(timestamp, Access::Write);
+        M::run(op, &mut self.tables, timestamp, reply);
+    }
+
     /// Clears the recorded expired items, so that [`Replica::expired`] reports only those that
     /// later reads find. Earlier findings were either logged with their replies or never shown to a
     /// client.
@@ -459,13 +471,48 @@ impl<M: StateMachine> Replica<M> {
         leads: bool,
         answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
+        self.apply_sections(entry, leads, false, answers)
+    }
+
+    /// Applies an entry whose writes this replica has already executed as leader. The operations get no
+    /// replies, and each other such write has the result [`Applied::Done`].
+    ///
+    /// # Errors
+    /// As for [`Replica::apply_entry`].
+    pub fn apply_executed_entry(
+        &mut self,
+        entry: &[u8],
+        answers: &mut ApplyResults,
+    ) -> Result<(), Damaged> {
+        self.apply_sections(entry, true, true, answers)
+    }
+
+    fn apply_sections(
+        &mut self,
+        entry: &[u8],
+        leads: bool,
+        has_executed: bool,
+        answers: &mut ApplyResults,
+    ) -> Result<(), Damaged> {
         let mut entry = Entry::read(entry)?;
         answers.clear();
-        let timestamp = entry.timestamp();
+        self.timestamp = self.timestamp.max(entry.timestamp());
+        let mut is_final = false;
         loop {
-            let at = entry.at();
+            let (at, timestamp) = (entry.at(), self.timestamp);
             let Some(section) = entry.next_section()? else { return Ok(()) };
+            let is_final = std::mem::replace(&mut is_final, matches!(section, Section::Executed));
             let mutation = match section {
+                Section::Executed => continue,
+                Section::Time(time) => {
+                    self.timestamp = timestamp.max(time);
+                    continue;
+                }
+                Section::Runs(_) if has_executed => continue,
+                Section::Expire(..) | Section::Evict(..) if has_executed => {
+                    answers.applied.push(Applied::Done);
+                    continue;
+                }
                 Section::Runs(runs) => {
                     let ApplyResults { replies, layout, waiting, .. } = answers;
                     let ops = runs.decode(layout)?;
@@ -484,7 +531,13 @@ impl<M: StateMachine> Replica<M> {
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "unknown operation"));
                     }
-                    self.timestamp = self.timestamp.max(timestamp);
+                    if is_final {
+                        if !has_executed {
+                            self.run_writes(ops, part.head.checked.unwrap_or(timestamp));
+                        }
+                        answers.applied.push(self.finish_alone(part.head));
+                        continue;
+                    }
                     let applied = self.prepare_part(
                         part.head,
                         part.participants(),
@@ -499,12 +552,17 @@ impl<M: StateMachine> Replica<M> {
                     if !prepare.work.is_known::<M>() {
                         return Err(Damaged::new(at, "unknown operation"));
                     }
-                    self.timestamp = self.timestamp.max(timestamp);
+                    if is_final {
+                        answers.applied.push(self.finish_alone(PrepareHead::from(&*prepare)));
+                        if !has_executed {
+                            self.run_alone(*prepare, timestamp);
+                        }
+                        continue;
+                    }
                     answers.applied.push(self.prepare(*prepare, &lock_requests));
                     continue;
                 }
                 Section::CommitMarkers(markers) => {
-                    self.timestamp = self.timestamp.max(timestamp);
                     self.prefetch_intents(markers.iter().map(|(txn, _)| txn));
                     if !markers.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
                         return Err(Damaged::new(at, CONTRADICTED));

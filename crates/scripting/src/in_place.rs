@@ -8,7 +8,7 @@ use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, OpHead, Replies};
-use quorate_commands::{Redis, effects};
+use quorate_commands::Redis;
 use quorate_partition::bucket::{Bucket, Executed, InPlace};
 
 /// The maximum number of calls between two deadline checks, however short the calls are.
@@ -73,18 +73,8 @@ impl Evaluator {
         let workspace = &mut self.workspace;
         let grown = workspace.grown();
         site.reserve_memory(workspace.effects(), grown);
-        match site.logged() {
-            None => {
-                workspace.drop_copies();
-                site.commit(index, workspace.effects());
-            }
-            Some(_) if !workspace.effects().is_empty() => {
-                site.commit(index, workspace.effects());
-                workspace.take_written(|key, held| site.record_pending_value(key, held));
-            }
-            Some(_) if site.may_answer() => {}
-            Some(partition) => site.commit(index, &effects::noop(partition)),
-        }
+        workspace.drop_copies();
+        site.commit(index, workspace.effects(), workspace.is_direct());
         workspace.clear();
     }
 }

@@ -3,10 +3,10 @@
 //! A Redis script is atomic, and may use keys that it does not declare. In a cluster, the keys
 //! can be on several nodes and only become known while the script runs.
 //!
-//! This crate solves that by never letting a script modify a table directly. The script runs on
-//! copies of its keys in a [`Workspace`], and its *effects*, the writes that it made, are committed
-//! afterwards. A run can therefore be aborted at any point and retried with the same time and
-//! random seed. Replicas apply the effects and never run Lua.
+//! This crate solves that by making every run abortable. The script runs in a [`Workspace`], on copies
+//! of its keys or on the tables of a leader that can undo its writes. Its *effects*, the writes that it
+//! made, are committed afterwards. An aborted run is retried with the same time and random seed. Replicas
+//! apply the effects and never run Lua.
 //!
 //! A *call* is one `EVAL`, `EVALSHA` or `FCALL`. A *run* is one execution of a call. A call takes
 //! one of two paths:

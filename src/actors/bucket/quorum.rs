@@ -188,12 +188,7 @@ impl Bucket {
         let now = self.refresh_budget();
         match self.run(batch, replies, now) {
             Executed::Done(batch, replies) => self.reply_after_quorum(batch, replies, requester),
-            Executed::Parked(parked) => {
-                if let Some(deadline) = requester.deadline() {
-                    self.note_deadline(parked, deadline);
-                }
-                self.park(parked, requester);
-            }
+            Executed::Parked(parked) => self.park(parked, requester),
         }
     }
 

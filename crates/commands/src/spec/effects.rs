@@ -90,14 +90,6 @@ pub(crate) fn push_postponement(
     push(effects, codes::EFFECT, (head, timestamp), args);
 }
 
-/// Returns a batch with one no-op effect. A read-only script waits for this effect when its reads
-/// must be confirmed through the log.
-pub fn noop(partition: PartitionId) -> Batch {
-    let mut batch = Batch::new();
-    batch.push(OpHead::without_keys(codes::EFFECT, partition), []);
-    batch
-}
-
 /// Decodes an effect into its timestamp, and the opcode and arguments of the command that it wraps.
 /// Returns `None` if the header is malformed, or names an unknown or scripting operation.
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {

@@ -111,6 +111,10 @@ impl StateMachine for Redis {
         (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
     }
 
+    fn is_hint(op: &Op<'_>, reply: &[u8]) -> bool {
+        op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
+    }
+
     fn has_dynamic_keys(op: &Op<'_>) -> bool {
         by_code(op.head.code).is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
     }

@@ -73,7 +73,8 @@ impl Workspace {
         };
         let bytes: usize = written.iter().map(|at| size(self.overlay.key(*at))).sum();
         let states_cost_more = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();
-        if states_cost_more || bytes > self.bytes_max / 2 || self.emptied.contains(&true) {
+        let has_states = !self.is_direct && !self.emptied.contains(&true);
+        if !has_states || states_cost_more || bytes > self.bytes_max / 2 {
             return took <= REPLAY_MAX;
         }
         self.replaced = std::mem::take(&mut self.effects);

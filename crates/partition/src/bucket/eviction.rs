@@ -414,15 +414,11 @@ impl<M: StateMachine> Bucket<M> {
         for partition in self.partitions.iter_mut().flatten() {
             let (id, leads) = (partition.id(), partition.is_led_here());
             led.extend(leads.then_some(id));
-            let pipeline = partition.local.pipeline.as_deref_mut();
-            let proposed = pipeline.map_or(&[0; TABLES], |pipeline| pipeline.unapplied_evictions());
             let tables = partition.local.replica.tables_mut();
             for cache in caches.iter_mut() {
-                let Some(mut usage) = tables.usage(cache.table, cache.selector.policy()) else {
+                let Some(usage) = tables.usage(cache.table, cache.selector.policy()) else {
                     continue;
                 };
-                let doomed = proposed[cache.table.index()].min(usage.evictable);
-                (usage.bytes, usage.evictable) = (usage.bytes - doomed, usage.evictable - doomed);
                 own.tables[cache.table.index()] += usage;
                 if leads {
                     cache.pool += usage;
@@ -463,7 +459,7 @@ impl<M: StateMachine> Bucket<M> {
                 let only_expiring = cache.selector.policy().is_volatile();
                 let Some(partition) = self.partition_mut(id) else { continue };
                 if partition.locks().is_some_and(|locks| !locks.is_locked(cache.table, &key)) {
-                    partition.local.evict(cache.table, &key, only_expiring, bytes, now);
+                    partition.local.evict(cache.table, &key, only_expiring, now);
                     let freed = bytes.min(cache.pool.evictable);
                     cache.pool.bytes -= freed;
                     cache.pool.evictable -= freed;

@@ -2,24 +2,22 @@
 //! Coordinator.
 //!
 //! A script may use any of the Bucket's in-memory partitions, and its effects are applied
-//! immediately. Alternatively it may use one logged partition: its effects go into one entry, and
-//! its reply waits for that entry. A key cannot be opened if its leader is elsewhere, it is locked,
-//! or it has a pending write with an unknown result.
+//! immediately. Alternatively it may use one logged partition. It then runs on that partition's tables,
+//! which undo its writes if it is abandoned. Otherwise they go into one entry, and its reply waits for
+//! that entry. A key cannot be opened if its leader is elsewhere, or it is locked.
 
 use super::parking::ParkedBatch;
 use super::{Bucket, Executed, Parked};
 use crate::Partition;
 use crate::op::OpWaiter;
-use crate::pending::PendingValue;
-use crate::proposals::Completion;
-use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::HeldValue;
-use quorate_store::tables::{Access, KeyRef};
+use quorate_store::tables::{Access, KeyRef, Savepoint, Tables};
 
 /// Exclusive access to a Bucket while it runs a batch of scripts directly on its partitions,
 /// without locks or a Coordinator.
@@ -37,14 +35,14 @@ pub struct InPlace<'a, M> {
     /// in-memory partitions.
     logged: Option<PartitionId>,
     is_unlogged: bool,
-    /// Whether a script has read a value that is proposed but not yet applied. If so, even
-    /// read-only scripts must wait for a log entry.
+    /// Whether a script has read or made an uncommitted write. If so, even the replies of read-only
+    /// scripts are held.
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
     timestamp: Option<Millis>,
-    /// The table and hash of the keys that scripts have opened in a leader-only partition. Writes
-    /// to them must not skip the log before the scripts' entry is applied.
-    opened: Vec<(TableIndex, u64)>,
+    /// The state of `home` before the running script, if the script has access to its tables: the position
+    /// in the undo log, and the number of keyspace events.
+    before: Option<(Savepoint, Option<usize>)>,
 }
 
 impl<M: StateMachine> Bucket<M> {
@@ -61,61 +59,53 @@ impl<M: StateMachine> Bucket<M> {
             is_unlogged: false,
             is_ahead: false,
             timestamp: None,
-            opened: Vec::new(),
+            before: None,
         }
     }
 }
 
 impl<M: StateMachine> InPlace<'_, M> {
-    /// Returns the logged partition that the scripts have used, if any.
-    pub fn logged(&self) -> Option<PartitionId> {
-        self.logged
-    }
-
-    /// Returns whether a read-only script can be answered without a log entry. In a logged
-    /// partition this needs a lease, no earlier script waiting for the log, and no read of a
-    /// pending or expired value.
-    pub fn may_answer(&mut self) -> bool {
-        let (now, is_plain) = (self.now, !self.is_ahead && self.holes == 0);
-        let Some(partition) = self.logged.and_then(|id| self.bucket.partition_mut(id)) else {
-            return true;
-        };
-        // An expiry must be logged before any client observes it.
-        let is_known = is_plain && partition.local.replica.expired().is_none();
-        is_known && partition.pipeline_mut().is_some_and(|pipeline| pipeline.has_lease(now))
-    }
-
-    /// Applies or proposes the effects of the script at position `index` in the batch.
-    pub fn commit(&mut self, index: usize, effects: &Batch) {
+    /// Completes the script at position `index` in the batch, and executes its effects unless they `have_run`.
+    /// In a logged partition, holds the reply unless the script has only read committed data under a lease.
+    pub fn commit(&mut self, index: usize, effects: &Batch, have_run: bool) {
+        let (now, first_event) = (self.now, self.close_tables(have_run));
         self.timestamp = None;
-        for (number, op) in (1..).zip(effects.iter()) {
-            let Some(partition) = self.bucket.partition_mut(op.head.partition) else { continue };
-            let Some(pipeline) = partition.pipeline_mut() else {
-                let timestamp = partition.local.timestamp(self.now);
-                partition.local.replica.run(&op, timestamp, &mut Vec::new());
+        for op in effects.iter() {
+            let Some(Partition { local, .. }) = self.bucket.partition_mut(op.head.partition) else {
                 continue;
             };
-            // The effects are in one entry and share its fate, so only the last needs a waiter.
-            let is_last = number == effects.len();
-            let parked = if is_last { self.parked } else { Parked::NONE };
-            let waiter = OpWaiter { parked, index: index as u32 };
-            pipeline.propose(Mutation::Run(op), Completion::Reply(waiter));
-            self.holes += usize::from(is_last);
+            let timestamp = local.timestamp(now);
+            match local.pipeline.as_mut().filter(|_| have_run) {
+                Some(pipeline) => pipeline.log(&op, timestamp),
+                None => self.is_ahead |= local.write(&op, timestamp, &mut Vec::new()),
+            }
         }
-        if !self.opened.is_empty() {
-            self.mark_opened_keys();
+        let Some(partition) = self.logged.and_then(|id| self.bucket.partition_mut(id)) else {
+            return;
+        };
+        self.is_ahead |= partition.remove_expired(now) || have_run && !effects.is_empty();
+        if self.is_ahead || !partition.local.has_lease(now) {
+            partition.local.hold_reply(OpWaiter { parked: self.parked, index: index as u32 }, now);
+            partition.local.hold_events(first_event);
+            self.holes += 1;
         }
     }
 
-    #[cold]
-    fn mark_opened_keys(&mut self) {
-        let opened = std::mem::take(&mut self.opened);
-        let pipeline = self.partition(self.home).and_then(Partition::pipeline_mut);
-        if let Some((pending, proposed)) = pipeline.and_then(|pipeline| pipeline.pending()) {
-            opened
-                .into_iter()
-                .for_each(|(table, hash)| pending.mark_unknown(table, hash, proposed));
+    /// Ends the running script's access to the tables, and undoes its changes unless they are `kept`.
+    /// Returns the index of its first keyspace event.
+    #[inline]
+    fn close_tables(&mut self, kept: bool) -> Option<usize> {
+        let (savepoint, first_event) = self.before.take()?;
+        let tables = self.partition(self.home)?.local.replica.tables_mut();
+        tables.set_tentative(false);
+        if !kept && enabled(Rule::AbandonedScriptsAreUndone) {
+            tables.roll_back(savepoint);
+            if let Some((events, first)) = tables.observers.events_mut().zip(first_event) {
+                events.hold(first, &mut Vec::new());
+            }
         }
+        tables.release_nested();
+        first_event
     }
 
     /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
@@ -124,15 +114,6 @@ impl<M: StateMachine> InPlace<'_, M> {
     pub fn reserve_memory(&mut self, effects: &Batch, bytes: usize) {
         if bytes > 0 && !effects.is_empty() {
             self.bucket.budget.reserve(effects.head(0).table, bytes);
-        }
-    }
-
-    /// Records the value that the effects just proposed will leave in a key, so that later scripts
-    /// can read it before the entry is applied.
-    pub fn record_pending_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
-        let partition = self.logged.and_then(|id| self.partition(id));
-        if let Some(pipeline) = partition.and_then(Partition::pipeline_mut) {
-            pipeline.record_pending_value(key, held);
         }
     }
 
@@ -145,6 +126,7 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// Finishes the batch with the replies of the scripts that ran, and parks it if any reply waits
     /// for the log.
     pub fn end(mut self, batch: Batch, replies: Replies) -> Executed {
+        self.close_tables(false);
         self.bucket.counts.batches += 1;
         self.bucket.counts.operations += replies.len() as u64;
         if let Some(home) = self.partition(self.home) {
@@ -171,25 +153,29 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         if !is_one_step || partition.locks()?.is_locked(key.table, key.name) {
             return None;
         }
-        match partition.local.pending_value(key) {
-            PendingValue::Applied => {}
-            PendingValue::Known(_) => self.is_ahead = true,
-            PendingValue::Unknown => return None,
-        }
-        if partition.local.is_leader_only {
-            self.opened.push((key.table, key.hash));
-        }
+        let is_uncommitted = partition.local.replica.tables_mut().undo.affects(key.table, key.hash);
+        self.is_ahead |= is_uncommitted && enabled(Rule::ScriptsWaitForEarlierWrites);
         (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
         let timestamp = partition.local.timestamp(self.now);
         (*self.timestamp.get_or_insert(timestamp) == timestamp).then_some(timestamp)
     }
 
+    fn tables(&mut self, id: PartitionId) -> Option<&mut Tables> {
+        let Partition { local, .. } = self.bucket.partitions.get_mut(id.index())?.as_mut()?;
+        if id != self.home || !local.executes_ahead() {
+            return None;
+        }
+        if self.before.is_none() {
+            self.before =
+                Some((local.replica.tables_mut().undo.nested_savepoint(), local.event_count()));
+            local.replica.tables_mut().set_tentative(true);
+        }
+        Some(local.replica.tables_mut())
+    }
+
     fn snapshot(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
         let now = self.now;
         let partition = self.partition(id)?;
-        if let PendingValue::Known(held) = partition.local.pending_value(key) {
-            return held.clone();
-        }
         let timestamp = partition.local.timestamp(now);
         let tables = partition.local.replica.tables_mut();
         tables.begin(timestamp, Access::Read);
@@ -205,12 +191,14 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
     fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {
         let now = self.now;
         let Some(partition) = self.partition(op.head.partition) else { return false };
-        let is_applied = matches!(partition.local.pending_value(key), PendingValue::Applied);
-        if is_applied {
-            let timestamp = partition.local.timestamp(now);
-            partition.local.replica.read(op, timestamp, reply);
+        // A `keymiss` event could reveal an uncommitted deletion.
+        let tables = partition.local.replica.tables_mut();
+        if tables.observers.is_recording_events() && tables.undo.affects(key.table, key.hash) {
+            return false;
         }
-        is_applied
+        let timestamp = partition.local.timestamp(now);
+        partition.local.replica.read(op, timestamp, reply);
+        true
     }
 
     fn memory_budget(&self, table: TableIndex) -> usize {

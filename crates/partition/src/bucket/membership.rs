@@ -291,9 +291,12 @@ impl<M: StateMachine> Bucket<M> {
             // A deposed leader lacks later writes, and an acknowledged one may still hold its locks.
             let leads = partition.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now));
             let is_locked = partition.locks().is_some_and(|locks| locks.holds_any_of(closed));
-            match closed.iter().find(|table| partition.replica().tables().has_keys(*table)) {
+            let tables = partition.replica().tables();
+            // The deletion of the last key may not be committed yet.
+            let is_pending = closed.iter().any(|table| tables.undo.affects_table(table));
+            match closed.iter().find(|table| tables.has_keys(*table)) {
                 Some(table) => details.occupied = Some(table),
-                None => details.empty.extend((leads && !is_locked).then_some(id)),
+                None => details.empty.extend((leads && !is_locked && !is_pending).then_some(id)),
             }
         }
     }

@@ -16,20 +16,28 @@ use quorate_txn::protocol::Ticket;
 #[derive(Debug)]
 pub(super) struct ParkedBatch {
     pub(super) batch: Batch,
-    /// The replies that were available immediately. A waiting operation has an empty reply here.
+    /// The replies that were computed immediately, including the held ones. An operation that has not
+    /// run has an empty reply here.
     replies: Replies,
     /// The concatenated replies that arrived later. `places` gives each operation's byte range in
-    /// this buffer.
+    /// this buffer, and is empty until the first one arrives.
     late: Vec<u8>,
     places: Vec<(u32, u32)>,
-    holes: usize,
+    pub(super) holes: usize,
 }
 
 impl ParkedBatch {
-    /// Creates a parked batch in which `holes` operations have no reply yet.
+    /// Creates a parked batch in which `holes` operations have no final reply yet.
     pub(super) fn new(batch: Batch, replies: Replies, holes: usize) -> ParkedBatch {
-        let places = vec![NO_LATE_REPLY; replies.len()];
-        ParkedBatch { batch, replies, late: Vec::new(), places, holes }
+        ParkedBatch { batch, replies, late: Vec::new(), places: Vec::new(), holes }
+    }
+
+    /// Replaces an operation's reply with the bytes of `late` from `start` on. Returns false if the batch
+    /// has stopped at that operation and dropped its reply, so that the sender resubmits it anyway.
+    fn replace_reply(&mut self, index: u32, start: usize) -> bool {
+        self.places.resize(self.replies.len(), NO_LATE_REPLY);
+        let place = self.places.get_mut(index as usize);
+        place.map(|place| *place = (start as u32, self.late.len() as u32)).is_some()
     }
 }
 
@@ -88,21 +96,6 @@ impl<M: StateMachine> Bucket<M> {
         self.tickets.get(&ticket).map(|(waiter, ..)| waiter.parked)
     }
 
-    /// Records that the sender of a batch may report an unknown outcome at `deadline`, in ms of the
-    /// monotonic clock. Later reads wait for the batch's proposed writes, so that they are
-    /// conclusive.
-    pub fn note_deadline(&mut self, parked: Parked, deadline: u64) {
-        let Some(waiting) = self.parking.get_mut(parked) else { return };
-        for head in waiting.batch.heads() {
-            if let Some(Some(partition)) = self.partitions.get_mut(head.partition.index())
-                && let Some(pipeline) = partition.pipeline_mut()
-                && pipeline.has_open_entry()
-            {
-                pipeline.hold_reads_from(deadline);
-            }
-        }
-    }
-
     /// Removes an operation from its lock queue and returns it unexecuted, so that it may be
     /// retried.
     pub fn withdraw(&mut self, ticket: Ticket, out: &mut Outbox) {
@@ -113,17 +106,9 @@ impl<M: StateMachine> Bucket<M> {
         self.redirect_in_order(waiter, out);
     }
 
-    /// Delivers the reply of a waiting operation. If `reply` is empty, the operation keeps its
-    /// existing reply, because a script computes its reply before its effects are applied.
+    /// Delivers the reply of a waiting operation, in place of any held reply.
     pub(super) fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
-        let Some(place) = waiting.places.get_mut(waiter.index as usize) else { return };
-        if *place != NO_LATE_REPLY {
-            return;
-        }
-        if reply.is_empty() {
-            return self.close(waiter.parked, out);
-        }
         // Only the last operation can be deferred without being overtaken.
         if reply.len() > waiting.replies.bytes_max()
             && waiter.index as usize + 1 == waiting.replies.len()
@@ -132,7 +117,7 @@ impl<M: StateMachine> Bucket<M> {
             waiting.replies.set_needed(reply.len());
             return self.skip_read(waiter, out);
         }
-        let start = waiting.late.len() as u32;
+        let start = waiting.late.len();
         match waiting.late.len() + reply.len() > LATE_BYTES_MAX {
             false => waiting.late.extend_from_slice(reply),
             true => {
@@ -140,20 +125,25 @@ impl<M: StateMachine> Bucket<M> {
                 M::refuse(&too_long::<M>(head), &mut waiting.late);
             }
         }
-        *place = (start, waiting.late.len() as u32);
-        self.close(waiter.parked, out);
+        waiting.replace_reply(waiter.index, start);
+        self.close(waiter.parked, 1, out);
     }
 
-    /// Counts one waiting operation as finished. After the last one, assembles the replies and
+    /// Counts `count` waiting operations as finished. After the last one, assembles the replies and
     /// completes the batch.
-    fn close(&mut self, parked: Parked, out: &mut Outbox) {
+    pub(super) fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(parked) else { return };
-        waiting.holes -= 1;
+        waiting.holes -= count;
         if waiting.holes > 0 {
             return;
         }
         let Some(waiting) = self.parking.take(parked) else { return };
         let ParkedBatch { batch, mut replies, late, places, .. } = waiting;
+        replies.not_leader.sort_unstable();
+        replies.deferred.sort_unstable();
+        if places.is_empty() {
+            return out.completed.push((parked, batch, replies));
+        }
         let mut whole = Replies { needed: replies.needed, ..Replies::default() };
         whole.bytes.reserve(replies.bytes.len() + late.len());
         for (index, place) in places.into_iter().enumerate() {
@@ -162,8 +152,6 @@ impl<M: StateMachine> Bucket<M> {
                 (start, end) => whole.push(&late[start as usize..end as usize]),
             }
         }
-        replies.not_leader.sort_unstable();
-        replies.deferred.sort_unstable();
         (whole.not_leader, whole.deferred) = (replies.not_leader, replies.deferred);
         out.completed.push((parked, batch, whole));
     }
@@ -201,8 +189,10 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns one waiting operation unexecuted, to be retried at the leader.
     fn redirect_one(&mut self, waiter: OpWaiter, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
-        waiting.replies.not_leader.push(waiter.index);
-        self.close(waiter.parked, out);
+        if waiting.replace_reply(waiter.index, waiting.late.len()) {
+            waiting.replies.not_leader.push(waiter.index);
+        }
+        self.close(waiter.parked, 1, out);
     }
 
     /// Marks a waiting read as skipped, so that the Session retries it. Fails the read instead if
@@ -220,7 +210,7 @@ impl<M: StateMachine> Bucket<M> {
             return self.refuse(waiter, &Refusal::ReplyBudgetExceeded, out);
         }
         waiting.replies.deferred.push(waiter.index);
-        self.close(waiter.parked, out);
+        self.close(waiter.parked, 1, out);
     }
 
     pub(super) fn refuse(&mut self, waiter: OpWaiter, refusal: &Refusal, out: &mut Outbox) {

@@ -19,7 +19,7 @@ impl<M: StateMachine> Bucket<M> {
         // No client or transaction waits for these entries, so they have no output.
         let mut results = ApplyResults::default();
         for entry in entries {
-            partition.apply(entry, false, &mut results)?;
+            partition.apply(entry, None, &mut results)?;
         }
         while partition.local.replica.run_background_step() {}
         Ok(())

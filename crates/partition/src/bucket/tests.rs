@@ -646,40 +646,21 @@ fn read_that_exceeds_the_allowance_is_deferred_and_reports_its_size() {
     }
 }
 
-/// Values may grow between the admission and the application of a batch. Excess reads are then
-/// skipped for a retry, or rejected if their client wrote afterwards.
+/// A read of an uncommitted write is held, but its reply is dropped because it exceeds the allowance.
 #[test]
-fn underestimated_replies_are_bounded() {
-    const BATCHES: usize = 40;
+fn batch_completes_although_a_held_reply_is_dropped() {
     let offset = ((4 << 20) - 1).to_string();
     let mut harness = SingleNodeBucket::new(1, true);
-    harness.run(&[(SET, &["a", "0"])]);
-    let mut grow = Batch::new();
-    harness.op(&mut grow, SETRANGE, &["a", &offset, "v"]);
-    harness.execute(grow);
-    for number in 0..BATCHES {
-        let mut batch = Batch::new();
-        harness.op(&mut batch, SET, &["b", "1"]);
-        harness.op(&mut batch, GET, &["a"]);
-        if number % 2 == 0 {
-            harness.op(&mut batch, SET, &["c", "1"]);
-        }
-        harness.execute(batch);
-    }
-    harness.run_until_answered(1 + BATCHES);
-    let answered = std::mem::take(&mut harness.answered);
-    let bytes: usize = answered.iter().map(|(_, replies)| replies.bytes.len()).sum();
-    assert!((64 << 20..70 << 20).contains(&bytes), "{bytes} bytes of replies");
-    let mut counts = [0; 3];
-    for (batch, replies) in answered.iter().skip(1) {
-        let long = replies.bytes.len() > 4 << 20;
-        let refused = !long && replies.bytes.windows(9).any(|args| args == b"-TRYAGAIN");
-        counts[usize::from(refused) + 2 * usize::from(!long && !refused)] += 1;
-        // Writes always get their reply, and a read that is followed by a write is never retried.
-        assert_eq!(replies.deferred.is_empty(), long || batch.len() == 3, "{replies:?}");
-        assert!((0..batch.len()).step_by(2).all(|at| replies.get(at) == b"+OK\r\n"));
-    }
-    assert_eq!(counts, [16, 12, 12], "answered, refused, deferred");
+    let mut batch = Batch::new();
+    harness.op(&mut batch, SETRANGE, &["a", &offset, "v"]);
+    harness.op(&mut batch, GET, &["a"]);
+    harness.op(&mut batch, SET, &["c", "1"]);
+    let replies = Replies { allowance: 1 << 10, ..Replies::default() };
+    let executed = harness.bucket.execute(batch, replies, at(harness.mono), &mut Outbox::default());
+    assert!(matches!(executed, Executed::Parked(_)));
+    harness.run_until_answered(1);
+    let (_, replies) = harness.answered.remove(0);
+    assert_eq!((replies.len(), replies.needed > 4 << 20), (1, true));
     // A retried read returns the whole value.
     let (_, replies) = harness.run(&[(GET, &["a"])]);
     assert!(replies.bytes.len() > 4 << 20);

@@ -1,9 +1,9 @@
 //! A participant's vote: locking the keys of a prepare, checking it, and logging its intent.
 
 use super::{CommitContext, Deferred, Leader};
-use crate::estimates::{awaits_values, may_exceed_reply_limit};
+use crate::estimates::may_exceed_reply_limit;
 use crate::locks::{LockOwner, WaitingRequest};
-use crate::proposals::{Completion, STALLED_AFTER_MS};
+use crate::proposals::Completion;
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -25,7 +25,7 @@ pub const QUEUED_MAX_MS: u64 = 3_000;
 
 // By the time a client is told that the outcome is unknown, every prepare either blocks reads or
 // has been rejected.
-const _: () = assert!(PREPARE_LATE_MS + STALLED_AFTER_MS < DECIDE_MAX_MS);
+const _: () = assert!(PREPARE_LATE_MS < DECIDE_MAX_MS);
 
 /// The upper bound in ms on the time between the parts of a one-round commit. A key with a longer
 /// time to live exists for all parts.
@@ -77,7 +77,7 @@ impl Leader {
             let (age, waiting) = (prepare.age, WaitingRequest::Prepare(prepare, cx.now.mono));
             return self.locks.queue(ticket, age, lock_requests, waiting, cx.effects);
         }
-        if prepare.is_single_partition() && watched(&prepare).is_empty() {
+        if prepare.is_single_partition() && watched(&prepare).is_empty() && !may_finish(txn, cx) {
             self.propose_prepare(prepare, None, &lock_requests, cx);
             return;
         }
@@ -98,11 +98,14 @@ impl Leader {
         }
     }
 
-    /// Continues a prepare that holds its locks, by proposing its intent. It first waits for
-    /// earlier proposals if it must check watched keys or measure a group commit's values.
+    /// Continues a prepare that holds its locks, by proposing its intent. If a watched key has changed,
+    /// it first waits for the earlier proposals, because that change may not be committed yet.
     fn prepare<M: StateMachine>(&mut self, prepare: Box<Prepare>, cx: &mut CommitContext<'_, M>) {
-        let (tables, pipeline) = (cx.local.replica.tables(), cx.local.pipeline.as_deref_mut());
-        match watched(&prepare).is_empty() && !awaits_values::<M>(tables, pipeline, &prepare) {
+        let timestamp = cx.local.timestamp(cx.now);
+        let is_settled = watched(&prepare).is_empty()
+            || cx.local.executes_ahead()
+                && cx.local.replica.is_unchanged(watched(&prepare), timestamp);
+        match is_settled {
             true => self.log_intent(prepare, cx),
             false => self.when_applied(Deferred::Prepare, prepare, cx),
         }
@@ -117,6 +120,14 @@ impl Leader {
         // The transaction may have finished while it waited.
         if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.is_finished(txn) {
             return self.vote_against(txn, cx);
+        }
+        // No replica rejects a transaction that the leader has executed, so the leader must know whether
+        // a poll or a duplicate has finished it.
+        if prepare.is_single_partition()
+            && may_finish(txn, cx)
+            && enabled(Rule::GrantsWaitForProposed)
+        {
+            return self.when_applied(Deferred::Prepare, prepare, cx);
         }
         if self.needs_timestamp(&prepare, cx) {
             self.release(txn, cx);
@@ -201,15 +212,10 @@ impl Leader {
             return false;
         }
         prepare.checked = checked;
-        self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx);
-        if let Some(pipeline) = cx.local.pipeline.as_mut().filter(|_| is_sole) {
-            pipeline.note_unlocked(cx.now.mono);
-            if let Some((pending, proposed)) = pipeline.pending() {
-                pending.note_lock_requests(
-                    lock_requests,
-                    cx.local.replica.tables().hasher(),
-                    proposed,
-                );
+        match is_sole && cx.local.executes_ahead() {
+            true => cx.local.commit_alone(prepare, cx.now),
+            false => {
+                self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx)
             }
         }
         !is_sole
@@ -224,6 +230,11 @@ impl Leader {
         self.release(txn, cx);
         cx.vote(txn, None);
     }
+}
+
+/// Returns whether an uncommitted mutation may finish an attempt of the transaction.
+fn may_finish<M>(txn: TxnId, cx: &CommitContext<'_, M>) -> bool {
+    cx.local.pipeline.as_ref().is_some_and(|pipeline| pipeline.may_finish(txn))
 }
 
 fn watched(prepare: &Prepare) -> &[Watched] {

@@ -510,21 +510,6 @@ impl goldenscript::Runner for Script {
             "up" | "down" | "suspect" | "busy" | "trust" | "died" => {
                 self.liveness_event(&command.name, &mut args, on)?;
             }
-            // `forwarded MS COMMAND..`: runs a write whose sender may time out after MS.
-            "forwarded" => {
-                let deadline = now.mono + args.next::<u64>()?;
-                let (mut batch, mut out) = (Batch::new(), Outbox::default());
-                push(&mut batch, self.hasher, to, &args.positional())?;
-                let what = format_op(&batch.op(0));
-                let node = self.node(on)?;
-                let executed = node.bucket.execute(batch, Replies::default(), now, &mut out);
-                let Executed::Parked(parked) = executed else {
-                    return Err("the write does not wait".into());
-                };
-                node.bucket.note_deadline(parked, deadline);
-                node.waiting.insert(parked, what);
-                self.process_outbox(on, out)?;
-            }
             "hold" => self.hold(&mut args, on, true)?,
             "release" => self.hold(&mut args, on, false)?,
             "pass" => {

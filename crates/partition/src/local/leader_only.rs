@@ -10,15 +10,13 @@
 //!    everything that a later leader does.
 //! 2. A new leader clears its tables after it has applied all entries of earlier terms. They may
 //!    hold logged writes that were overwritten later, or its own keys from an earlier term.
-//! 3. A write skips the log only if no unapplied entry and no intent names its keys. Such an entry
-//!    depends on the values that the write would change. A script names every key that it read.
+//! 3. A write skips the log only if no uncommitted write and no intent concerns its keys. Its reply
+//!    would reveal the former, and the latter depends on the values that the write would change.
 //! 4. An inherited intent was prepared on keys that are gone, so replaying `INCR` would produce a
 //!    value that never existed. Its keys are evicted before they are unlocked.
 //! 5. Followers serve no reads.
 
 use super::LocalReplica;
-use crate::op::OpWaiter;
-use crate::pending::PendingValue;
 use quorate_base::ids::{Now, TableIndex};
 use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine};
@@ -26,30 +24,21 @@ use quorate_store::tables::Access;
 use quorate_txn::protocol::{LockKey, LockRequest};
 
 impl<M: StateMachine> LocalReplica<M> {
-    /// Returns whether a write on unlocked keys may run without a log entry. `may_overtake` is as
-    /// for a read: see [`LocalReplica::run`].
+    /// Returns whether a write on unlocked keys may run without a log entry.
     #[inline(never)]
-    pub(super) fn may_skip_log(
-        &mut self,
-        op: &Op<'_>,
-        now: Now,
-        waiter: OpWaiter,
-        may_overtake: bool,
-    ) -> bool {
+    pub(super) fn may_skip_log(&mut self, op: &Op<'_>, now: Now) -> bool {
         let mut may_skip = M::scope(op.head.code) == Scope::Keys
+            && !M::has_dynamic_keys(op)
             && op.head.table != TableIndex::CATALOG
-            && self.pipeline.as_mut().is_some_and(|pipeline| {
-                (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter)
-            });
+            && self.has_lease(now);
         M::keys(op, &mut |table, key| may_skip = may_skip && self.is_absent_from_log(table, key));
         may_skip
     }
 
-    /// Returns whether no unapplied proposal and no intent names the key.
+    /// Returns whether no uncommitted write and no intent concerns the key.
     pub(super) fn is_absent_from_log(&mut self, table: TableIndex, key: &[u8]) -> bool {
-        let Some(pipeline) = &mut self.pipeline else { return true };
-        let pending = pipeline.pending_value(self.replica.tables().key(table, key));
-        matches!(pending, PendingValue::Applied) && !self.replica.locks_key(table, key)
+        let hash = self.replica.tables().hasher().hash(key);
+        !self.replica.tables_mut().undo.affects(table, hash) && !self.replica.locks_key(table, key)
     }
 
     /// Removes all keys of the client tables.

@@ -5,7 +5,7 @@ use super::Partition;
 use crate::commit::Leader;
 use crate::effect::PartitionEffect;
 use crate::op::{OpOutcome, OpWaiter};
-use crate::proposals::{Completion, ProposalPipeline};
+use crate::proposals::{Completion, ProposalPipeline, ProposedEntry};
 use crate::record::OutcomeMarker;
 use crate::replica::{Applied, ApplyResults};
 use crate::snapshots::ToSnapshotStore;
@@ -68,7 +68,8 @@ impl<M: StateMachine> Partition<M> {
             false => self.local.replica.last_timestamp(),
         };
         let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
-        let unproposed = pipeline.propose_entry(timestamp, now.mono);
+        let unproposed =
+            pipeline.propose_entry(self.local.replica.tables_mut(), timestamp, now.mono);
         if !unproposed.is_empty() {
             self.reject_unproposed(unproposed, now, effects, turn);
         }
@@ -105,6 +106,13 @@ impl<M: StateMachine> Partition<M> {
         let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
         pipeline.group_mut().set_clock_reading(self.local.clock.known());
         pipeline.drive(now, output);
+        let group = pipeline.group();
+        if pipeline.leads()
+            && (group.role() != Role::Leader || Term(group.term()) != self.local.term)
+        {
+            // The entries or the snapshot of another leader may follow.
+            pipeline.undo(self.local.replica.tables_mut());
+        }
         turn.messages.append(&mut output.messages);
         if let Some(members) = &output.members {
             // Skip a joint configuration or one with learners: another change follows.
@@ -152,22 +160,29 @@ impl<M: StateMachine> Partition<M> {
         Ok(())
     }
 
-    /// Applies a committed entry to the replica. `is_own` means that this node proposed the entry
-    /// and needs its results.
+    /// Applies a committed entry to the replica. `own` is the proposal, if this node made it and
+    /// needs its results.
     ///
     /// # Errors
     /// Returns a description if the entry cannot be read.
     pub(crate) fn apply(
         &mut self,
         Committed { index, data, .. }: &Committed,
-        is_own: bool,
+        own: Option<&ProposedEntry>,
         results: &mut ApplyResults,
     ) -> Result<(), String> {
         self.snapshots.applied(data.len());
         if data.is_empty() {
             return Ok(());
         }
-        let applied = self.local.replica.apply_entry(data, is_own, results);
+        let replica = &mut self.local.replica;
+        let applied = match own.and_then(|own| own.executed) {
+            Some(savepoint) => {
+                replica.tables_mut().commit(savepoint);
+                replica.apply_executed_entry(data, results)
+            }
+            None => replica.apply_entry(data, own.is_some(), results),
+        };
         applied.map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))
     }
 
@@ -184,11 +199,14 @@ impl<M: StateMachine> Partition<M> {
         let own =
             self.pipeline_mut().and_then(|pipeline| pipeline.take_committed(position, outcomes));
         answers.waiting = replies.bytes.len();
-        self.apply(entry, own.is_some(), answers)?;
+        self.apply(entry, own.as_ref(), answers)?;
         let Some(own) = own else {
             answers.clear();
             return Ok(());
         };
+        if let Some(events) = self.local.replica.tables_mut().observers.events_mut() {
+            events.release(own.events);
+        }
         let (mut leader, mut cx) = self.split(now, effects);
         for OutcomeMarker { txn, confirm_to, .. } in own.markers {
             confirm_to.into_iter().for_each(|to| cx.confirm_commit(txn, to));
@@ -197,6 +215,9 @@ impl<M: StateMachine> Partition<M> {
         let resolved = own.completions.len();
         for completion in own.completions {
             match completion {
+                Completion::Release(first, count) => {
+                    outcomes.push((first, OpOutcome::Committed(count)))
+                }
                 Completion::Reply(waiter) => {
                     let outcome = match answers.replies.result(run) {
                         OpResult::Answered(reply) => {
@@ -209,7 +230,12 @@ impl<M: StateMachine> Partition<M> {
                     run += 1;
                 }
                 completion => {
-                    let applied = others.next().unwrap_or(Applied::Refused);
+                    let (completion, applied) = match (completion, others.next()) {
+                        (Completion::Executed(txn, replies), _) => {
+                            (Completion::Vote(txn), Applied::Voted(*replies))
+                        }
+                        (completion, applied) => (completion, applied.unwrap_or(Applied::Refused)),
+                    };
                     if let Some(leader) = &mut leader {
                         leader.complete(&completion, &applied, &mut cx);
                     }
@@ -266,7 +292,9 @@ impl<M: StateMachine> Partition<M> {
         turn: &mut ReadyOutput,
     ) {
         let local = &mut self.local;
-        local.pipeline.iter_mut().for_each(|pipeline| pipeline.become_leader(&mut turn.outcomes));
+        if let Some(pipeline) = &mut local.pipeline {
+            pipeline.become_leader(local.replica.tables_mut().undo.savepoint(), &mut turn.outcomes);
+        }
         (turn.leadership_change, turn.leader) = (Some(true), Some((local.node, term)));
         local.term = term;
         local.clock.take_over(now);
@@ -298,7 +326,11 @@ impl<M: StateMachine> Partition<M> {
     #[cold]
     fn step_down(&mut self, now: Now, effects: &mut Vec<PartitionEffect>, turn: &mut ReadyOutput) {
         let Some(leader) = self.leader.take() else { return };
-        let unproposed = self.pipeline_mut().map(ProposalPipeline::step_down).unwrap_or_default();
+        let mut unproposed = Vec::new();
+        if let Some(pipeline) = &mut self.local.pipeline {
+            pipeline.undo(self.local.replica.tables_mut());
+            unproposed = pipeline.step_down();
+        }
         turn.leadership_change = Some(false);
         leader.step_down(&mut self.split(now, effects).1);
         let replica = &mut self.local.replica;
@@ -309,7 +341,7 @@ impl<M: StateMachine> Partition<M> {
         self.reject_unproposed(unproposed, now, effects, turn);
     }
 
-    /// Fails the completions of mutations that could not be proposed. None was executed, so single
+    /// Fails the completions of mutations that could not be proposed. None has had an effect, so single
     /// operations and Coordinators receive `NotLeader` and may retry.
     #[cold]
     fn reject_unproposed(
@@ -324,14 +356,16 @@ impl<M: StateMachine> Partition<M> {
         }
         let (mut leader, mut cx) = self.split(now, effects);
         for completion in completions {
+            turn.outcomes.extend(completion.waiters().map(|waiter| (waiter, OpOutcome::NotLeader)));
             match (completion, &mut leader) {
-                (Completion::Reply(waiter), _) => {
-                    turn.outcomes.push((waiter, OpOutcome::NotLeader))
+                (Completion::Vote(txn) | Completion::Executed(txn, _), Some(leader)) => {
+                    leader.reject(txn, &mut cx)
                 }
-                (Completion::Vote(txn), Some(leader)) => leader.reject(txn, &mut cx),
                 (Completion::Grant(txn), Some(leader)) => leader.reject_deferred(txn, &mut cx),
                 (
-                    Completion::Vote(txn) | Completion::Decide(Decide { txn, deciding: true, .. }),
+                    Completion::Vote(txn)
+                    | Completion::Executed(txn, _)
+                    | Completion::Decide(Decide { txn, deciding: true, .. }),
                     _,
                 ) => cx.refuse(txn),
                 // The requesters of the other completions retry on their own.

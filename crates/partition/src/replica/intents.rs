@@ -72,6 +72,19 @@ pub(super) enum Write {
     Run(Box<Batch>),
 }
 
+impl Write {
+    /// Returns the writes of a prepare, in order.
+    fn all_of(work: Prepared) -> Vec<Write> {
+        let (batch, images) = match work {
+            Prepared::Part(part) => (Some(part.batch), Vec::new()),
+            Prepared::KeyStates(images) => (None, images),
+            Prepared::Whole(batch, images) => (Some(batch), images),
+        };
+        let runs = batch.into_iter().map(|batch| Write::Run(Box::new(batch)));
+        runs.chain(images.into_iter().map(Write::State)).collect()
+    }
+}
+
 impl<M: StateMachine> Replica<M> {
     /// Returns whether any intent holds a read or write lock on the key.
     pub(crate) fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
@@ -119,12 +132,7 @@ impl<M: StateMachine> Replica<M> {
                 let ops = (part.batch.as_batch_ref(), &bytes[..]);
                 return self.prepare_part(head, participants, lock_requests.borrow(), ops, true);
             }
-            Prepared::KeyStates(images) => images.into_iter().map(Write::State).collect(),
-            Prepared::Whole(batch, images) => {
-                let whole = Write::Run(Box::new(batch));
-                let images = images.into_iter().map(Write::State);
-                std::iter::once(whole).chain(images).collect()
-            }
+            computed => Write::all_of(computed),
         };
         if self.intents.contains_key(&head.txn) {
             return Applied::Voted(Replies::default());
@@ -179,6 +187,29 @@ impl<M: StateMachine> Replica<M> {
         };
         self.store_intent(head, participants, lock_requests.into(), Writes::Part(bytes.into()));
         applied
+    }
+
+    /// Runs a transaction that has no other participant, and returns its replies.
+    pub(crate) fn run_alone(&mut self, prepare: Prepare, timestamp: Millis) -> Replies {
+        let head = PrepareHead::from(&prepare);
+        let since = head.checked.unwrap_or(timestamp);
+        match prepare.work {
+            Prepared::Part(part) if head.replies => {
+                self.run_and_reply(part.batch.as_batch_ref(), since)
+            }
+            work => {
+                self.write(Writes::Outcome(Write::all_of(work)), since);
+                Replies::default()
+            }
+        }
+    }
+
+    /// Records the commit of a transaction that has no other participant.
+    pub(super) fn finish_alone(&mut self, head: PrepareHead) -> Applied {
+        let PrepareHead { txn, done_below, .. } = head;
+        self.finished.done_below(txn.node, txn.incarnation, done_below);
+        self.finished.finish(txn, Decision::Commit);
+        Applied::Done
     }
 
     /// Returns the timestamp at which a transaction part runs: the one fixed in its prepare, capped
@@ -345,15 +376,16 @@ impl<M: StateMachine> Replica<M> {
             self.write(writes, since);
             return Replies::default();
         };
-        self.with_ops(&bytes, |replica, ops| {
-            if is_keyed::<M>(ops) {
-                return replica.run_part(ops, since);
-            }
-            let replies =
-                replica.evaluate(ops, since).unwrap_or_else(|_| too_large_replies::<M>(ops));
-            replica.run_writes(ops, since);
-            replies
-        })
+        self.with_ops(&bytes, |replica, ops| replica.run_and_reply(ops, since))
+    }
+
+    fn run_and_reply(&mut self, ops: BatchRef<'_>, since: Millis) -> Replies {
+        if is_keyed::<M>(ops) {
+            return self.run_part(ops, since);
+        }
+        let replies = self.evaluate(ops, since).unwrap_or_else(|_| too_large_replies::<M>(ops));
+        self.run_writes(ops, since);
+        replies
     }
 
     /// Takes an intent's writes and returns them with the timestamp at which they must run, and
@@ -436,7 +468,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs only the writes among `ops` and discards their replies, which were computed separately
     /// or are not needed on this replica.
-    fn run_writes(&mut self, ops: BatchRef<'_>, timestamp: Millis) {
+    pub(super) fn run_writes(&mut self, ops: BatchRef<'_>, timestamp: Millis) {
         for (index, op) in ops.iter().enumerate() {
             if index % PREFETCHED_OPS == 0 {
                 self.prefetch(ops, index);

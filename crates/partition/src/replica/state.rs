@@ -7,9 +7,11 @@ use super::{Intent, Outcome, Replica};
 use quorate_base::ids::{
     CoordinatorId, Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId,
 };
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{self, BlockKind, put_value};
+use quorate_store::tables::Keyspace;
 use quorate_store::tables::{CopyPurpose, Tables};
 use serde::{Deserialize, Serialize};
 
@@ -29,12 +31,19 @@ pub(crate) struct SnapshotHead {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Starts a snapshot of the current state and appends the start of its stream to `out`. Any
+    /// Starts a snapshot of the committed state and appends the start of its stream to `out`. Any
     /// snapshot in progress is abandoned.
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
         let mut items = [0; STORED_TABLES];
-        for table in TableIndex::stored() {
-            items[table.index()] = self.tables.keyspace.snapshot_len(table) as u64;
+        let mut begin = |keyspace: &mut Keyspace| {
+            for table in TableIndex::stored() {
+                items[table.index()] = keyspace.snapshot_len(table) as u64;
+            }
+            keyspace.begin_copy(CopyPurpose::Snapshot);
+        };
+        match enabled(Rule::SnapshotsAreCommitted) {
+            true => self.tables.as_committed(begin),
+            false => begin(&mut self.tables.keyspace),
         }
         out.extend_from_slice(&MAGIC);
         out.push(VERSION);
@@ -52,7 +61,6 @@ impl<M: StateMachine> Replica<M> {
         if let Some(copy) = self.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
-        self.tables.keyspace.begin_copy(CopyPurpose::Snapshot);
         self.snapshot = Some(items.iter().sum());
     }
 

@@ -307,6 +307,21 @@ fn write_with_oversized_reply_is_not_reported_as_rejected() {
 /// A small transaction can produce replies that are too large to send. Its vote reports this, and
 /// the following abort leaves no changes.
 #[test]
+fn each_write_of_an_entry_is_replayed_at_its_own_time() {
+    let (mut replica, mut writer) = (replica(), EntryWriter::new());
+    for (time, name, args) in
+        [(100, "psetex", &["a", "5", "7"][..]), (104, "incr", &["a"]), (105, "incr", &["a"])]
+    {
+        writer.set_time(Millis(time));
+        writer.run(&single(name, args).op(0));
+    }
+    let mut answers = ApplyResults::default();
+    replica.apply_entry(&writer.take(Millis(200)), true, &mut answers).unwrap();
+    assert_eq!(answers.replies.bytes, b"+OK\r\n:8\r\n:1\r\n");
+    assert_eq!(replica.last_timestamp(), Millis(105));
+}
+
+#[test]
 fn replies_of_a_txn_part_are_bounded() {
     const BYTES: usize = 16 << 20;
     const READS: usize = 10;

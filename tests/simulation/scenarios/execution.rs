@@ -1,0 +1,205 @@
+//! A leader executes writes before they are committed. Nobody may see them until then, and a leader
+//! that loses them must undo them.
+
+use crate::scripted::{Client, Cluster, Condition, Rule, Setup, TIMEOUT, ms};
+
+/// Returns the setup of one partition, which node 1 leads.
+fn setup() -> Setup {
+    Setup::new().with("partitions: 1")
+}
+
+/// Hangs the followers' disks, and lets node 1 execute writes that cannot commit. Its lease stays valid.
+fn write_without_commit(cluster: &Cluster, writes: &[&str]) -> Client {
+    let mut writer = cluster.connect(1);
+    [2, 3].into_iter().for_each(|id| cluster.impose(id, Condition::HungDisk));
+    writer.send_all(writes);
+    cluster.advance(ms(20));
+    writer
+}
+
+fn allow_commit(cluster: &Cluster) {
+    [2, 3].into_iter().for_each(|id| cluster.lift(id, Condition::HungDisk));
+}
+
+#[test]
+fn replies_that_would_reveal_an_uncommitted_write_wait_for_it() {
+    let setup = setup()
+        .detects(Rule::RepliesWaitForEarlierWrites)
+        .detects(Rule::ScansWaitForEarlierWrites)
+        .detects(Rule::ScriptsWaitForEarlierWrites);
+    setup.run(|cluster| {
+        let script = "EVAL return(redis.call('GET',KEYS[1])) 1 a";
+        assert_eq!(cluster.call(1, "MSET a old gone x other y"), "OK");
+        let cases = [
+            ("GET a", "\"new\""),
+            ("EXISTS gone", "0"),
+            ("SETNX list x", "0"),
+            ("INCR list", "-WRONGTYPE"),
+            ("DBSIZE", "3"),
+            ("KEYS l*", "[\"list\"]"),
+            (script, "\"new\""),
+        ];
+        let (mut clients, mut other) = (cases.map(|_| cluster.connect(1)), cluster.connect(1));
+        // The client's thread caches the script.
+        assert_eq!(clients[6].call(script), "\"old\"");
+        let _writer = write_without_commit(cluster, &["SET a new", "DEL gone", "RPUSH list x"]);
+        for (client, (line, _)) in clients.iter_mut().zip(cases) {
+            client.send(line);
+            assert_eq!(client.reply_within(ms(15)), None, "{line} is answered");
+        }
+        assert_eq!(other.pipeline(&["GET other", "SETNX other z"]), ["\"y\"", "0"]);
+        allow_commit(cluster);
+        for (client, (line, expected)) in clients.iter_mut().zip(cases) {
+            assert!(client.reply().starts_with(expected), "{line}");
+        }
+    });
+}
+
+#[test]
+fn keyspace_events_wait_for_the_commit() {
+    setup().detects(Rule::EventsWaitForTheCommit).run(|cluster| {
+        assert_eq!(cluster.call(1, "CONFIG SET notify-keyspace-events K$"), "OK");
+        let mut subscriber = cluster.connect(1);
+        subscriber.call("SUBSCRIBE __keyspace@0__:a");
+        let _writer = write_without_commit(cluster, &["SET a 1"]);
+        assert_eq!(subscriber.reply_within(ms(100)), None);
+        allow_commit(cluster);
+        assert!(subscriber.reply().contains("\"set\""));
+    });
+}
+
+/// After its restart, node 1 replays the entry on top of the snapshot.
+#[test]
+fn snapshot_leaves_out_uncommitted_writes() {
+    setup().detects(Rule::SnapshotsAreCommitted).run(|cluster| {
+        assert_eq!(cluster.connect(1).pipeline(&["SET a 1", "RPUSH list x"]), ["OK", "1"]);
+        let mut writer = write_without_commit(cluster, &["INCR a", "RPUSH list y", "INCR new"]);
+        assert_eq!(cluster.call(1, "CLUSTER SNAPSHOT"), "1");
+        cluster.wait_for_log(1, &["snapshot of partition 0"]);
+        allow_commit(cluster);
+        assert_eq!([(); 3].map(|()| writer.reply()), ["2", "2", "1"]);
+        cluster.kill(1);
+        cluster.start(1);
+    });
+}
+
+#[test]
+fn deposed_leader_undoes_the_writes_that_it_has_lost() {
+    setup().detects(Rule::DeposedLeadersUndo).run(|cluster| {
+        let long = format!("RPUSH long{}", " element".repeat(2_000));
+        let kept = ["MSET a 1 b text c x", "HSET hash f 1", "XADD stream 1-1 f v", &long];
+        let mut client = cluster.connect(1);
+        client.pipeline(&kept);
+        cluster.isolate(&[1]);
+        let lost = [
+            "INCR a",
+            "APPEND b more",
+            "SETBIT b 999 1",
+            "PEXPIRE b 1",
+            "DEL c",
+            "SET new 1",
+            "HSET hash f 2",
+            "XADD stream 2-1 f v",
+            "LPOP long",
+            "LTRIM long 0 9",
+        ];
+        client.send_all(&lost);
+        let mut others = [(); 3].map(|()| cluster.connect(1));
+        others[0].send_all(&["MULTI", "INCR a", "RENAME hash moved", "EXEC"]);
+        others[1].send("EVAL return(redis.call('INCR',KEYS[1])) 1 a");
+        cluster.advance(ms(20));
+        others[2].send("FLUSHDB");
+        cluster.wait_for("another node leads", TIMEOUT, || {
+            cluster.leader_of("a", 2).filter(|leader| *leader != 1)
+        });
+        // The clients' retries would hide a missing undo.
+        cluster.wait_for("the writes fail", TIMEOUT, || client.reply_within(ms(100)));
+        cluster.advance(ms(6_000));
+        cluster.heal();
+        assert_eq!(cluster.call(2, "MGET a b c new"), r#"["1" "text" "x" nil]"#);
+    });
+}
+
+/// Raft rejects proposals while the leader waits for its successor to catch up.
+#[test]
+fn write_that_is_retried_during_a_transfer_takes_effect_once() {
+    setup().detects(Rule::RejectedEntriesAreUndone).run(|cluster| {
+        let mut client = cluster.connect(1);
+        cluster.impose(2, Condition::HungDisk);
+        assert_eq!(client.call("INCR a"), "1");
+        assert_eq!(client.call("CLUSTER TRANSFER 0 2"), "1");
+        assert_eq!(client.call("INCR a"), "2");
+        cluster.lift(2, Condition::HungDisk);
+    });
+}
+
+#[test]
+fn script_and_transaction_behind_uncommitted_writes_take_no_lock_and_no_further_round() {
+    setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+        let pop = "EVAL return(redis.call('SET',redis.call('LPOP',KEYS[1]),1)) 1 jobs";
+        let mut clients = [(); 3].map(|()| cluster.connect(1));
+        assert_eq!(clients[0].pipeline(&["RPUSH jobs first", pop]), ["1", "OK"]);
+        let _writer = write_without_commit(cluster, &["RPUSH jobs second"]);
+        clients[0].send(pop);
+        cluster.advance(ms(20));
+        clients[1].send_all(&["MULTI", "INCR second", "RPUSH jobs third", "EXEC"]);
+        cluster.advance(ms(20));
+        clients[2].send("INCR second");
+        cluster.advance(ms(20));
+        // Each request has built on the one before it, although nothing has committed.
+        assert_eq!(cluster.metric(1, "lock_waiters"), 0);
+        allow_commit(cluster);
+        assert_eq!(clients[0].reply(), "OK");
+        assert_eq!([(); 4].map(|()| clients[1].reply())[3], "[2 1]");
+        assert_eq!(clients[2].reply(), "3");
+    });
+}
+
+/// This is the usual state of a Sidekiq worker with several queues.
+#[test]
+fn pop_behind_an_empty_key_and_an_uncommitted_push_takes_no_lock() {
+    setup().run(|cluster| {
+        let (mut worker, mut producer) = (cluster.connect(1), cluster.connect(1));
+        // This read makes the leader acquire a lease.
+        assert_eq!(worker.call("LLEN full"), "0");
+        let _writer = write_without_commit(cluster, &["RPUSH full first"]);
+        worker.send("BLPOP empty full 0");
+        cluster.advance(ms(20));
+        producer.send("RPUSH full second");
+        cluster.advance(ms(20));
+        assert_eq!(cluster.metric(1, "lock_waiters"), 0);
+        allow_commit(cluster);
+        // The pop has run between the pushes.
+        assert_eq!([worker.reply(), producer.reply()], [r#"["full" "first"]"#, "1"]);
+    });
+}
+
+/// The script runs again under locks, after it has met the key of another partition.
+#[test]
+fn abandoned_script_leaves_no_write_and_no_event() {
+    Setup::new().with("partitions: 3").detects(Rule::AbandonedScriptsAreUndone).run(|cluster| {
+        let [own, other] = [1, 2].map(|id| cluster.key_on(id, "key"));
+        assert_eq!(cluster.call(1, "CONFIG SET notify-keyspace-events K$"), "OK");
+        let mut subscriber = cluster.connect(1);
+        subscriber.call(&format!("SUBSCRIBE __keyspace@0__:{own}"));
+        let script = "return {redis.call('INCR', KEYS[1]), redis.call('INCR', ARGV[1])}";
+        assert_eq!(cluster.connect(1).call_words(&["EVAL", script, "1", &own, &other]), "[1 1]");
+        assert!(subscriber.reply().contains("incrby"));
+        assert_eq!(subscriber.reply_within(ms(100)), None);
+    });
+}
+
+#[test]
+fn write_that_changes_nothing_is_not_logged() {
+    setup().run(|cluster| {
+        let mut client = cluster.connect(1);
+        assert_eq!(client.pipeline(&["SET lock mine", "GET lock"]), ["OK", "\"mine\""]);
+        assert_eq!(client.call("GET lock"), "\"mine\"");
+        let syncs = cluster.metric(1, "log_syncs");
+        assert_eq!(
+            client.pipeline(&["SET lock yours NX", "LPOP empty", "DEL absent"]),
+            ["nil", "nil", "0"]
+        );
+        assert_eq!(cluster.metric(1, "log_syncs"), syncs);
+    });
+}
