@@ -331,7 +331,7 @@ impl Actor for Bucket {
             bucket.send_cache_rooms();
             bucket.release_memory(now.mono);
             if let Some(worker) = &bucket.worker {
-                worker.tick(now.wall);
+                worker.tick();
             }
         });
         let needs_ticks = |bucket: &Bucket| bucket.core.needs_raft_ticks();

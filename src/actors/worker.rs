@@ -240,8 +240,8 @@ impl WorkerState {
     /// Runs periodic maintenance: refreshes the cached time, ends expired pauses, wakes blocked
     /// clients after a leader change, and closes clients that are idle, do not read or have not
     /// logged in in time.
-    pub fn tick(&self, wall: Millis) {
-        self.clock.sync_anchor(wall);
+    pub fn tick(&self) {
+        self.clock.sync_anchor(self.setup.clock);
         let now = self.setup.steady();
         self.clock.set_now(now);
         self.pauses.expire(now);

@@ -1,6 +1,6 @@
 //! The time as a worker thread sees it, without a clock read per command.
 
-use quorate_base::ids::Millis;
+use quorate_base::ids::{Millis, Now};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,9 +45,11 @@ impl WorkerClock {
 
     /// Resets the anchor if the extrapolated time differs from the wall clock, which may have been
     /// set.
-    pub(super) fn sync_anchor(&self, now: Millis) {
-        let moment = Instant::now();
-        if (self.micros(moment) / 1000).abs_diff(now.0) > 1 {
+    pub(super) fn sync_anchor(&self, clock: fn() -> Now) {
+        let (moment, now) = (Instant::now(), clock().wall);
+        // If the thread was preempted between the two readings, their difference means nothing.
+        let is_simultaneous = moment.elapsed() < Duration::from_millis(1);
+        if is_simultaneous && (self.micros(moment) / 1000).abs_diff(now.0) > 1 {
             self.anchor.set((moment, now.0.saturating_mul(1000)));
         }
     }
