@@ -40,10 +40,10 @@ use super::command::Spec;
 use super::error::{CommandError, SYNTAX};
 use super::plan::{Plan, all_or_nothing, plan};
 use super::routing::{ReplyLayout, RoutingContext};
+use super::spec::guarded::push_guarded;
 use super::streams::read::XreadRequest;
 use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
-    push_guarded,
 };
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::rules::{Rule, enabled};

@@ -7,6 +7,7 @@
 //! Both indexes are built at compile time, so a duplicate name or opcode is a compile error.
 
 pub mod effects;
+pub(crate) mod guarded;
 mod machine;
 mod name;
 
@@ -63,6 +64,7 @@ const OPERATIONS: [&[Spec]; 6] = [
     effects::OPERATIONS,
     catalog::OPERATIONS,
     waits::OPERATIONS,
+    guarded::OPERATIONS,
     eventual::OPERATIONS,
     sorted_sets::OPERATIONS,
 ];

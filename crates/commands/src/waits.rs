@@ -6,28 +6,20 @@
 //! followers never run it.
 //!
 //! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's
-//! value, so it can be part of a transaction. If the guards and the pop are in one partition, a third
-//! operation runs them together without a transaction.
+//! value, so it can be part of a transaction.
 
-use super::argv::Argv;
 use super::call::Call;
 use super::codes;
-use super::command::{
-    CommandGroup, Doc, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data, data_with_keys,
-};
+use super::command::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::error::{CommandResult, SYNTAX};
-use super::spec::Redis;
 use super::streams::read::{claimable, has_after};
-use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex};
-use quorate_batch::machine::StateMachine;
-use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
+use quorate_base::ids::{Millis, NodeId};
+use quorate_batch::{Batch, OpHead};
 use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream, idle};
 use quorate_store::tables::{KeyRef, Tables};
 use quorate_store::waiters::{ALL, WAITERS_MAX, WaitTarget, Waiter};
-use std::iter::StepBy;
-use std::ops::Range;
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
@@ -36,11 +28,9 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: doc("Fails if a key has data for a blocked client.") },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::WAIT_IN_QUEUE, wait, Split::Single),
         doc: doc("Registers a blocked client on a key.") },
-    Spec { name: "(guarded)", arity: -2, flags: WRITE, keys: NO_KEYS, run: data_with_keys(codes::GUARDED, guarded, Split::Gather, visit_guarded_keys),
-        doc: doc("Runs a pop unless an earlier key has data for the blocked client.") },
 ];
 
-const fn doc(summary: &'static str) -> Doc {
+pub(super) const fn doc(summary: &'static str) -> Doc {
     Doc {
         group: CommandGroup::Generic,
         since: "7.0.0",
@@ -186,7 +176,7 @@ pub(crate) fn push(
 const HEAD_BYTES: usize = 1 + 4 + 8 + 2 + 2 + 8 + 4 + 2;
 
 /// Removes and returns the first `N` bytes.
-fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(*first)
@@ -308,61 +298,6 @@ fn guard(call: &mut Call<'_>) -> CommandResult {
         0 => call.reply.nil_array(),
         _ => call.reply.raw(NOT_EMPTY),
     }
-    Ok(())
-}
-
-/// Appends an operation that runs a pop unless one of the `guards` fails. Its arguments are:
-///
-/// ```text
-/// | the pop's opcode, 2, and the number of guards, 2 | key | condition | .. | the pop's arguments ..
-/// ```
-pub(super) fn push_guarded(batch: &mut Batch, guards: &Batch, pop: OpHead, argv: Argv<'_>) {
-    batch.push_arg([pop.code.0, guards.len() as u16].map(u16::to_le_bytes).as_flattened());
-    guards.iter().for_each(|guard| guard.args.iter().for_each(|arg| batch.push_arg(arg)));
-    batch.push(OpHead { code: codes::GUARDED, ..pop }, argv.from(1));
-}
-
-/// Decodes the output of [`push_guarded`] into the positions of the guards' keys, and the pop.
-fn read_guarded(head: OpHead, args: Args<'_>) -> Option<(StepBy<Range<usize>>, Op<'_>)> {
-    let mut prefix = args.get(0);
-    let [code, count] = [take(&mut prefix)?, take(&mut prefix)?].map(u16::from_le_bytes);
-    let (code, end) = (OpCode(code), 1 + 2 * usize::from(count));
-    let pops = [
-        codes::BLPOP,
-        codes::BRPOP,
-        codes::BLMPOP,
-        codes::BZPOPMIN,
-        codes::BZPOPMAX,
-        codes::BZMPOP,
-    ];
-    let guards = (1..end).step_by(2);
-    (pops.contains(&code) && end < args.len())
-        .then(|| (guards, Op { head: OpHead { code, ..head }, args: args.tail(end) }))
-}
-
-fn visit_guarded_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
-    let head = OpHead { table, ..OpHead::without_keys(codes::GUARDED, PartitionId(0)) };
-    if let Some((guards, pop)) = read_guarded(head, args) {
-        guards.for_each(|at| visit(table, args.get(at)));
-        Redis::keys(&pop, visit);
-    }
-}
-
-fn guarded(call: &mut Call<'_>) -> CommandResult {
-    let Call { partition, table, hash, now, .. } = *call;
-    let head = OpHead { code: codes::GUARDED, partition, table, resp3: call.reply.resp3(), hash };
-    let (mut guards, pop) = read_guarded(head, call.args).ok_or(SYNTAX)?;
-    let has_data = guards.any(|at| {
-        let (key, want) = (call.args.get(at), call.args.get(at + 1));
-        let hash = call.tables.hasher().hash(key);
-        available(call.tables, WaitTarget { table, hash, key, want, place: 0 }) > 0
-    });
-    let mut reply = Vec::new();
-    match has_data {
-        true => reply.extend_from_slice(NOT_EMPTY),
-        false => Redis::run(&pop, call.tables, now, &mut reply),
-    }
-    call.reply.raw(&reply);
     Ok(())
 }
 

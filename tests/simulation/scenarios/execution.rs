@@ -160,7 +160,8 @@ fn script_and_transaction_behind_uncommitted_writes_take_no_lock_and_no_further_
 fn pop_behind_an_empty_key_and_an_uncommitted_push_takes_no_lock() {
     setup().run(|cluster| {
         let (mut worker, mut producer) = (cluster.connect(1), cluster.connect(1));
-        // This read makes the leader acquire a lease.
+        // A new leader first lets earlier waiters return. The read then makes it acquire a lease.
+        cluster.advance(ms(500));
         assert_eq!(worker.call("LLEN full"), "0");
         let _writer = write_without_commit(cluster, &["RPUSH full first"]);
         worker.send("BLPOP empty full 0");

@@ -91,16 +91,16 @@ enum UndoRecord {
     Whole,
 }
 
-type KeyName = SmallVec<[u8; 32]>;
+type SavedName = SmallVec<[u8; 32]>;
 
 /// The part of a key's state that a change has replaced.
 enum KeyPart {
-    Absent(KeyName),
+    Absent(SavedName),
     /// An item that the table no longer holds.
     Moved(Item),
     /// A copy of an item that was edited in place.
     Copied(Item),
-    Expiry(KeyName, Option<Millis>),
+    Expiry(SavedName, Option<Millis>),
     String(Box<StringPart>),
     /// Nothing, because an earlier record of the same entry has the key's whole state.
     Merged,
@@ -108,7 +108,7 @@ enum KeyPart {
 
 /// The length, the encoding and some bytes of a string.
 struct StringPart {
-    name: KeyName,
+    name: SavedName,
     len: usize,
     encoding: Encoding,
     /// The edited range, and the bytes that the string had in it. They end early if the string did.
@@ -406,7 +406,7 @@ impl KeyPart {
                 }
             }
             KeyPart::Moved(item) | KeyPart::Copied(item) => {
-                let name = KeyName::from(item.as_ref().key());
+                let name = SavedName::from(item.as_ref().key());
                 if let Some((items, place)) = keyspace.find_mut(table, hash, &name) {
                     items.edit(place, |stored| std::mem::swap(stored, item));
                 } else if let KeyPart::Moved(item) | KeyPart::Copied(item) =
