@@ -60,7 +60,7 @@ use crate::actors::router::Router;
 use crate::actors::submission::{SubmissionQueue, Submitted};
 use crate::metrics::Counters;
 use actix::Recipient;
-use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TableSet};
+use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::map::ClusterMap;
