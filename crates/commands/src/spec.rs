@@ -59,7 +59,7 @@ const GROUPS: [&[Spec]; 30] = [
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 6] = [
+const OPERATIONS: [&[Spec]; 7] = [
     scripts::OPERATIONS,
     effects::OPERATIONS,
     catalog::OPERATIONS,

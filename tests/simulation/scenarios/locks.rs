@@ -84,18 +84,17 @@ fn key_that_a_transaction_only_reads_stays_locked_until_the_commit() {
 }
 
 #[test]
-fn lock_grant_includes_a_write_that_is_still_being_logged() {
+fn lock_grant_waits_for_a_write_that_is_still_being_logged() {
     unreplicated().detects(Rule::GrantsWaitForProposed).run(|cluster| {
         let ([a, b, _], mut writer, mut client) =
             (keys(cluster), cluster.connect(1), cluster.connect(3));
         cluster.impose(1, Condition::HungDisk);
         writer.send(&format!("SET {a} new"));
         cluster.advance(MOMENT);
-        client.send(&format!("RENAME {a} {b}"));
-        cluster.advance(MOMENT);
+        client.send(&format!("MGET {a} {b}"));
+        assert_eq!(client.reply_within(MOMENT), None);
         cluster.lift(1, Condition::HungDisk);
-        assert_eq!([writer.reply(), client.reply()], ["OK", "OK"]);
-        assert_eq!(client.call(&format!("MGET {a} {b}")), r#"[nil "new"]"#);
+        assert_eq!([writer.reply(), client.reply()], ["OK", r#"["new" "old"]"#]);
     });
 }
 
