@@ -125,10 +125,11 @@ pub async fn serve(
     }
     forget_watched(&mut session.state, &session.worker);
     forget_topics(&mut session.state, &session.worker);
-    // A drain also ends the Session of a blocked client, whose earlier replies may be unsent. A Unix
-    // socket has no send queue to wait for.
-    if place.entry.signal.is_raised() && Box::pin(session.finish()).await.is_ok() && path.is_none()
-    {
+    let may_be_writing = place.entry.signal.is_raised()
+        || session.state.redirects.must_close()
+        || session.has_unparsed_input;
+    // A drain also ends the Session of a blocked client, whose earlier replies may be unsent.
+    if may_be_writing && Box::pin(session.finish()).await.is_ok() {
         Box::pin(session.linger()).await;
     }
 }
@@ -164,6 +165,9 @@ struct Session {
     input: Vec<u8>,
     /// Whether the last read was as large as permitted.
     has_filled_read: bool,
+    /// Whether an authenticated client is closed for a malformed or oversized request, whose rest may still
+    /// be on its way.
+    has_unparsed_input: bool,
     requests: RequestParser,
     /// The share of the node's budget that a large request holds.
     admission: Option<Admission>,
@@ -254,6 +258,7 @@ impl Session {
             limits,
             input: Vec::new(),
             has_filled_read: false,
+            has_unparsed_input: false,
             requests: RequestParser::new(),
             admission: None,
             reply_share: None,
@@ -320,6 +325,7 @@ impl Session {
                         self.write_out().await?;
                     }
                     Next::Malformed(error) => {
+                        self.has_unparsed_input = self.state.client.user.is_some();
                         Reply::new(&mut self.out, false).error_bytes(&error);
                         self.write_out().await?;
                         return self.finish().await;

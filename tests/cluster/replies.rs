@@ -2,7 +2,8 @@
 //! every reply with a model.
 
 use crate::harness::{
-    Cluster, IN_MEMORY, PARTITIONS, REPLICATED, StopOnDrop, TIMEOUT, dial, eventually, partition_of,
+    Cluster, IN_MEMORY, PARTITIONS, REPLICATED, StopOnDrop, TIMEOUT, dial, eventually, free_port,
+    partition_of, read_some, read_to_end,
 };
 use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeMap;
@@ -426,4 +427,39 @@ fn increments_apply_once_during_leader_transfers_with_large_replies() {
         drop(at_end);
         assert!(done.is_ok(), "every leader was moved");
     });
+}
+
+/// ioredis writes each command at once. If such a write fails, it drops the replies that it has not
+/// read yet, and repeats their commands.
+#[test]
+fn closed_connection_is_not_reset_while_its_client_writes() {
+    let mut cluster = Cluster::new(3);
+    let ports = [(); 3].map(|()| free_port());
+    let mut yaml = cluster.yaml(cluster.name(), PARTITIONS);
+    for (id, port) in (1..).zip(ports) {
+        yaml = yaml
+            .replace(&format!("{{ id: {id},"), &format!("{{ id: {id}, cluster_client: {port},"));
+    }
+    cluster.write("cluster.yaml", &yaml);
+    cluster.start_all();
+    let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));
+    let stream = eventually("node 1 redirects", TIMEOUT, || {
+        let mut stream = dial(ports[0]);
+        write!(stream, "GET {other}\r\n").ok()?;
+        read_some(&mut stream).starts_with("-MOVED").then_some(stream)
+    });
+
+    let cases = [
+        (stream, format!("MGET {own} {other}\r\n"), "-TRYAGAIN"),
+        (dial(cluster.ports(1).client), "*2\r\n$3\r\nGET\r\n$999999999\r\n".into(), "-ERR"),
+    ];
+    for (mut stream, request, error) in cases {
+        stream.write_all(request.as_bytes()).unwrap();
+        assert!(read_to_end(&mut stream).starts_with(error));
+        for _ in 0..10 {
+            write!(stream, "INCR {own}\r\n").expect("the node still accepts bytes");
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    }
+    assert_eq!(cluster.connect(1).call(&format!("GET {own}")), "nil");
 }

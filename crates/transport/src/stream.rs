@@ -4,7 +4,7 @@
 //! handshake, the halves therefore drive rustls directly. Both stay on one thread, and share the
 //! TLS state without a lock.
 
-use super::socket::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpStream};
+use super::socket::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpStream, shut_down};
 use rustls::Connection;
 use std::cell::RefCell;
 use std::io::{self, BufRead, IoSlice, Write};
@@ -170,16 +170,26 @@ impl Writer {
     pub fn poll_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.socket.as_ref().poll_write_ready(context)
     }
-}
 
-impl Drop for Writer {
-    fn drop(&mut self) {
+    /// Ends the stream. The read half stays open.
+    pub fn close(&self) {
+        self.notify_close();
+        shut_down(self.socket.as_ref());
+    }
+
+    fn notify_close(&self) {
         if let Some(records) = &self.tls {
             let connection = &mut records.borrow_mut().connection;
             connection.send_close_notify();
             // Best effort: the peer detects the end of the stream even without `close_notify`.
             let _ = connection.write_tls(&mut NonBlocking(self.socket.as_ref()));
         }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.notify_close();
     }
 }
 

@@ -254,6 +254,8 @@ impl Session {
         let _ = self.worker.setup.shutdown.try_send(mode);
         self.worker.clients.keep_open(self.output.clone());
         self.finish().await?;
+        // A lingering Session would end the stream.
+        self.entry.signal.kill();
         Err(stopping(()))
     }
 

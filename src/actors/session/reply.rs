@@ -17,9 +17,14 @@ const STALL: Duration = Duration::from_millis(50);
 /// `limits.output_buffer`. It is disconnected otherwise.
 const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a closing Session waits for its client to acknowledge the last replies, and the interval
-/// at which it checks.
+/// The longest time that a closing Session waits for its client to close the connection too.
 const LINGER_MAX: Duration = Duration::from_secs(5);
+
+/// How long a stopping node waits for a silent client. Clients notice the end of an idle connection
+/// only when they next use it, so most of them use up this time.
+const LINGER_ON_STOP: Duration = Duration::from_millis(200);
+
+/// The interval at which a closing Session checks its send queue and its kill signal.
 const LINGER_POLL: Duration = Duration::from_millis(10);
 
 impl Session {
@@ -117,21 +122,29 @@ impl Session {
         drained
     }
 
-    /// Waits until the client's host has acknowledged all replies, for at most [`LINGER_MAX`], and
-    /// discards further requests. Closing a socket with unread input would reset the connection, and
-    /// destroy the replies in its send queue.
+    /// Ends the stream, and discards further requests until the client closes too. Gives up after
+    /// [`LINGER_MAX`]. A stopping node waits only until the client's host has all replies, and the client
+    /// has been silent for [`LINGER_ON_STOP`].
+    ///
+    /// A closed socket would answer a request with a reset, which destroys the replies in its send queue.
+    /// The reset also fails the client's next write. ioredis then discards the replies that it has not
+    /// read yet, and repeats commands that have already run.
     pub(super) async fn linger(&mut self) {
-        let (socket, until) = (self.state.client.usage.descriptor, Instant::now() + LINGER_MAX);
+        let (socket, begun) = (self.state.client.usage.descriptor, Instant::now());
+        let mut last_input = begun;
         self.entry.set_parked(true);
-        while send_queue_bytes(socket) > Some(0)
-            && Instant::now() < until
+        self.output.close_stream();
+        while (!self.worker.clients.is_draining()
+            || last_input.elapsed() < LINGER_ON_STOP
+            || send_queue_bytes(socket) > Some(0))
+            && begun.elapsed() < LINGER_MAX
             && !self.entry.signal.is_killed()
         {
             self.input.clear();
-            if let Ok(Ok(0) | Err(_)) =
-                timeout(LINGER_POLL, self.stream.read_buf(&mut self.input)).await
-            {
-                return;
+            match timeout(LINGER_POLL, self.stream.read_buf(&mut self.input)).await {
+                Ok(Ok(0) | Err(_)) => return,
+                Ok(Ok(_)) => last_input = Instant::now(),
+                Err(_) => {}
             }
         }
     }

@@ -104,6 +104,7 @@ impl Session {
             }
             bytes += argv.buffer_len();
             self.state.client.begin_reply();
+            let gathered = self.gathered.in_flight.len();
             let request = request(argv, &mut self.state, &self.worker, &mut self.gathered);
             if let Some(waits @ Next::Defer(_)) = request {
                 self.held = argv.from(0).collect();
@@ -122,7 +123,9 @@ impl Session {
             }
             if calls > 0 && calls == self.gathered.calls() {
                 // The call was rejected, and the gathered replies are sent before those of the calls.
-                next = Next::Reject(self.gathered.in_flight.take_last_immediate());
+                let error = self.gathered.in_flight.take_last_immediate();
+                debug_assert!(error.is_some() && self.gathered.in_flight.len() == gathered);
+                next = error.map_or(Next::Close, Next::Reject);
                 break;
             }
             calls = self.gathered.calls();

@@ -234,6 +234,11 @@ impl OutputBuffer {
         Ok(())
     }
 
+    /// Ends the stream. The caller has waited until nothing is unsent.
+    pub fn close_stream(&self) {
+        self.stream.close();
+    }
+
     /// Writes as much as the socket accepts now. Returns the rest, which the caller must buffer.
     #[inline(always)]
     fn write<'a>(&self, mut bytes: &'a [u8]) -> io::Result<&'a [u8]> {

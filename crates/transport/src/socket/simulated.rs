@@ -263,6 +263,11 @@ impl io::Write for LooseStream {
     }
 }
 
+/// Sends a FIN, and leaves the socket open for reading.
+pub fn shut_down(stream: &TcpStream) {
+    network::with(|network| network.shut_down(stream.0));
+}
+
 /// Does nothing, because each seed chooses the size of the socket buffers.
 pub fn limit_unsent(_: &TcpStream, _: u32) -> io::Result<()> {
     Ok(())

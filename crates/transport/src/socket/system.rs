@@ -31,6 +31,12 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     bind(addresses.next().ok_or_else(no_host)?)
 }
 
+/// Sends a FIN, and leaves the socket open for reading.
+pub fn shut_down(stream: &TcpStream) {
+    // This fails only if the connection has already ended.
+    let _ = socket2::SockRef::from(stream).shutdown(std::net::Shutdown::Write);
+}
+
 /// Makes the socket reject writes while more than `bytes` wait to be sent (`TCP_NOTSENT_LOWAT`).
 /// Data in flight does not count, so this does not limit throughput. Has no effect except on Linux.
 ///
