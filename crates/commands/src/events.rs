@@ -256,14 +256,14 @@ fn record_events(
     let pushes_first = matches!(spec.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush");
     let emits_for_duplicates = pushes_first || matches!(spec.name, "mset" | "msetnx" | "msetex");
     let repeated = repeated(keys);
-    let sets_expiry = spec.name == "msetex" && msetex::expiry_option(op.args).is_some();
     // These commands delete an existing destination first, so the destination always counts as new.
     let is_recreated =
         |index: usize| index == 1 && matches!(spec.name, "rename" | "renamenx" | "copy");
     let is_new = |call: &Call<'_>, index: usize| {
         let one: &KeyBefore<'_> = &keys[index];
         (!one.existed && !repeated.contains(&index) || is_recreated(index))
-            && call.tables.has_key(one.table, &one.key, now)
+            // With an expiry in the past, `HSETEX` creates the hash and deletes it again.
+            && (call.tables.has_key(one.table, &one.key, now) || spec.name == "hsetex")
             && call.tables.observers.has_touched(one.table, hasher.hash(&one.key))
     };
     for (index, one) in keys.iter().enumerate().filter(|_| moves) {
@@ -294,7 +294,6 @@ fn record_events(
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
             smallvec![if deletes { DEL } else { default_event }]
         });
-        events.extend(sets_expiry.then_some(EXPIRE));
         if let (Some(before), Some(after)) = (*stream, size) {
             if spec.name == "xadd" && after.entries <= before.entries {
                 events.push(const { event("xtrim") });
@@ -309,7 +308,7 @@ fn record_events(
         let elsewhere = [const { event("rename_from") }, const { event("move_from") }];
         let reports_removal = events.iter().any(|one| *one == DEL || elsewhere.contains(one));
         events.into_iter().for_each(|event| recorder.record(*table, key, event));
-        if !exists && *existed && !reports_removal {
+        if !exists && (*existed || is_new) && !reports_removal {
             recorder.record(*table, key, DEL);
         }
     }
@@ -360,6 +359,9 @@ fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Op
     let set = const { event("set") };
     let is_first = index == 0;
     let one = match spec.name {
+        // An expiry in the past stores nothing, so at most the old value's `del` is emitted.
+        "set" | "msetex" if !exists => return Some(smallvec![]),
+        "msetex" if msetex::expiry_option(args).is_some() => return Some(smallvec![EXPIRE, set]),
         "set" if strings::expiry_option(args).is_some() => return Some(smallvec![set, EXPIRE]),
         "setex" | "psetex" => return Some(smallvec![set, EXPIRE]),
         "getex" if !exists => DEL,

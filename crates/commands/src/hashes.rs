@@ -748,6 +748,10 @@ fn hsetex(call: &mut Call<'_>) -> CommandResult {
         }
         true
     })?;
+    if set {
+        // As in Redis, an expiry in the past counts as a change even if the fields were absent.
+        call.tables.observers.touch(call.table, call.hash);
+    }
     call.reply.int(set.into());
     Ok(())
 }
