@@ -199,11 +199,12 @@ impl InFlight {
     }
 
     /// Removes the command that [`InFlight::end_immediate`] has just appended, and returns its reply.
-    pub fn take_last_immediate(&mut self) -> Vec<u8> {
-        self.order.pop();
+    /// Returns `None` if the last command is of another kind.
+    pub fn take_last_immediate(&mut self) -> Option<Vec<u8>> {
+        self.order.pop_if(|last| *last == IMMEDIATE)?;
         self.immediate.ends.pop();
         let start = self.immediate.start(self.immediate.len());
-        self.immediate.bytes.split_off(start)
+        Some(self.immediate.bytes.split_off(start))
     }
 
     /// Discards the bytes written to [`InFlight::immediate`] since the last finished reply.
