@@ -1,8 +1,8 @@
 //! Checks whether a backup fits in a cluster, before `restore --force` deletes the cluster's keys.
 //!
-//! Tables with an eviction policy always fit. The others must stay below their own budgets, and
-//! together below the nodes' memory limits and disk capacities. For example, 30 MiB in a table with three
-//! replicas need 18 MiB on each of five nodes.
+//! Tables with an eviction policy always fit in memory. The others must stay below their own budgets, and
+//! together below the nodes' memory limits. Whatever the tables keep must fit on the disks. For example,
+//! 30 MiB in a table with three replicas need 18 MiB on each of five nodes.
 
 use super::load::{KEY_TOO_LONG, SLOT_BYTES};
 use super::progress::human_bytes;
@@ -77,18 +77,19 @@ impl SpaceNeeded {
                 let policy = setting(&format!("maxmemory-policy.{table}"))
                     .filter(|policy| *policy != "default")
                     .or(setting("maxmemory-policy"));
+                let mut bytes =
+                    self.tables.get(table as usize).map_or(0, |bytes| with_margin(*bytes));
+                let name = format!("maxmemory.{table}");
+                let budget = limit(setting(&name), total.unwrap_or(0));
                 // The `volatile-` policies cannot evict keys without an expiry.
                 if policy.is_some_and(|policy| policy.starts_with("allkeys")) {
-                    continue;
-                }
-                let bytes = self.tables.get(table as usize).map_or(0, |bytes| with_margin(*bytes));
-                let name = format!("maxmemory.{table}");
-                if let Some(budget) = limit(setting(&name), total.unwrap_or(0))
-                    .filter(|one| bytes * replicas > one * nodes)
-                {
+                    let kept = budget.or(total).map(|bytes| bytes * nodes / replicas.max(1));
+                    bytes = bytes.min(kept.unwrap_or(u64::MAX));
+                } else if let Some(budget) = budget.filter(|one| bytes * replicas > one * nodes) {
                     return Err(too_large(bytes * replicas / nodes, &name, budget));
+                } else {
+                    in_memory.add(bytes, replicas);
                 }
-                in_memory.add(bytes, replicas);
                 if class["durability"] != "none" {
                     on_disk.add(bytes, replicas);
                 }
