@@ -7,7 +7,7 @@ async function producer() {
   const client = createSentinel({
     name: "mymaster",
     sentinelRootNodes: SENTINELS,
-    sentinelClientOptions: { pingInterval: 200, socket: { connectTimeout: 500, socketTimeout: 500 } },
+    sentinelClientOptions: { pingInterval: 200, socket: { connectTimeout: 500, socketTimeout: 2000 } },
   });
   await client.on("error", noteError).connect();
   for (;;) {
