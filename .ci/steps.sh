@@ -6,8 +6,8 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$target/tools/bin:$PATH
 
 # Incremental state speeds up later builds, but slows down the first. A fresh checkout that is tested
-# once does better without it, and CI services set this variable.
-[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=0
+# once does better without it, so only test.sh uses it, and only outside CI.
+[[ $0 == *test.sh && -z ${CI:-} ]] || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 # The seed of the property tests. Only .ci/extended changes it.
 export PROPTEST_RNG_SEED=1

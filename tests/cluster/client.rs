@@ -75,7 +75,7 @@ echo never
 "#;
 
 #[test]
-#[ignore = "needs redis-cli: run .ci/run redis"]
+#[ignore = "needs redis-cli: run .ci/run processes"]
 fn output_matches_redis_cli() {
     let cluster = Cluster::start();
     let port = cluster.ports(2).client;
@@ -105,7 +105,7 @@ fn output_matches_redis_cli() {
 }
 
 #[test]
-#[ignore = "needs redis-cli: run .ci/run redis"]
+#[ignore = "needs redis-cli: run .ci/run processes"]
 fn exit_status_reports_errors() {
     let cluster = Cluster::start();
     let port = cluster.ports(1).client;
@@ -131,7 +131,7 @@ fn reports_a_refused_connection() {
 
 /// Runs the shell under `script`, which gives it a pseudo-terminal.
 #[test]
-#[ignore = "needs script(1): run .ci/run redis"]
+#[ignore = "needs script(1): run .ci/run processes"]
 fn interactive_shell_shows_a_prompt_and_reconnects() {
     let mut cluster = Cluster::start();
     let port = cluster.ports(3).client;

@@ -105,7 +105,7 @@ fn cases() -> Vec<[String; 4]> {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn every_kind_of_difference_is_reported() {
     let (source, cluster) = (Source::start(REDIS_8), Cluster::start_in_memory());
     let (mut theirs, mut ours, url) = (source.connect(), cluster.connect(2), source.url());
@@ -146,7 +146,7 @@ fn every_kind_of_difference_is_reported() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn equal_data_matches_whatever_its_encoding() {
     let cluster = Cluster::start_in_memory();
     let mut ours = cluster.connect(1);
@@ -187,7 +187,7 @@ fn equal_data_matches_whatever_its_encoding() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn selection_expiry_lag_and_failures() {
     let source = Source::start_with(REDIS_7, &["--databases", "32"]);
     let tables = "tables: [{ index: 2, mode: eventual, replicas: 1, conflict: merge }]\n";

@@ -5,7 +5,7 @@ use crate::operations::{admin, admin_ok};
 use crate::sources::{OTHER_DATABASE, REDIS_7, REDIS_8, Source, VALKEY, fill_cluster};
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn servers_that_refuse_psync_are_copied() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(2);

@@ -118,7 +118,7 @@ fn assert_holds_samples(program: &'static str, file: &Path, with_field_expiry: b
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn real_servers_load_every_type_and_encoding() {
     let (cluster, dir) = (Cluster::start(), TempDir::new().unwrap());
     let (mut client, fetched) = (cluster.connect(1), dir.path().join("fetched.rdb"));
@@ -212,7 +212,7 @@ fn real_servers_load_every_type_and_encoding() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn files_of_real_servers_survive_import_and_export() {
     let (cluster, dir) = (Cluster::start(), TempDir::new().unwrap());
     let import = |file: &Path| {
@@ -236,7 +236,7 @@ fn files_of_real_servers_survive_import_and_export() {
 }
 
 #[test]
-#[ignore = "needs redis-server and redis-cli: run .ci/run redis"]
+#[ignore = "needs redis-server and redis-cli: run .ci/run processes"]
 fn export_is_one_moment_of_strong_tables_and_merges_eventual_replicas() {
     let (cluster, dir) = (start_with_tables(), TempDir::new().unwrap());
     let (mut client, fetched) = (cluster.connect(1), dir.path().join("fetched.rdb"));

@@ -124,7 +124,7 @@ fn random_requests(rng: &mut fastrand::Rng) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
     let mut cluster = Cluster::start();
     let source = Source::start_with(REDIS_7, &["--repl-backlog-size", "64mb"]);
@@ -202,7 +202,7 @@ fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn follower_resynchronises_and_never_skips_a_command() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
@@ -273,7 +273,7 @@ fn follower_resynchronises_and_never_skips_a_command() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn replaced_follower_cannot_continue_its_load() {
     let cluster = Cluster::start();
     let source = Source::start_with(REDIS_7, &["--requirepass", "secret"]);
@@ -301,7 +301,7 @@ fn replaced_follower_cannot_continue_its_load() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn redis_cluster_is_followed_shard_by_shard() {
     let (cluster, shards) = (Cluster::start(), Source::start_cluster(REDIS_7));
     fill_cluster(&shards);
@@ -342,7 +342,7 @@ fn redis_cluster_is_followed_shard_by_shard() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn clients_cannot_write_until_the_cut_over() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client) = (source.url(), cluster.connect(2));
@@ -356,7 +356,7 @@ fn clients_cannot_write_until_the_cut_over() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());
@@ -386,7 +386,7 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
     // A heartbeat after the cut-over would stop the repetition before it pauses the source.
     let source = Source::start_with(REDIS_7, &["--repl-ping-replica-period", "3600"]);
@@ -406,7 +406,7 @@ fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn source_that_sentinel_would_fail_over_is_not_paused() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let url = source.url();
@@ -425,7 +425,7 @@ fn source_that_sentinel_would_fail_over_is_not_paused() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
     let (cluster, buses) = (Cluster::start(), [(); 2].map(|()| free_port().to_string()));
     let [old, new] = buses.each_ref().map(|bus| {
@@ -457,7 +457,7 @@ fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn oversized_value_stops_the_follower_until_the_limit_is_raised() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
     let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());

@@ -432,7 +432,7 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn files_and_payloads_of_real_servers_are_loaded_exactly() {
     // The first cluster receives most values in parts, and the second receives them whole.
     let clusters = [Cluster::start_in_memory_with(SMALL_PARTS), Cluster::start_in_memory()];

@@ -139,7 +139,7 @@ fn migrate_loses_no_racing_write_and_blocks_no_client() {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn migrate_moves_every_type_to_real_servers() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);

@@ -128,7 +128,7 @@ fn values() -> Vec<TestValue> {
 }
 
 #[test]
-#[ignore = "needs redis-server: run .ci/run redis"]
+#[ignore = "needs redis-server: run .ci/run processes"]
 fn dump_payloads_round_trip_through_redis() {
     let redis = Source::start(REDIS_7);
     let cluster = Cluster::start();

@@ -77,7 +77,7 @@ fn assert_workload_has_every_write_command(source: &Source) {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn every_write_command_of_every_server_is_applied() {
     let cluster = Cluster::start();
     let mut unused: BTreeSet<&str> = lines().collect();

@@ -1,5 +1,5 @@
 //! Real Redis and Valkey servers for the migration tests, and sample data of every type and
-//! encoding. `.ci/install` provides the programs, and `.ci/run redis` runs these tests.
+//! encoding. `.ci/install` provides the programs, and `.ci/run processes` runs these tests.
 
 use crate::harness::{Client, Process, Protocol, TIMEOUT, eventually, free_port};
 use std::path::{Path, PathBuf};
@@ -206,7 +206,7 @@ pub fn samples(with_field_expiry: bool) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs Redis and Valkey: run .ci/run redis"]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn samples_cover_the_encodings_of_every_server() {
     for program in PROGRAMS {
         let source = Source::start(program);

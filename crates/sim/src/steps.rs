@@ -547,16 +547,19 @@ fn write_is_atomic_under_fault_at_any_step() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn write_coordinated_on_primary_node_is_atomic() {
     survives(TxnScenario { at: 0, ..PLAIN });
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn write_without_direct_votes_is_atomic() {
     survives(TxnScenario { is_large: true, ..PLAIN });
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn write_committed_by_decision_is_atomic() {
     survives(DECIDED);
 }
@@ -567,26 +570,31 @@ fn a_write_of_a_sole_participant_is_applied_once() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn read_modify_write_is_atomic_under_fault_at_any_step() {
     survives(GATHERED);
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn concurrent_read_sees_all_or_none_of_write() {
     survives(READING);
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn watched_write_is_atomic_under_fault_at_any_step() {
     survives(WATCHED);
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn write_is_not_executed_after_watched_key_changes() {
     survives(OVERTAKEN);
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn interactive_transaction_survives_fault_at_any_step() {
     survives(TxnScenario { code: APPEND_STEPWISE, rival: Rival::Append, ..PLAIN });
 }
