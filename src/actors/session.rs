@@ -130,7 +130,7 @@ pub async fn serve(
         || session.has_unparsed_input;
     // A drain also ends the Session of a blocked client, whose earlier replies may be unsent.
     if may_be_writing && Box::pin(session.finish()).await.is_ok() {
-        Box::pin(session.linger()).await;
+        Box::pin(session.linger(path.is_none())).await;
     }
 }
 

@@ -24,8 +24,9 @@ const LINGER_MAX: Duration = Duration::from_secs(5);
 /// only when they next use it, so most of them use up this time.
 const LINGER_ON_STOP: Duration = Duration::from_millis(200);
 
-/// The interval at which a closing Session checks its send queue and its kill signal.
-const LINGER_POLL: Duration = Duration::from_millis(10);
+/// The interval at which a closing Session checks its send queue and its kill signal. Thousands may be
+/// closing at once.
+const LINGER_POLL: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Writes the reply of a command that ran alone, and frees its buffers.
@@ -129,14 +130,17 @@ impl Session {
     /// A closed socket would answer a request with a reset, which destroys the replies in its send queue.
     /// The reset also fails the client's next write. ioredis then discards the replies that it has not
     /// read yet, and repeats commands that have already run.
-    pub(super) async fn linger(&mut self) {
+    pub(super) async fn linger(&mut self, is_tcp: bool) {
         let (socket, begun) = (self.state.client.usage.descriptor, Instant::now());
+        // The end of the stream counts as one byte. A Unix socket would count the replies that have
+        // arrived but are unread.
+        let has_unsent = || is_tcp && send_queue_bytes(socket) > Some(1);
         let mut last_input = begun;
         self.entry.set_parked(true);
         self.output.close_stream();
         while (!self.worker.clients.is_draining()
             || last_input.elapsed() < LINGER_ON_STOP
-            || send_queue_bytes(socket) > Some(0))
+            || has_unsent())
             && begun.elapsed() < LINGER_MAX
             && !self.entry.signal.is_killed()
         {
