@@ -285,9 +285,18 @@ impl<M: StateMachine> LocalReplica<M> {
     ///
     /// A later leader's clock may be behind this one, so the reads must then wait until their time is
     /// in the log.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn remove_expired(&mut self, locks: &Locks, timestamp: Millis) -> bool {
-        let Some(expired) = self.replica.expired() else { return false };
+        let has_expired = self.replica.tables().expiry.has_expired();
+        if has_expired {
+            self.submit_expiries(locks, timestamp);
+        }
+        has_expired
+    }
+
+    #[cold]
+    fn submit_expiries(&mut self, locks: &Locks, timestamp: Millis) {
+        let expired = self.replica.expired().unwrap_or_default();
         self.pipeline.iter_mut().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
@@ -295,7 +304,6 @@ impl<M: StateMachine> LocalReplica<M> {
                 self.submit(Mutation::Expire(table, &key), Completion::Nothing, timestamp);
             }
         }
-        true
     }
 
     /// Returns the partition's timestamp at `now`. Call this only on the leader.
