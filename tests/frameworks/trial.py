@@ -43,6 +43,9 @@ def can_run(app):
 def need(app):
     if not can_run(app):
         pytest.skip(f"SKIPPED: no {' and '.join(runtime(app))}")
+    if app.endswith(".go"):
+        # With an empty cache, `go run` would compile the standard library while the test's timeouts run.
+        subprocess.run(["go", "build", "-o", os.devnull, APPS / app], env=os.environ | GO, check=True)
 
 
 class Journal:
