@@ -589,6 +589,9 @@ impl Handler<SetReadiness> for Bucket {
             self.core.form(self.now());
         }
         if let Some(worker) = &self.worker {
+            if message.0 == Readiness::Formed && !worker.node.serves() {
+                worker.pubsub.on_serving();
+            }
             worker.node.set_readiness(message.0);
         }
     }

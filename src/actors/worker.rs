@@ -34,6 +34,7 @@ pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
 pub use self::output::OutputBuffer;
+pub use self::pubsub::STARTUP_WAIT_MS;
 pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
@@ -272,7 +273,7 @@ impl WorkerState {
         // Invalidations may have been lost while the link was down.
         self.tracking().invalidate_all();
         if enabled(Rule::SubscriptionsAreResent) || !hello.formed {
-            self.pubsub.on_node_up(hello.node, hello.incarnation);
+            self.pubsub.on_node_up(hello);
         }
     }
 

@@ -186,6 +186,8 @@ rules! {
     LostLinksKeepLeases,
     /// A node sends its current subscriptions to a node that reconnects.
     SubscriptionsAreResent,
+    /// A node that has just started serving holds pub/sub commands until its peers' subscriptions arrive.
+    NewNodesAwaitSubscriptions,
     /// A node that is cut off stops trusting its copy of the users, which may lack a revocation.
     UnconfirmedUsersAreDistrusted,
 

@@ -3,7 +3,7 @@
 use super::request::Next;
 use super::{Session, State, killed};
 use crate::actors::messages::bucket::FlushRedirected;
-use crate::actors::worker::WorkerState;
+use crate::actors::worker::{STARTUP_WAIT_MS, WorkerState};
 use futures::future::join_all;
 use quorate_batch::admission::MemoryPressure;
 use quorate_batch::refusal::Refusal;
@@ -134,8 +134,15 @@ impl Session {
         self.output.send_messages();
     }
 
+    /// Waits for the peers' subscriptions if the node has just started serving.
+    async fn await_startup(&self) -> io::Result<()> {
+        let started = self.wait(|context| self.worker.pubsub.poll_started(context));
+        timeout(Duration::from_millis(STARTUP_WAIT_MS), started).await.unwrap_or(Ok(()))
+    }
+
     /// Fetches missed subscription updates if this thread has stalled. Call this before publishing.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
+        self.await_startup().await?;
         if self.worker.pubsub.has_stalled() {
             self.await_ack(self.worker.pubsub.request_sync()).await?;
             self.worker.pubsub.has_caught_up();
@@ -150,6 +157,7 @@ impl Session {
         argv: Argv<'_>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
+        self.await_startup().await?;
         let resp3 = self.state.client.resp3;
         let mut reply = Reply::new(out, resp3);
         match call {

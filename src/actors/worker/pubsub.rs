@@ -16,7 +16,9 @@ use crate::actors::messages::bucket::{BucketAddress, FlushPubSub, PubSubAck};
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use bytes::Bytes;
-use quorate_base::ids::{Incarnation, NodeId, Now};
+use quorate_base::ids::{NodeId, Now};
+use quorate_base::rules::{Rule, enabled};
+use quorate_cluster::barrier::Hello;
 use quorate_commands::pubsub::{message, message_head};
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
@@ -47,6 +49,10 @@ const PUBLISH_BATCH_BYTES: usize = 1 << 20;
 /// than the time for which senders wait for its acknowledgement.
 const STALL_MS: u64 = 200;
 
+/// How long a node that has started serving waits for the subscriptions of its peers, in ms. A peer that
+/// takes longer is probably down.
+pub const STARTUP_WAIT_MS: u64 = 500;
+
 /// A worker thread's pub/sub state.
 #[derive(Debug)]
 pub struct PubSub {
@@ -73,6 +79,10 @@ pub struct PubSub {
     /// Whether the thread has stalled since it last synchronised with the other threads and nodes.
     /// If so, it may have missed subscriptions, and must fetch them before it publishes.
     has_stalled: Cell<bool>,
+    /// For each node that has been linked, the number of its threads whose subscriptions have not arrived.
+    unsynced: RefCell<BTreeMap<NodeId, u16>>,
+    /// The monotonic time in ms until which commands wait for those subscriptions.
+    startup_until: Cell<Option<u64>>,
     counts: Cell<MessageCounts>,
     events: Cell<EventClasses>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
@@ -124,6 +134,8 @@ impl PubSub {
             waiting: RefCell::default(),
             awake_at: Cell::new((setup.clock)().mono),
             has_stalled: Cell::default(),
+            unsynced: RefCell::default(),
+            startup_until: Cell::default(),
             counts: Cell::default(),
             events: Cell::default(),
             needs_sync: Cell::default(),
@@ -400,6 +412,27 @@ impl PubSub {
         self.has_stalled.get()
     }
 
+    /// Records that the node has started serving. It may not be linked to all of its peers yet.
+    pub fn on_serving(&self) {
+        let until = (self.clock)().mono + STARTUP_WAIT_MS;
+        self.startup_until.set(enabled(Rule::NewNodesAwaitSubscriptions).then_some(until));
+    }
+
+    /// Returns whether the node has just started serving, and lacks the subscriptions of a peer.
+    pub fn is_starting(&self) -> bool {
+        let is_unsynced = |node| self.unsynced.borrow().get(&node) != Some(&0);
+        let until = self.startup_until.get().filter(|until| {
+            (self.clock)().mono < *until && self.router.other_nodes().any(is_unsynced)
+        });
+        self.startup_until.set(until);
+        until.is_some()
+    }
+
+    /// Polls until the subscriptions of all peers have arrived. The caller must limit the wait.
+    pub fn poll_started(&self, context: &Context<'_>) -> Poll<()> {
+        self.poll_until(!self.is_starting(), context)
+    }
+
     /// Records that this thread has received the updates that it missed during a stall.
     pub fn has_caught_up(&self) {
         self.has_stalled.set(false);
@@ -540,10 +573,18 @@ impl PubSub {
     /// Applies a subscription update from another thread or node.
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
         self.subscriptions.borrow_mut().apply_update(node, update);
+        if update.ends {
+            self.unsynced
+                .borrow_mut()
+                .entry(node)
+                .and_modify(|left| *left = left.saturating_sub(1));
+            self.wake_all();
+        }
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
-    pub(super) fn on_node_up(&self, node: NodeId, incarnation: Incarnation) {
+    pub(super) fn on_node_up(&self, &Hello { node, incarnation, workers, .. }: &Hello) {
+        self.unsynced.borrow_mut().insert(node, workers);
         let mut windows = self.windows.borrow_mut();
         let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);

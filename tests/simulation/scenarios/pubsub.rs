@@ -2,7 +2,7 @@
 
 use crate::machine::Exit;
 use crate::plan::CLIENT_PORT;
-use crate::scripted::{Client, Cluster, Setup, ms, seconds};
+use crate::scripted::{Client, Cluster, Rule, Setup, ms, seconds};
 use std::collections::BTreeSet;
 
 #[track_caller]
@@ -138,6 +138,22 @@ fn joining_node_publishes_to_all_subscribers_or_rejects_the_message() {
         let mut replies = std::iter::repeat_with(|| publisher.call("PUBLISH news hello"));
         assert!(replies.next().unwrap().starts_with("-LOADING"));
         assert_eq!(replies.find(|reply| !reply.starts_with("-LOADING")).unwrap(), "3");
+    });
+}
+
+/// Node 2 serves as soon as it has reached node 1.
+#[test]
+fn restarted_node_does_not_publish_before_a_slow_peer_has_sent_its_subscriptions() {
+    Setup::new().detects(Rule::NewNodesAwaitSubscriptions).run(|cluster| {
+        let _subscriber = subscriber(cluster, 3, "SUBSCRIBE news");
+        cluster.kill(2);
+        cluster.pause(3);
+        cluster.launch(2);
+        let connect = || cluster.try_connect(2, CLIENT_PORT).ok();
+        let mut publisher = cluster.wait_for("node 2 listens", seconds(1), connect);
+        while publisher.call("PING").starts_with("-LOADING") {}
+        cluster.after(ms(50), |cluster| cluster.resume(3));
+        assert_eq!(publisher.call("PUBLISH news hello"), "1");
     });
 }
 
