@@ -207,6 +207,21 @@ impl InFlight {
         Some(self.immediate.bytes.split_off(start))
     }
 
+    /// Removes all commands and passes them to `take`, if they are operations of one lane that satisfy
+    /// `is_wanted`, and none is muted. Otherwise does nothing.
+    pub fn take_ops(&mut self, is_wanted: impl Fn(OpHead) -> bool, take: impl FnMut(Op<'_>)) {
+        let first = self.order.first().and_then(|queue| self.queues.get_mut(usize::from(*queue)));
+        if let Some(DestinationQueue { batch, .. }) = first
+            && batch.len() == self.order.len()
+            && !self.has_mute
+            && batch.heads().all(is_wanted)
+        {
+            batch.iter().for_each(take);
+            batch.clear();
+            self.order.clear();
+        }
+    }
+
     /// Discards the bytes written to [`InFlight::immediate`] since the last finished reply.
     pub fn discard_immediate(&mut self) {
         self.immediate.discard_partial();

@@ -83,8 +83,7 @@ const SCRIPT: &[Spec] = &[
         doc: doc("2.6.0", "Loads a script for use on all nodes.", "script") },
 ];
 
-/// Internal operations that are sent in separate batches and handled by the Bucket itself. They
-/// never reach a partition or its log.
+/// Internal operations that the Bucket handles itself. They never reach a partition or its log.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL, misplaced, Split::Partition),

@@ -110,6 +110,34 @@ pub enum Executed {
     Parked(Parked),
 }
 
+/// The progress of the batch that is running.
+#[derive(Debug)]
+struct BatchRun {
+    /// The handle that the batch gets if it is parked.
+    parked: Parked,
+    /// The number of replies that wait for the log or a lock.
+    holes: usize,
+    /// The estimated size in bytes of the replies that are not computed yet.
+    late: usize,
+    waits: ReplySizeEstimator,
+    /// The bytes processed so far. See `BATCH_COST_MAX`.
+    cost: usize,
+    /// The requester's limit on the replies in bytes, and the lower of that and the Bucket's limit.
+    allowance: usize,
+    bytes_max: usize,
+    has_eventual: bool,
+}
+
+impl BatchRun {
+    /// Leaves a hole for an operation that will run later.
+    #[inline]
+    fn expect_reply<M: StateMachine>(&mut self, partition: &Partition<M>, op: &Op<'_>) {
+        self.holes += 1;
+        let bytes = self.waits.estimate::<M>(partition.replica().tables(), op);
+        self.late = self.late.saturating_add(bytes);
+    }
+}
+
 /// The actions that a Bucket needs its caller to perform.
 #[derive(Debug, Default)]
 pub struct Outbox {
@@ -405,86 +433,108 @@ impl<M: StateMachine> Bucket<M> {
         if batch.len() > 1 {
             self.prefetch(batch.heads());
         }
-        self.counts.batches += 1;
-        let parked = self.parking.next();
-        let mut holes = 0;
-        let (mut late, mut waits) = (0_usize, ReplySizeEstimator::default());
-        let (mut cost, has_eventual) = (0_usize, self.has_eventual_replicas());
-        let allowance = replies.bytes_max();
-        let bytes_max = allowance.min(self.reply_bytes_max);
-        for (index, op) in batch.iter().enumerate() {
-            let id = self.local_replica_for(op.head.partition);
-            let waiter = OpWaiter { parked, index: index as u32 };
-            match self.partitions.get_mut(id.index()) {
-                Some(Some(partition))
-                    if has_eventual
-                        && M::grows(op.head.code)
-                        && is_too_large_to_replicate(
-                            &self.budget,
-                            &self.replicas,
-                            partition,
-                            &op,
-                            &mut cost,
-                        ) =>
-                {
-                    M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
-                }
-                Some(Some(partition))
-                    if M::grows(op.head.code)
-                        && !try_reserve_memory(&mut self.budget, partition, &op, &mut cost) =>
-                {
-                    let table = M::destination(&op).unwrap_or(op.head.table);
-                    M::refuse(&self.budget.refusal(table), &mut replies.bytes);
-                }
-                Some(Some(partition)) => {
-                    if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), &op) {
-                        cost = cost.saturating_add(more);
-                    }
-                    let took = partition.execute(&op, now, waiter, allowance, &mut replies.bytes);
-                    let touched = partition.has_ready();
-                    match took {
-                        ExecuteStatus::Done => {}
-                        ExecuteStatus::Held => holes += 1,
-                        ExecuteStatus::Proposed => {
-                            holes += 1;
-                            let tables = partition.replica().tables();
-                            late = late.saturating_add(waits.estimate::<M>(tables, &op));
-                        }
-                        ExecuteStatus::Blocked(lock_requests) => {
-                            holes += 1;
-                            let tables = partition.replica().tables();
-                            late = late.saturating_add(waits.estimate::<M>(tables, &op));
-                            self.wait(waiter, id, lock_requests, now, out);
-                        }
-                        ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
-                        ExecuteStatus::Oversized(bytes) => {
-                            replies.set_needed(bytes);
-                            self.mark_dirty(id);
-                            break;
-                        }
-                    }
-                    if touched {
-                        self.mark_dirty(id);
-                    }
-                }
-                _ => replies.not_leader.push(waiter.index),
-            }
-            if replies.bytes.len().saturating_add(late) > bytes_max
-                && self.stop_after(op.head, &mut replies, late)
-            {
-                break;
-            }
-            replies.end();
-            if cost > BATCH_COST_MAX {
+        let mut run = self.begin_batch(&replies);
+        for op in batch.iter() {
+            if !self.execute_next(&mut run, &op, &mut replies, now, out) {
                 break;
             }
         }
+        self.end_batch(&run, batch, replies)
+    }
+
+    #[inline(always)]
+    fn begin_batch(&self, replies: &Replies) -> BatchRun {
+        BatchRun {
+            parked: self.parking.next(),
+            holes: 0,
+            late: 0,
+            waits: ReplySizeEstimator::default(),
+            cost: 0,
+            allowance: replies.bytes_max(),
+            bytes_max: replies.bytes_max().min(self.reply_bytes_max),
+            has_eventual: self.has_eventual_replicas(),
+        }
+    }
+
+    /// Runs the first operation of a batch that has no reply yet. Returns whether the batch may continue.
+    #[inline(always)]
+    fn execute_next(
+        &mut self,
+        run: &mut BatchRun,
+        op: &Op<'_>,
+        replies: &mut Replies,
+        now: Now,
+        out: &mut Outbox,
+    ) -> bool {
+        let id = self.local_replica_for(op.head.partition);
+        let waiter = OpWaiter { parked: run.parked, index: replies.len() as u32 };
+        match self.partitions.get_mut(id.index()) {
+            Some(Some(partition))
+                if run.has_eventual
+                    && M::grows(op.head.code)
+                    && is_too_large_to_replicate(
+                        &self.budget,
+                        &self.replicas,
+                        partition,
+                        op,
+                        &mut run.cost,
+                    ) =>
+            {
+                M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
+            }
+            Some(Some(partition))
+                if M::grows(op.head.code)
+                    && !try_reserve_memory(&mut self.budget, partition, op, &mut run.cost) =>
+            {
+                let table = M::destination(op).unwrap_or(op.head.table);
+                M::refuse(&self.budget.refusal(table), &mut replies.bytes);
+            }
+            Some(Some(partition)) => {
+                if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), op) {
+                    run.cost = run.cost.saturating_add(more);
+                }
+                let took = partition.execute(op, now, waiter, run.allowance, &mut replies.bytes);
+                let touched = partition.has_ready();
+                match took {
+                    ExecuteStatus::Done => {}
+                    ExecuteStatus::Held => run.holes += 1,
+                    ExecuteStatus::Proposed => run.expect_reply::<M>(partition, op),
+                    ExecuteStatus::Blocked(lock_requests) => {
+                        run.expect_reply::<M>(partition, op);
+                        self.wait(waiter, id, lock_requests, now, out);
+                    }
+                    ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
+                    ExecuteStatus::Oversized(bytes) => {
+                        replies.set_needed(bytes);
+                        self.mark_dirty(id);
+                        return false;
+                    }
+                }
+                if touched {
+                    self.mark_dirty(id);
+                }
+            }
+            _ => replies.not_leader.push(waiter.index),
+        }
+        if replies.bytes.len().saturating_add(run.late) > run.bytes_max
+            && self.stop_after(op.head, replies, run.late)
+        {
+            return false;
+        }
+        replies.end();
+        run.cost <= BATCH_COST_MAX
+    }
+
+    /// Returns a batch with its replies, or parks it if some of them wait.
+    #[inline(always)]
+    fn end_batch(&mut self, run: &BatchRun, batch: Batch, replies: Replies) -> Executed {
+        self.counts.batches += 1;
         self.counts.operations += replies.len() as u64;
-        if holes == 0 {
+        if run.holes == 0 {
             return Executed::Done(batch, replies);
         }
-        self.parking.put(parked, ParkedBatch::new(batch, replies, holes));
-        Executed::Parked(parked)
+        self.parking.put(run.parked, ParkedBatch::new(batch, replies, run.holes));
+        Executed::Parked(run.parked)
     }
 
     /// Decides whether a batch with large replies stops. If so, finishes or drops the last reply.

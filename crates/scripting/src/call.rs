@@ -27,6 +27,12 @@ const HEAD_BYTES: usize = 44;
 /// ACL rules.
 const PREFIX_ARGS: usize = 4;
 
+/// Returns whether an operation is a call, rather than an ordinary operation.
+#[inline]
+pub fn is_call(head: OpHead) -> bool {
+    matches!(head.code, CALL | READ_ONLY_CALL)
+}
+
 /// The kind of code that a call executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
@@ -246,6 +252,20 @@ impl CallList {
         let call = ScriptCall { kind, sha, flags, keys: 0, micros: 0, seed, port };
         self.append(&call, b"", argv, place);
         self.texts.push(Arc::default());
+    }
+
+    /// Appends an ordinary operation that a client has pipelined between calls. It can run with them in
+    /// place, but not under their locks.
+    pub fn push_op(&mut self, head: OpHead, args: Argv<'_>) {
+        self.ops.push(head, args.from(0));
+        self.texts.push(Arc::default());
+    }
+
+    /// Returns the start of `range` up to the first change from calls to ordinary operations, or back.
+    pub fn same_kind(&self, range: Range<usize>) -> Range<usize> {
+        let kind = |index| is_call(self.ops.head(index));
+        let end = range.clone().find(|index| kind(*index) != kind(range.start));
+        range.start..end.unwrap_or(range.end)
     }
 
     fn append(

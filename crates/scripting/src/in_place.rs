@@ -3,13 +3,13 @@
 //! Calls must take effect in order, so execution stops at the first call that cannot run here. The
 //! remaining calls are not executed.
 
-use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall};
+use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, is_call};
 use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::Redis;
-use quorate_partition::bucket::{Bucket, Executed, InPlace};
+use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
 
 /// The maximum number of calls between two deadline checks, however short the calls are.
 const CALLS_PER_DEADLINE_CHECK: usize = 32;
@@ -18,18 +18,25 @@ impl Evaluator {
     /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
     /// first call that cannot run here, or when time or reply space runs out, and leaves the
     /// remaining calls unanswered. `replies` is an empty buffer to reuse. `count` receives the
-    /// commands of each answered call.
+    /// commands of each answered call. The batch may have ordinary operations between its calls.
     pub fn run_in_place(
         &mut self,
-        bucket: &mut Bucket<Redis>,
+        (bucket, out): (&mut Bucket<Redis>, &mut Outbox),
         (batch, mut replies): (Batch, Replies),
         now: Now,
         context: &mut dyn RunContext,
         count: &dyn Fn(&CommandTally),
     ) -> Executed {
         bucket.prefetch(batch.heads());
-        let mut site = bucket.in_place(batch.head(0).partition, now);
+        let mut site = bucket.in_place(batch.head(0).partition, &replies, now);
+        let mut calls = 0_usize;
         for (index, op) in batch.iter().enumerate() {
+            if !is_call(op.head) {
+                match site.execute(&op, &mut replies, out) {
+                    true => continue,
+                    false => break,
+                }
+            }
             // Only a transaction reports writes to other tables, which `WAIT` has to count. The
             // table may have closed since the call was routed.
             let can_commit = |one: OpHead| one.table == op.head.table && !one.partition.is_closed();
@@ -60,8 +67,8 @@ impl Evaluator {
             self.commit(index, &mut site);
             count(&self.buffers.tally);
             replies.end();
-            let checks_deadline =
-                is_expensive || replies.len().is_multiple_of(CALLS_PER_DEADLINE_CHECK);
+            calls += 1;
+            let checks_deadline = is_expensive || calls.is_multiple_of(CALLS_PER_DEADLINE_CHECK);
             if site.is_full(&replies) || checks_deadline && context.is_late(false) {
                 break;
             }

@@ -2,10 +2,11 @@
 //!
 //! A script may access any key, so the calls of one connection must not be reordered, and only one
 //! group of calls is in flight at a time. A group is a sequence of calls that one Bucket can run in
-//! place, or that one transaction runs under locks.
+//! place, or that one transaction runs under locks. A group of the first kind may include ordinary
+//! operations.
 
 use super::batching::{PredictedKeys, TXN_BATCH_CALLS_MAX};
-use super::call::{CallList, ScriptCall};
+use super::call::{CallList, ScriptCall, is_call};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Op;
 use quorate_cluster::slots::SlotMap;
@@ -40,6 +41,9 @@ pub fn next_group(
     route_of: impl Fn(PartitionId) -> PartitionRoute,
 ) -> (Option<Site>, usize) {
     let site_of = |op: Op<'_>| {
+        if !is_call(op.head) {
+            return Some(Site::Leader(op.head.partition));
+        }
         let keys = predicted.keys(&op).filter(|_| !slot_map.is_eventual(op.head.table));
         let partitions = keys.map(|key| slot_map.partition_of_key(op.head.table, key));
         let mut sites =
@@ -60,7 +64,10 @@ pub fn next_group(
         Some(Site::Anywhere | Site::Bucket(_)) => false,
         None => true,
     };
-    let locked = || (end..last).take_while(|index| supports_locks(site_of(ops.op(*index)))).count();
+    let locked = || {
+        let calls_end = (first..last).find(|index| !is_call(ops.head(*index))).unwrap_or(last);
+        (end..calls_end).take_while(|index| supports_locks(site_of(ops.op(*index)))).count()
+    };
     match supports_locks(site).then(locked) {
         Some(more @ 1..) => (None, end + more),
         _ => (site, end),

@@ -4,26 +4,28 @@ use super::Bucket;
 use crate::actors::time_slice::TimeSlice;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
-use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL, REVOKE};
+use quorate_commands::scripts::{KILL, REVOKE};
 use quorate_partition::bucket::Executed;
+use quorate_scripting::call::is_call;
 use quorate_scripting::tally::CommandTally;
 use tokio::time::Instant;
 
 impl Bucket {
-    /// Executes a batch. Its first operation selects the path: script calls run in this thread's
-    /// Lua evaluator, a kill request stops this node's long-running scripts, a revocation ends the
-    /// leases of its script caches, and anything else goes to the core.
+    /// Executes a batch. One with script calls runs in this thread's Lua evaluator. A kill request stops
+    /// this node's long-running scripts, a revocation ends the leases of its script caches, and anything
+    /// else goes to the core.
     #[inline]
     pub(super) fn run(&mut self, batch: Batch, replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);
         match (first, &self.worker) {
-            (Some(CALL | READ_ONLY_CALL), Some(worker)) => {
+            (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
+            (_, Some(worker)) if batch.heads().any(is_call) => {
                 let mut evaluator = worker.scripts.evaluator.borrow_mut();
                 let turn = &mut TimeSlice::new(worker, Instant::now());
                 let count = |tally: &CommandTally| worker.statistics.count_script_commands(tally);
-                evaluator.run_in_place(&mut self.core, (batch, replies), now, turn, &count)
+                let bucket = (&mut self.core, &mut self.out);
+                evaluator.run_in_place(bucket, (batch, replies), now, turn, &count)
             }
-            (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
             _ => self.core.execute(batch, replies, now, &mut self.out),
         }
     }

@@ -7,7 +7,7 @@ use super::executor::Barrier;
 use super::guard::{Deferral, Denied, authorise};
 use super::pipeline::{Finish, PendingTxn, TRANSACTIONS_MAX, can_pipeline_exec};
 use super::pubsub::{forget_topics, note_reads, publish};
-use super::scripts::{Calls, is_call};
+use super::scripts::Calls;
 use super::transaction::{control_transaction, enqueue, forget_watched};
 use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
 use crate::actors::worker::WorkerState;
@@ -41,7 +41,7 @@ pub(super) struct Gathered {
     pub in_flight: InFlight,
     /// The gathered transactions. Each is taken out when it starts.
     pub transactions: Vec<Option<PendingTxn>>,
-    /// The script calls, which run after all other gathered requests.
+    /// The script calls and the commands between them, which run after all other gathered requests.
     pub calls: Option<Box<Calls>>,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Next {
     Block(BlockedCall, u64),
     /// Wait, and then process the held request again.
     Defer(Deferral),
-    /// Send this error for a script call that follows the gathered calls.
+    /// Send this error for a request that follows the gathered calls.
     Reject(Vec<u8>),
     /// Send this protocol error, and close the connection.
     Malformed(Vec<u8>),
@@ -92,8 +92,10 @@ impl Session {
                     break;
                 }
             };
-            if calls > 0 && !is_call(argv, &self.state.guard) {
-                // A script may access any key, so the commands after it must wait.
+            if calls > 0
+                && let Gathered { calls: Some(calls), in_flight, .. } = &self.gathered
+                && !calls.accepts(argv, in_flight, &self.state, &self.worker)
+            {
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
                 break;
@@ -121,8 +123,14 @@ impl Session {
                 next = waits;
                 break;
             }
+            if calls > 0
+                && gathered == 0
+                && let Gathered { calls: Some(calls), in_flight, .. } = &mut self.gathered
+            {
+                calls.take_commands(in_flight, |_| true, self.mute);
+            }
             if calls > 0 && calls == self.gathered.calls() {
-                // The call was rejected, and the gathered replies are sent before those of the calls.
+                // The request was rejected, and the gathered replies are sent before those of the calls.
                 let error = self.gathered.in_flight.take_last_immediate();
                 debug_assert!(error.is_some() && self.gathered.in_flight.len() == gathered);
                 next = error.map_or(Next::Close, Next::Reject);
@@ -307,7 +315,7 @@ fn plan_other(
         Plan::Script(ScriptCommand::Call(callee)) => {
             worker.statistics.counters.borrow_mut().scripts += 1;
             let calls = gathered.calls.get_or_insert_default();
-            calls.push(spec, callee, argv, client.suppresses_reply());
+            calls.push((spec, callee, argv), &mut gathered.in_flight, state, worker);
             None
         }
         Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),

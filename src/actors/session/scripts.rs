@@ -1,28 +1,35 @@
-//! A client's script calls. Consecutive calls are gathered, and run after all earlier commands have
-//! been answered.
+//! A client's script calls. A script may access any key, so a connection's requests before and after it
+//! must not overlap with it.
+//!
+//! Consecutive calls are gathered, together with the ordinary commands on the partition of their keys.
+//! That partition's leader executes them in order, and one log entry commits them all. Any other command
+//! runs in an earlier or a later round.
 
-use super::guard::Guard;
 use super::outcome::into_replies;
+use super::pipeline::Sink;
 use super::transaction::{forget_watched, write_exec_result, write_result};
-use super::{Session, catalog, place, script_batch, slowlog_args};
+use super::{Session, State, catalog, place, script_batch, slowlog_args};
 use crate::actors::submission::Submitted;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
+use quorate_batch::in_flight::InFlight;
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
+use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::RoutingContext;
+use quorate_commands::plan::{self, Plan, RoutingContext};
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::session;
-use quorate_commands::spec::{self, Run, Spec};
+use quorate_commands::spec::{self, BLOCKING, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
 use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
-use quorate_scripting::call::{CallList, CallResult, Notice};
+use quorate_scripting::call::{CallList, CallResult, Notice, is_call};
 use quorate_scripting::job::CallResults;
 use quorate_scripting::route::{PartitionRoute, Site, next_group};
 use quorate_txn::protocol::TxnResult;
@@ -30,6 +37,7 @@ use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Replies are written once they reach this many bytes, and before waiting for a transaction.
@@ -38,7 +46,7 @@ const WRITE_BYTES: usize = 64 << 10;
 /// The number of script notices that are processed before yielding to other clients.
 const NOTICES_PER_TURN: usize = 512;
 
-/// The gathered script calls. The value is reused, to keep its buffers.
+/// The gathered script calls, and the commands between them. The value is reused, to keep its buffers.
 #[derive(Default)]
 pub(super) struct Calls {
     /// The arguments of all calls, concatenated.
@@ -56,35 +64,123 @@ pub(super) struct Calls {
 
 struct GatheredCall {
     spec: &'static Spec,
-    callee: Callee,
+    kind: RequestKind,
     args: Range<usize>,
     is_mute: bool,
 }
 
+#[derive(Clone, Copy)]
+enum RequestKind {
+    Call(Callee),
+    /// An ordinary command, which has been planned as this operation.
+    Command(OpHead),
+}
+
 impl Calls {
+    /// Appends a call. If the earlier commands of the round can run with it, moves them here first.
     pub(super) fn push(
         &mut self,
+        (spec, callee, argv): (&'static Spec, Callee, Argv<'_>),
+        earlier: &mut InFlight,
+        state: &mut State,
+        worker: &WorkerState,
+    ) {
+        if self.gathered.is_empty()
+            && !earlier.is_empty()
+            && let Some(home) = home(callee, argv, state, worker)
+        {
+            self.take_commands(earlier, |head| can_join(head, home), false);
+        }
+        self.append(spec, RequestKind::Call(callee), argv.from(0), state.client.suppresses_reply());
+    }
+
+    /// Moves the commands of `from` here, if all of them are operations that satisfy `is_wanted`.
+    pub(super) fn take_commands(
+        &mut self,
+        from: &mut InFlight,
+        is_wanted: impl Fn(OpHead) -> bool,
+        is_mute: bool,
+    ) {
+        let is_wanted = |head: OpHead| is_wanted(head) && spec::by_code(head.code).is_some();
+        from.take_ops(is_wanted, |op| {
+            let Some((spec, _)) = spec::by_code(op.head.code) else { return };
+            let argv = std::iter::once(spec.name.as_bytes()).chain(op.args.iter());
+            self.append(spec, RequestKind::Command(op.head), argv, is_mute);
+        });
+    }
+
+    #[inline]
+    fn append<'a>(
+        &mut self,
         spec: &'static Spec,
-        callee: Callee,
-        argv: Argv<'_>,
+        kind: RequestKind,
+        argv: impl Iterator<Item = &'a [u8]>,
         is_mute: bool,
     ) {
         let first = self.args.argv().len();
-        argv.from(0).for_each(|arg| self.args.push(arg));
-        self.gathered.push(GatheredCall { spec, callee, args: first..first + argv.len(), is_mute });
+        argv.for_each(|arg| self.args.push(arg));
+        let args = first..self.args.argv().len();
+        self.gathered.push(GatheredCall { spec, kind, args, is_mute });
     }
 
     pub(super) fn len(&self) -> usize {
         self.gathered.len()
     }
+
+    /// Returns whether a request can be appended. It must be valid and permitted, and be either a call, or a
+    /// command on the partition of the previous request while no `earlier` command waits.
+    #[inline(never)]
+    pub(super) fn accepts(
+        &self,
+        argv: Argv<'_>,
+        earlier: &InFlight,
+        state: &State,
+        worker: &WorkerState,
+    ) -> bool {
+        let is_valid =
+            |spec: &&Spec| spec.accepts_arity(argv.len()) && state.guard.allows(spec, argv);
+        let Some(spec) = spec::lookup(argv.name()).filter(is_valid) else { return false };
+        if spec.callee().is_some() {
+            return true;
+        }
+        let home = self.gathered.last().and_then(|last| match last.kind {
+            RequestKind::Call(callee) => {
+                home(callee, self.args.argv().part(last.args.clone()), state, worker)
+            }
+            RequestKind::Command(head) => Some(head.partition),
+        });
+        let Some(home) = home.filter(|_| earlier.is_empty()) else { return false };
+        spec.data().is_some()
+            && spec.flags & BLOCKING == 0
+            && spec.scope() == Scope::Keys
+            && matches!(
+                plan::plan(spec, argv, &place(&state.client, worker)),
+                Plan::One(head) if can_join(head, home)
+            )
+    }
 }
 
-/// Returns whether a request is a valid, permitted script call.
-#[inline(never)]
-pub(super) fn is_call(argv: Argv<'_>, guard: &Guard) -> bool {
-    spec::lookup(argv.name()).is_some_and(|spec| {
-        spec.callee().is_some() && spec.accepts_arity(argv.len()) && guard.allows(spec, argv)
-    })
+/// Returns the partition whose ordinary commands may run together with a call: that of its first key.
+///
+/// Only a log makes a separate round expensive. A tracking client's commands keep their own round, which
+/// finds out from their replies which keys they have changed. So do commands under `MONITOR`, which would
+/// otherwise show them before the commands of an earlier script.
+fn home(
+    callee: Callee,
+    argv: Argv<'_>,
+    state: &State,
+    worker: &WorkerState,
+) -> Option<PartitionId> {
+    let (slot_map, table) = (&worker.setup.slot_map, state.client.table);
+    let has_key = callee.keys(argv.get(2), argv.len() - 3).is_ok_and(|keys| keys > 0);
+    let is_observed = state.client.tracking.is_on || worker.monitors.any();
+    (has_key && !slot_map.is_eventual(table) && !is_observed)
+        .then(|| slot_map.partition_of_key(table, argv.get(3)))
+        .filter(|id| worker.is_logged(*id))
+}
+
+fn can_join(head: OpHead, home: PartitionId) -> bool {
+    head.partition == home && Redis::scope(head.code) == Scope::Keys
 }
 
 fn reply_of(answer: &[u8]) -> &[u8] {
@@ -147,8 +243,15 @@ impl Session {
         calls.list.report_commands(worker.monitors.any());
         calls.list.set_cluster_mode(self.state.client.is_cluster_mode);
         for index in 0..calls.len() {
-            let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
+            let GatheredCall { spec, kind, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
+            let callee = match kind {
+                RequestKind::Call(callee) => callee,
+                RequestKind::Command(head) => {
+                    calls.list.push_op(head, argv.tail(1));
+                    continue;
+                }
+            };
             let (list, budget) = (&mut calls.list, &mut calls.budget);
             if let Err(error) =
                 resolve(&worker, (spec, callee, argv), &place, clocks, list, budget).await
@@ -160,15 +263,7 @@ impl Session {
             }
         }
         self.run_list(&mut calls).await?;
-        let (took, GatheredCall { spec, args, .. }) = (begun.elapsed(), &calls.gathered[0]);
-        let each = took.as_nanos() as u64 / calls.len() as u64;
-        for same in calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec)) {
-            worker.statistics.record_times(same[0].spec, each, same.len() as u64);
-        }
-        worker.statistics.record_wait(CommandClass::Script, took, calls.len() as u64);
-        worker.slow.record(took, Some(spec), &self.state.client, || {
-            slowlog_args(calls.args.argv().part(args.clone()))
-        });
+        self.record_calls(&calls, begun.elapsed());
         if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= self.allowance.retained {
             calls.args.clear();
             calls.gathered.clear();
@@ -178,6 +273,22 @@ impl Session {
         self.write_collected().await?;
         self.recycle();
         Ok(())
+    }
+
+    /// Records the duration of the gathered calls. The commands between them are recorded when they run.
+    fn record_calls(&self, calls: &Calls, took: Duration) {
+        let (statistics, each) = (&self.worker.statistics, took / calls.len() as u32);
+        let runs = calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec));
+        let mut runs = runs.filter(|same| matches!(same[0].kind, RequestKind::Call(_))).peekable();
+        if let Some([GatheredCall { spec, args, .. }, ..]) = runs.peek().copied() {
+            self.worker.slow.record(took, Some(spec), &self.state.client, || {
+                slowlog_args(calls.args.argv().part(args.clone()))
+            });
+        }
+        for same in runs {
+            statistics.record_times(same[0].spec, each.as_nanos() as u64, same.len() as u64);
+            statistics.record_wait(CommandClass::Script, took, same.len() as u64);
+        }
     }
 
     /// Runs the resolved calls and appends their replies, one group of consecutive calls at a time.
@@ -192,20 +303,27 @@ impl Session {
         };
         while calls.answered - first < count {
             let (next, slot_map) = (calls.answered - first, &worker.setup.slot_map);
-            let group = next_group(
+            let (site, end) = next_group(
                 (&calls.list, next),
                 &worker.scripts.predicted_keys.borrow(),
                 slot_map,
                 about,
             );
-            let locked = match group {
-                (Some(site), end) if self.run_in_place(calls, site, next..end).await? => 0..0,
-                // The first call needs locks, so the following calls probably do too.
-                (Some(_), _) => next..count.min(next + TXN_BATCH_CALLS_MAX),
-                (None, end) => next..end,
+            let is_call = |calls: &Calls, index| is_call(calls.list.ops().head(index));
+            let has_run = match site {
+                Some(site) if (next..end).any(|index| is_call(calls, index)) => {
+                    self.run_in_place(calls, site, next..end).await?
+                }
+                _ => false,
             };
-            if !locked.is_empty() {
+            if !has_run && is_call(calls, next) {
+                // If the first call has turned out to need locks, the following calls probably do too.
+                let end = site.map_or(end, |_| count.min(next + TXN_BATCH_CALLS_MAX));
+                let locked = calls.list.same_kind(next..end);
                 Box::pin(self.run_locked(calls, locked)).await?;
+            } else if !has_run {
+                let commands = calls.list.same_kind(next..count);
+                Box::pin(self.run_commands(calls, commands)).await?;
             }
             if self.entry.signal.is_killed() {
                 return Err(super::killed());
@@ -215,8 +333,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs as many calls of a group as possible in a Bucket, without locks. Returns false if the
-    /// first call needs locks.
+    /// Runs as many requests of a group as possible in a Bucket, without locks. Returns false if not even
+    /// the first can run there.
     async fn run_in_place(
         &mut self,
         calls: &mut Calls,
@@ -229,9 +347,11 @@ impl Session {
             Site::Leader(partition) => (self.worker.router.route(partition), partition),
         };
         let (mut batch, mut replies) = std::mem::take(&mut calls.spare);
+        let mut took = Duration::ZERO;
         for with_text in [false, true] {
             batch.clear();
             replies.clear();
+            replies.allowance = self.allowance.reply;
             for index in group.clone() {
                 let op = calls.list.ops().op(index);
                 let op = Op { head: OpHead { partition, ..op.head }, ..op };
@@ -240,7 +360,7 @@ impl Session {
                     false => batch.push_op(&op),
                 }
             }
-            (batch, replies) = self.execute_at(destination, batch, replies).await?;
+            (batch, replies, took) = self.execute_at(destination, batch, replies).await?;
             if !matches!(CallResult::read(&replies.bytes), CallResult::NeedsText) {
                 break;
             }
@@ -251,6 +371,13 @@ impl Session {
             && let OpResult::Answered(answer) = replies.result(done)
             && let CallResult::Reply(..) = CallResult::read(answer)
         {
+            if !is_call(batch.head(done)) {
+                let (spec, statistics) =
+                    (calls.gathered[calls.answered].spec, &self.worker.statistics);
+                let class = if spec.may_write() { CommandClass::Write } else { CommandClass::Read };
+                statistics.record_times(spec, took.as_nanos() as u64 / replies.len() as u64, 1);
+                statistics.record_wait(class, took, 1);
+            }
             self.answer_call(calls, answer).await?;
             done += 1;
         }
@@ -262,18 +389,34 @@ impl Session {
         Ok(done > 0)
     }
 
+    /// Executes a batch once, and returns it with its replies and the time that it took.
     async fn execute_at(
         &self,
         destination: usize,
         batch: Batch,
         replies: Replies,
-    ) -> io::Result<(Batch, Replies)> {
+    ) -> io::Result<(Batch, Replies, Duration)> {
         if !self.worker.routes.is_own(destination) {
-            return into_replies(self.worker.router.execute(destination, batch, replies).await);
+            let begun = Instant::now();
+            let outcome = self.worker.router.execute(destination, batch, replies).await;
+            return into_replies(outcome).map(|(batch, replies)| (batch, replies, begun.elapsed()));
         }
         self.worker.submit(Submitted { batch, replies, slot: self.entry.slot.clone() });
         let served = poll_fn(|context| self.entry.slot.poll(context)).await;
-        Ok((served.batch, served.replies))
+        Ok((served.batch, served.replies, served.took))
+    }
+
+    /// Runs ordinary commands as a round of their own, in which they can wait for locks or a leader.
+    async fn run_commands(&mut self, calls: &mut Calls, commands: Range<usize>) -> io::Result<()> {
+        self.refresh_routes();
+        for Op { head, args } in commands.map(|index| calls.list.ops().op(index)) {
+            self.gathered.in_flight.op(self.worker.routes.of(head.partition), head, args.iter());
+            if calls.gathered[calls.answered].is_mute {
+                self.gathered.in_flight.mute_last();
+            }
+            calls.answered += 1;
+        }
+        self.execute_gathered(Sink::Client).await
     }
 
     /// Runs calls under locks in one transaction, or one by one if that is refused.

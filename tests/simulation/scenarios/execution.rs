@@ -155,6 +155,83 @@ fn script_and_transaction_behind_uncommitted_writes_take_no_lock_and_no_further_
     });
 }
 
+#[test]
+fn pipeline_of_scripts_and_commands_needs_one_round() {
+    for node in [1, 2] {
+        setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+            let incr = "EVAL return(redis.call('INCR',KEYS[1])) 1 a";
+            let (mut client, mut other) = (cluster.connect(node), cluster.connect(1));
+            assert_eq!(client.call(incr), "1");
+            let _writer = write_without_commit(cluster, &["SET b 1"]);
+            client.send_all(&["SET a 10", incr, "MGET a b", "LPOP a", "INCR a", incr, "GET a"]);
+            cluster.advance(ms(20));
+            // All of the pipeline has run before this, although nothing has committed.
+            other.send("INCR a");
+            cluster.advance(ms(20));
+            allow_commit(cluster);
+            for expected in ["OK", "11", r#"["11" "1"]"#, "-WRONGTYPE", "12", "13", "\"13\""] {
+                assert!(client.reply().starts_with(expected), "{expected}");
+            }
+            assert_eq!(other.reply(), "14");
+        });
+    }
+}
+
+/// If the script ran while the `APPEND` before it waits, it would run again when that is redirected.
+#[test]
+fn script_behind_a_command_that_waits_for_a_lock_takes_effect_once() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let (keys, remote) = (cluster.keys_on(1, "key", 2), cluster.key_on(2, "key"));
+        let [counter, locked] = [&keys[0], &keys[1]];
+        let incr = format!("EVAL return(redis.call('INCR',KEYS[1])) 1 {counter}");
+        let transfer = format!("CLUSTER TRANSFER {} 3", cluster.partition_of(locked));
+        let (mut client, mut holder) = (cluster.connect(1), cluster.connect(1));
+        assert_eq!(client.call(&incr), "1");
+        cluster.cut(1, 2);
+        holder.send(&format!("MSET {locked} a {remote} a"));
+        cluster.advance(ms(20));
+        client.send_all(&[&incr, &format!("APPEND {locked} b"), &incr, &format!("GET {counter}")]);
+        cluster.advance(ms(30));
+        assert_eq!(cluster.call(1, &transfer), "1");
+        cluster.advance(ms(50));
+        cluster.heal();
+        let [first, _, second, last] = [(); 4].map(|()| client.reply());
+        assert_eq!([first, second, last], ["2", "3", "\"3\""]);
+    });
+}
+
+#[test]
+fn mixed_pipeline_takes_effect_once_and_in_order_during_transfers() {
+    setup().run(|cluster| {
+        let incr = "EVAL return(redis.call('INCR',KEYS[1])) 1 a";
+        let mut client = cluster.connect(1);
+        for round in 0..12 {
+            let leader = cluster.wait_for("a node leads", TIMEOUT, || cluster.leader_of("a", 1));
+            let mut admin = cluster.connect(leader);
+            admin.send(&format!("CLUSTER TRANSFER 0 {}", leader % 3 + 1));
+            cluster.advance(ms(round % 6));
+            let expected: Vec<String> = (1..=4).map(|n| (4 * round + n).to_string()).collect();
+            assert_eq!(client.pipeline(&["INCR a", incr, "INCR a", incr]), expected);
+            assert_eq!(admin.reply(), "1");
+            cluster.advance(ms(300));
+        }
+    });
+}
+
+#[test]
+fn blocked_client_pops_before_the_push_has_committed() {
+    setup().run(|cluster| {
+        let (mut worker, mut producer) = (cluster.connect(2), cluster.connect(1));
+        worker.send("BLPOP jobs 0");
+        cluster.advance(ms(500));
+        let _writer = write_without_commit(cluster, &["RPUSH jobs first"]);
+        producer.send("RPUSH jobs second");
+        assert_eq!(worker.reply_within(ms(20)), None);
+        allow_commit(cluster);
+        assert_eq!([worker.reply(), producer.reply()], [r#"["jobs" "first"]"#, "1"]);
+    });
+}
+
 /// This is the usual state of a Sidekiq worker with several queues.
 #[test]
 fn pop_behind_an_empty_key_and_an_uncommitted_push_takes_no_lock() {

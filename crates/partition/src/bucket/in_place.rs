@@ -5,9 +5,11 @@
 //! immediately. Alternatively it may use one logged partition. It then runs on that partition's tables,
 //! which undo its writes if it is abandoned. Otherwise they go into one entry, and its reply waits for
 //! that entry. A key cannot be opened if its leader is elsewhere, or it is locked.
+//!
+//! The batch may also contain ordinary operations on that logged partition. They run between the scripts,
+//! so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.
 
-use super::parking::ParkedBatch;
-use super::{Bucket, Executed, Parked};
+use super::{BatchRun, Bucket, Executed, Outbox};
 use crate::Partition;
 use crate::op::OpWaiter;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
@@ -28,14 +30,12 @@ pub struct InPlace<'a, M> {
     /// The partition that the batch was sent to, and the only logged partition that it may use. The
     /// sending node relies on this when it times out the batch.
     home: PartitionId,
-    parked: Parked,
-    /// The number of scripts whose replies wait for the log.
-    holes: usize,
+    run: BatchRun,
     /// The logged partition that the batch has used. `is_unlogged` is set instead if it has used
     /// in-memory partitions.
     logged: Option<PartitionId>,
     is_unlogged: bool,
-    /// Whether a script has read or made an uncommitted write. If so, even the replies of read-only
+    /// Whether the batch has read or made an uncommitted write. If so, even the replies of read-only
     /// scripts are held.
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
@@ -46,15 +46,14 @@ pub struct InPlace<'a, M> {
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Starts a batch of scripts that was sent to the partition `home`.
-    pub fn in_place(&mut self, home: PartitionId, now: Now) -> InPlace<'_, M> {
-        let parked = self.parking.next();
+    /// Starts a batch of scripts that was sent to the partition `home`. `replies` is the batch's empty buffer.
+    pub fn in_place(&mut self, home: PartitionId, replies: &Replies, now: Now) -> InPlace<'_, M> {
+        let run = self.begin_batch(replies);
         InPlace {
             bucket: self,
             now,
             home,
-            parked,
-            holes: 0,
+            run,
             logged: None,
             is_unlogged: false,
             is_ahead: false,
@@ -65,11 +64,30 @@ impl<M: StateMachine> Bucket<M> {
 }
 
 impl<M: StateMachine> InPlace<'_, M> {
+    /// Runs an ordinary operation and appends its reply. Returns whether the batch may continue.
+    ///
+    /// An operation that would have to wait for a lock or a leader ends the batch unanswered. The sender
+    /// repeats everything from the first unanswered request on, so no later one may take effect.
+    pub fn execute(&mut self, op: &Op<'_>, replies: &mut Replies, out: &mut Outbox) -> bool {
+        let is_ready = |home: &Partition<M>| {
+            home.local.executes_ahead() && home.locks().is_some_and(|locks| !locks.blocks::<M>(op))
+        };
+        if op.head.partition != self.home || !self.bucket.partition(self.home).is_some_and(is_ready)
+        {
+            return false;
+        }
+        let may_continue = self.bucket.execute_next(&mut self.run, op, replies, self.now, out);
+        self.logged = Some(self.home);
+        self.is_ahead |= self.run.holes > 0;
+        may_continue
+    }
+
     /// Completes the script at position `index` in the batch, and executes its effects unless they `have_run`.
     /// In a logged partition, holds the reply unless the script has only read committed data under a lease.
     pub fn commit(&mut self, index: usize, effects: &Batch, have_run: bool) {
         let (now, first_event) = (self.now, self.close_tables(have_run));
         self.timestamp = None;
+        self.partition(self.home).into_iter().for_each(|home| home.operations += 1);
         for op in effects.iter() {
             let Some(Partition { local, .. }) = self.bucket.partition_mut(op.head.partition) else {
                 continue;
@@ -85,9 +103,10 @@ impl<M: StateMachine> InPlace<'_, M> {
         };
         self.is_ahead |= partition.remove_expired(now) || have_run && !effects.is_empty();
         if self.is_ahead || !partition.local.has_lease(now) {
-            partition.local.hold_reply(OpWaiter { parked: self.parked, index: index as u32 }, now);
+            let waiter = OpWaiter { parked: self.run.parked, index: index as u32 };
+            partition.local.hold_reply(waiter, now);
             partition.local.hold_events(first_event);
-            self.holes += 1;
+            self.run.holes += 1;
         }
     }
 
@@ -127,16 +146,7 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// for the log.
     pub fn end(mut self, batch: Batch, replies: Replies) -> Executed {
         self.close_tables(false);
-        self.bucket.counts.batches += 1;
-        self.bucket.counts.operations += replies.len() as u64;
-        if let Some(home) = self.partition(self.home) {
-            home.operations += replies.len() as u64;
-        }
-        if self.holes == 0 {
-            return Executed::Done(batch, replies);
-        }
-        self.bucket.parking.put(self.parked, ParkedBatch::new(batch, replies, self.holes));
-        Executed::Parked(self.parked)
+        self.bucket.end_batch(&self.run, batch, replies)
     }
 
     fn partition(&mut self, id: PartitionId) -> Option<&mut Partition<M>> {
