@@ -373,7 +373,9 @@ impl Tables {
             Expires::Keep => items.at(place).expires(),
             Expires::Never | Expires::At(_) => fresh,
         };
-        if !undo.is_recording && items.overwrite(place, value, expires) {
+        let stays = !undo.is_recording
+            || undo.before_overwrite((table, hash), items.at(place), value.len(), expires);
+        if stays && items.overwrite(place, value, expires) {
             return;
         }
         let old = items.edit(place, |old| old.replace(value, expires));

@@ -92,6 +92,7 @@ fn deposed_leader_undoes_the_writes_that_it_has_lost() {
         client.pipeline(&kept);
         cluster.isolate(&[1]);
         let lost = [
+            "SET c y",
             "INCR a",
             "APPEND b more",
             "SETBIT b 999 1",

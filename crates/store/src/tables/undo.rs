@@ -192,6 +192,28 @@ impl UndoLog {
         }
     }
 
+    /// Saves a copy of a small item whose value is about to be replaced by one of the same length, so that
+    /// it can be overwritten in place. Returns false for other items, which the caller must [keep](Self::keep).
+    ///
+    /// Keeping the old item would avoid the copy, but would free memory all over the heap. The copies are
+    /// freed in the order of their allocation, from pages that stay in the cache.
+    #[inline(never)]
+    pub(super) fn before_overwrite(
+        &mut self,
+        (table, hash): (TableIndex, u64),
+        item: ItemRef<'_>,
+        len: usize,
+        expires: Option<Millis>,
+    ) -> bool {
+        let fits = item.key().len() + len <= SMALL_ITEM_BYTES
+            && item.expires().is_some() == expires.is_some()
+            && matches!(item.value(), Value::Encoded(_, content) if content.len() == len);
+        if fits {
+            self.push_copy(table, hash, item);
+        }
+        fits
+    }
+
     /// Saves the expiry of an item, which is about to change.
     #[inline]
     pub(super) fn before_expiry(&mut self, table: TableIndex, hash: u64, item: ItemRef<'_>) {
@@ -291,9 +313,13 @@ impl UndoLog {
 
     #[inline(never)]
     fn copy(&mut self, table: TableIndex, hash: u64, item: ItemRef<'_>) {
-        if self.covering_record(table, hash, item.key()).is_some() {
-            return;
+        if self.covering_record(table, hash, item.key()).is_none() {
+            self.push_copy(table, hash, item);
         }
+    }
+
+    #[inline]
+    fn push_copy(&mut self, table: TableIndex, hash: u64, item: ItemRef<'_>) {
         let copy = match item.value() {
             Value::Encoded(encoding, content) => {
                 let mut copy = Item::new(item.key(), content, item.expires());
