@@ -5,6 +5,9 @@ suite        suites and sections, and the choice of the two sides of a compariso
 suites/      one module for each subcommand
 programs     builds or locates server binaries and identifies them
 servers      starts and stops servers on loopback
+postgres     starts a replicated PostgreSQL
+queues       runs the clients of job queues, which are in jobs/
+native/      the floor and the delay relay, in C
 load         runs the load generator in interleaved rounds
 callgrind    counts instructions per operation
 perf         counts system calls and other kernel events

@@ -13,8 +13,8 @@ from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
-SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "eventual", "cache",
-               "cores", "amplification", "migrate", "resize", "keys", "chat", "instructions",
+SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "leader", "eventual",
+               "cache", "cores", "amplification", "migrate", "resize", "keys", "chat", "instructions",
                "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 

@@ -18,6 +18,7 @@ class Load:
 
     mix: str = "set"
     command: str = None  # replaces the mix
+    workload: str = None  # a standard workload, which replaces the mix and the pipeline
     clients: int = 50
     pipeline: int = 1
     keys: int = None
@@ -37,7 +38,10 @@ class Load:
         options = {"pipeline": self.pipeline, "clients": self.clients, "keys": self.keys,
                    "key-size": self.key_size, "value-size": self.value_size, "multi": self.multi,
                    "seed": seed, "wait": server.wait or None}
-        options |= {"command": self.command} if self.command else {"mix": self.mix}
+        if self.workload:
+            options |= {"workload": self.workload, "pipeline": None, "value-size": None}
+        else:
+            options |= {"command": self.command} if self.command else {"mix": self.mix}
         options |= ({"requests": self.requests} if self.requests
                     else {"duration": f"{round(seconds * 1000)}ms"})
         ports = [server.nodes[0].ports["tls_client" if self.tls else "client"]]
@@ -77,13 +81,15 @@ def measure(server, action):
 
     generator_cpu, server_cpu, start = children_cpu(), server.cpu(), time.monotonic()
     summary = action()
-    elapsed, server_cpu = time.monotonic() - start, server.cpu() - server_cpu
+    elapsed, server_cpu_after = time.monotonic() - start, server.cpu()
     if isinstance(summary, int):
         summary = {"ops": summary, "ops_per_second": summary / elapsed}
     if not summary["ops"]:
         raise Failure("no operation completed in a run: increase --seconds")
-    run = {"throughput": summary["ops_per_second"], "server CPU": server_cpu / summary["ops"],
+    run = {"throughput": summary["ops_per_second"],
            "generator CPU": (children_cpu() - generator_cpu) / elapsed}
+    if server_cpu is not None:
+        run["server CPU"] = (server_cpu_after - server_cpu) / summary["ops"]
     return run | {name: summary[f"{name}_us"] for name in ("p50", "p99") if f"{name}_us" in summary}
 
 

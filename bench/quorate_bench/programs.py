@@ -5,13 +5,14 @@ import re
 import shutil
 import subprocess
 from dataclasses import dataclass
+from pathlib import Path
 
 from .system import REPOSITORY, TARGET, Failure, output_of
 
 
 @dataclass(frozen=True)
 class Program:
-    """A server binary: Quorate, Redis, Valkey or etcd."""
+    """A server binary: Quorate, Redis, Valkey, etcd, PostgreSQL or the floor."""
 
     path: str
     name: str
@@ -67,6 +68,14 @@ def etcd_driver():
     crate = REPOSITORY / "bench/etcd"
     cargo_build("--manifest-path", crate / "Cargo.toml", "--target-dir", crate / "target")
     return crate / "target/release/etcd-load"
+
+
+def native(name, directory):
+    """Compiles a program of native/ into `directory`, unless it is there already. Returns its path."""
+    path, source = directory / name, Path(__file__).with_name("native") / f"{name}.c"
+    if not path.exists():
+        output_of(["cc", "-O2", "-Wall", "-o", path, source], 120)
+    return path
 
 
 def cargo_build(*arguments):

@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from . import resp
+from . import programs, resp
 from .system import Failure, output_of, wait_until
 
 PARTITIONS = 60  # the default of cluster.yaml
@@ -40,12 +40,14 @@ class Topology:
     workers: int = 1  # threads per node
     tls: bool = False  # adds a TLS port to each node
     connections: int = None  # raises the limit on clients per node
+    round_trip_us: int = 0  # delays the traffic between Quorate's nodes
     extra: str = ""  # more lines for cluster.yaml
 
 
 IN_MEMORY = Topology(nodes=1, replicas=1, durability="none")
 SHARDED_IN_MEMORY = Topology(replicas=1, durability="none")
 SYNCED = Topology()
+ONE_LEADER = Topology(partitions=1)  # node 1, which the clients connect to, leads all keys
 
 
 @dataclass
@@ -165,7 +167,8 @@ class Server:
         return self.nodes[index % len(self.nodes)].port if self.program.is_quorate else self.port
 
     def cpu(self):
-        return sum(node.cpu() for node in self.nodes)
+        """Returns the CPU time of all nodes in nanoseconds, or None if they work in child processes."""
+        return None if self.program.name == "postgres" else sum(node.cpu() for node in self.nodes)
 
     def resident(self):
         return sum(node.resident() for node in self.nodes)
@@ -283,6 +286,18 @@ class Fleet:
         server.nodes[0].wait_ready(put_leader_first)
         return server
 
+    def start_floor(self):
+        """Starts the three processes of native/floor.c. The server's first node is the leader."""
+        path = programs.native("floor", self.directory)
+        server = self.new_server(programs.Program(path, "floor", "(native/floor.c)"))
+        ports = [self.reserve_ports("client") for _ in range(3)]
+        for n, own in enumerate(ports):
+            followers = [one["client"] for one in ports[1:] if n == 0]
+            command = [path, server.directory / f"data/{n}", own["client"], *followers]
+            server.nodes.append(self.spawn("floor", command, own))
+        server.nodes[0].wait_ready()
+        return server
+
     def start_sentinels(self, server, down_after_ms):
         """Adds a synced replica to a Redis server, and three Sentinels that can promote it."""
         program, directory = server.program, server.directory
@@ -314,6 +329,9 @@ class Fleet:
         ports = [self.reserve_ports(*purposes) for _ in range(topology.nodes)]
         self._write_config(server, topology, ports)
         for number, node_ports in enumerate(ports, 1):
+            if topology.round_trip_us:
+                relay = programs.native("delay", self.directory)
+                self.spawn("delay", [relay, topology.round_trip_us // 2, node_ports["peer"]])
             command = [*wrapper, server.program.path, "--role", "node", "--id", number,
                        "--config", server.config, "--threads", topology.workers]
             server.nodes.append(self.spawn("quorate", command, node_ports))
@@ -330,10 +348,13 @@ class Fleet:
 
     def _write_config(self, server, topology, ports):
         """Writes cluster.yaml, and the certificates if the topology uses TLS."""
-        nodes = [{"id": n, "host": "127.0.0.1", **one} for n, one in enumerate(ports, 1)]
+        host = "127.0.0.2" if topology.round_trip_us else "127.0.0.1"  # where the relays listen
+        nodes = [{"id": n, "host": host, **one} for n, one in enumerate(ports, 1)]
         defaults = {name: getattr(topology, name) for name in ("mode", "replicas", "durability")}
         settings = {"cluster": "bench", "nodes": nodes, "data": str(server.directory / "data"),
                     "partitions": topology.partitions, "defaults": defaults}
+        if topology.round_trip_us:
+            settings["bind"] = "127.0.0.1"
         if topology.connections:
             settings["limits"] = {"connections": topology.connections}
         if topology.tls:

@@ -1,4 +1,4 @@
-"""The Celery client of `bench/run scripts`: celery_client.py worker|producer PORT
+"""The Celery client of `bench/run scripts` and `leader`: celery_client.py worker|producer PORT
 
 The producer reads a duration in seconds from standard input and sends tasks for that long. When
 all results have arrived, it prints their number.

@@ -13,11 +13,10 @@ from functools import partial
 from .. import perf, programs
 from ..load import Load, measure, run_generator
 from ..report import at_least, at_most
-from ..servers import SHARDED_IN_MEMORY, SYNCED, Topology
+from ..servers import ONE_LEADER, SHARDED_IN_MEMORY, SYNCED, Topology
 from ..suite import Suite, Versus, positive
 from ..system import Failure, output_of
 
-ONE_LEADER = Topology(partitions=1)  # node 1, which the clients connect to, leads all keys
 ONE_REPLICA = Topology(nodes=1, replicas=1)
 
 suite = Suite(rounds=3, seconds=1.5, keys=100_000)

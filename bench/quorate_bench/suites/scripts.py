@@ -3,21 +3,17 @@
 import itertools
 import random
 import selectors
-import shutil
-import subprocess
 import time
 from functools import partial
-from pathlib import Path
 
+from .. import queues
 from ..load import Load
 from ..report import at_least, at_most
 from ..resp import SLOTS, call, connect, encode, key, slot
 from ..servers import IN_MEMORY, SYNCED
 from ..suite import Suite, Versus, names
-from ..system import REPOSITORY, TARGET, Failure, output_of
+from ..system import Failure
 
-JOBS = Path(__file__).resolve().parents[1] / "jobs"
-FRAMEWORKS = TARGET / "frameworks"
 SCRIPT = """
 local count
 for _, key in ipairs(KEYS) do
@@ -157,22 +153,10 @@ def new_keys(bench):
 
 def _compare_queue(bench, label, command):
     """Runs a job queue with one producer and one worker, on different nodes if possible."""
-    output_of([REPOSITORY / "tests/install.sh", "frameworks"])
-
     def start_clients(server):
         if bench.options.local_leaders and server.program.is_quorate and len(server.nodes) > 1:
             server.move_leaders(SYNCED.partitions, 1)
-        bench.fleet.spawn("worker", [*command, "worker", server.node_port(1)])
-        producer = bench.fleet.spawn("producer", [*command, "producer", server.port],
-                                     stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-
-        def produce():
-            print(bench.options.seconds, file=producer.process.stdin, flush=True)
-            if completed := producer.process.stdout.readline():
-                return int(completed)
-            raise Failure(f"the producer exited:\n{producer.log_tail()}")
-
-        return produce
+        return queues.start_pair(bench, command, server.port, server.node_port(1))
 
     for name in bench.options.topologies:
         topology, goal = QUEUE_TOPOLOGIES[name]
@@ -185,14 +169,12 @@ def _compare_queue(bench, label, command):
 @suite.section(Versus.REDIS)
 def bullmq(bench):
     """BullMQ jobs added and processed."""
-    if not (shutil.which("node") and shutil.which("npm")):
-        return bench.report.note("skipped, because node or npm is not installed")
-    node = ["env", f"NODE_PATH={FRAMEWORKS / 'node_modules'}", "node"]
-    for prefix in bench.options.prefixes:
-        _compare_queue(bench, f"{prefix} ", [*node, JOBS / "bullmq_client.js", prefix])
+    for prefix in bench.options.prefixes if queues.install(bench.report, "node", "npm") else ():
+        _compare_queue(bench, f"{prefix} ", [*queues.NODE, queues.JOBS / "bullmq_client.js", prefix])
 
 
 @suite.section(Versus.REDIS)
 def celery(bench):
     """Celery tasks sent and executed, and their results read."""
-    _compare_queue(bench, "", [FRAMEWORKS / "venv/bin/python", JOBS / "celery_client.py"])
+    if queues.install(bench.report):
+        _compare_queue(bench, "", [queues.PYTHON, queues.JOBS / "celery_client.py"])

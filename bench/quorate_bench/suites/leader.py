@@ -1,0 +1,123 @@
+"""One partition on three synced nodes, beside Redis, PostgreSQL and the least that is possible.
+
+Node 1 leads. All data is in TMPDIR, which should be on a real disk.
+"""
+
+from dataclasses import replace
+
+from .. import postgres, queues
+from ..load import Load
+from ..report import at_least
+from ..servers import ONE_LEADER
+from ..suite import Suite, Versus, positive
+
+KEYS = 100_000
+# The loads that the floor can serve too, with their throughput goals.
+WRITES = [
+    ("SET", Load(clients=1, keys=KEYS), 0.55),
+    ("SET", Load(clients=50, keys=KEYS), 0.9),
+    ("SET all nodes", Load(clients=200, pipeline=16, keys=KEYS, all_nodes=True), 1.25),
+    ("MSET all nodes", Load("multiput", multi=2, pipeline=16, keys=KEYS, all_nodes=True), 1.1),
+]
+QUEUE_GOALS = {"throughput": at_least(0.65)}
+
+suite = Suite(rounds=3, seconds=2.0)
+suite.option("--round-trip", type=positive(int), default=1000, metavar="MICROSECONDS",
+             help="between the nodes in section delay")
+
+
+@suite.section(Versus.REDIS)
+def writes(bench):
+    """SET and MSET, against one Redis server with appendfsync always."""
+    servers = bench.pair(ONE_LEADER)
+    bench.fill(servers, KEYS)
+    for label, load, goal in WRITES:
+        bench.compare(f"{label} {load}", servers, load, goals={"throughput": at_least(goal)})
+
+
+@suite.section(Versus.FIXED)
+def floor(bench):
+    """The same writes, against a program that only copies and syncs the requests."""
+    servers = [bench.fleet.start(bench.ours, ONE_LEADER), bench.fleet.start_floor()]
+    bench.report.set_peer(servers[1].program)
+    bench.fill(servers[:1], KEYS)
+    for label, load, _ in WRITES:
+        bench.compare(f"{label} {load}", servers, load)
+
+
+@suite.section(Versus.REDIS)
+def bank(bench):
+    """Transfers between two accounts with WATCH and MULTI, from clients on all nodes."""
+    load = Load(workload="bank", all_nodes=True, extra=("--prefill",))
+    bench.compare(f"c={load.clients}", bench.pair(ONE_LEADER), load, goals={"throughput": at_least(0.55)})
+
+
+def _compare_bullmq(bench, servers, goals=(None, None)):
+    """Runs three workers and producers on the leader, and then one of each on every node."""
+    for label, nodes, goal in zip(["on the leader", "all nodes"], [(0, 0, 0), (0, 1, 2)], goals):
+        def start(server):
+            backend = "postgres" if server.program.name == "postgres" else "redis"
+            command = [*queues.NODE, queues.JOBS / "bullmq_loop.js", backend]
+            return queues.start_producer(bench, [*command, *map(server.node_port, nodes)])
+
+        rounds = [start(server) for server in servers]
+        bench.compare_actions(f"BullMQ {label}", servers, rounds, {"throughput": at_least(goal)})
+        # These workers would take the jobs of the next case.
+        for client in bench.fleet.nodes[-len(rounds):]:
+            client.stop(kill=True)
+
+
+@suite.section(Versus.REDIS)
+def bullmq(bench):
+    """BullMQ with its default key names and three workers."""
+    if queues.install(bench.report, "node", "npm"):
+        _compare_bullmq(bench, bench.pair(ONE_LEADER), (0.65, 0.4))
+
+
+@suite.section(Versus.FIXED)
+def postgresql(bench):
+    """BullMQ, against its backend for PostgreSQL with two standbys and a quorum commit."""
+    program = postgres.locate()
+    if not program:
+        return bench.report.note("skipped, because PostgreSQL is not installed")
+    if queues.install(bench.report, "node", "npm"):
+        bench.report.set_peer(program)
+        with postgres.replicated(bench.fleet, program) as theirs:
+            _compare_bullmq(bench, [bench.fleet.start(bench.ours, ONE_LEADER), theirs])
+
+
+@suite.section(Versus.QUORATE)
+def delay(bench):
+    """SET and BullMQ with a delay between the nodes; baseline: no delay."""
+    servers = bench.pair(replace(ONE_LEADER, round_trip_us=bench.options.round_trip), ONE_LEADER)
+    for label, load, _ in WRITES[:2]:
+        bench.compare(f"{label} {load}", servers, load)
+    if queues.install(bench.report, "node", "npm"):
+        _compare_bullmq(bench, servers)
+
+
+def _compare_queue(bench, command):
+    servers = bench.pair(ONE_LEADER)
+    rounds = [queues.start_pair(bench, command, server.port, server.port) for server in servers]
+    bench.compare_actions("on the leader", servers, rounds, QUEUE_GOALS)
+
+
+@suite.section(Versus.REDIS)
+def sidekiq(bench):
+    """Sidekiq with ten threads and three queues, of which the first two are empty."""
+    if queues.install(bench.report, "ruby", "sidekiq"):
+        _compare_queue(bench, ["ruby", queues.JOBS / "sidekiq_client.rb"])
+
+
+@suite.section(Versus.REDIS)
+def celery(bench):
+    """Celery tasks sent and executed, and their results read."""
+    if queues.install(bench.report):
+        _compare_queue(bench, [queues.PYTHON, queues.JOBS / "celery_client.py"])
+
+
+@suite.section(Versus.REDIS)
+def rq(bench):
+    """RQ with one worker that does not fork."""
+    if queues.install(bench.report):
+        _compare_queue(bench, [queues.PYTHON, queues.JOBS / "rq_client.py"])
