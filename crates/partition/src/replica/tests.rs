@@ -304,8 +304,6 @@ fn write_with_oversized_reply_is_not_reported_as_rejected() {
     assert_eq!(value, b"$1\r\n2\r\n");
 }
 
-/// A small transaction can produce replies that are too large to send. Its vote reports this, and
-/// the following abort leaves no changes.
 #[test]
 fn each_write_of_an_entry_is_replayed_at_its_own_time() {
     let (mut replica, mut writer) = (replica(), EntryWriter::new());
@@ -321,6 +319,22 @@ fn each_write_of_an_entry_is_replayed_at_its_own_time() {
     assert_eq!(replica.last_timestamp(), Millis(105));
 }
 
+/// The reads of an eventual table can run from the log, after a write has enlarged their value.
+#[test]
+fn logged_reads_are_skipped_once_their_replies_are_large() {
+    let (mut replica, mut writer) = (replica(), EntryWriter::new());
+    let offset = ((4 << 20) - 1).to_string();
+    writer.run(&single("setrange", &["a", &offset, "v"]).op(0));
+    (0..20).for_each(|_| writer.run(&single("get", &["a"]).op(0)));
+    writer.run(&single("incr", &["b"]).op(0));
+    let mut answers = ApplyResults::default();
+    replica.apply_entry(&writer.take(Millis(1)), true, &mut answers).unwrap();
+    assert_eq!(answers.replies.deferred, [17, 18, 19, 20]);
+    assert_eq!(answers.replies.result(21), OpResult::Answered(b":1\r\n"));
+}
+
+/// A small transaction can produce replies that are too large to send. Its vote reports this, and
+/// the following abort leaves no changes.
 #[test]
 fn replies_of_a_txn_part_are_bounded() {
     const BYTES: usize = 16 << 20;
