@@ -130,7 +130,7 @@ impl Session {
                 calls.take_commands(in_flight, |_| true, self.mute);
             }
             if calls > 0 && calls == self.gathered.calls() {
-                // The request was rejected, and the gathered replies are sent before those of the calls.
+                // The request was rejected. If its error stayed in the round, it would overtake the calls.
                 let error = self.gathered.in_flight.take_last_immediate();
                 debug_assert!(error.is_some() && self.gathered.in_flight.len() == gathered);
                 next = error.map_or(Next::Close, Next::Reject);

@@ -81,7 +81,7 @@ pub struct PubSub {
     has_stalled: Cell<bool>,
     /// For each node that has been linked, the number of its threads whose subscriptions have not arrived.
     unsynced: RefCell<BTreeMap<NodeId, u16>>,
-    /// The monotonic time in ms until which commands wait for those subscriptions.
+    /// The end of the wait after startup, in monotonic ms. `None` outside that wait.
     startup_until: Cell<Option<u64>>,
     counts: Cell<MessageCounts>,
     events: Cell<EventClasses>,

@@ -1,8 +1,8 @@
 //! Checks whether a backup fits in a cluster, before `restore --force` deletes the cluster's keys.
 //!
 //! Tables with an eviction policy always fit in memory. The others must stay below their own budgets, and
-//! together below the nodes' memory limits. Whatever the tables keep must fit on the disks. For example,
-//! 30 MiB in a table with three replicas need 18 MiB on each of five nodes.
+//! together below the nodes' memory limits. The disks must have room for every durable table, after
+//! eviction. For example, 30 MiB in a table with three replicas need 18 MiB on each of five nodes.
 
 use super::load::{KEY_TOO_LONG, SLOT_BYTES};
 use super::progress::human_bytes;
