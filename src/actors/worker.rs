@@ -34,7 +34,6 @@ pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
 pub use self::output::OutputBuffer;
-pub use self::pubsub::STARTUP_WAIT_MS;
 pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
@@ -251,7 +250,7 @@ impl WorkerState {
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();
-        self.pubsub.has_stalled();
+        self.pubsub.staleness();
         let idle = self.node.idle_timeout().as_millis() as u64;
         let unread = self.node.limits().output_timeout.as_millis() as u64;
         let (pressure, allowance) = (self.setup.memory.pressure(), self.setup.allowance());

@@ -3,7 +3,7 @@
 use super::request::Next;
 use super::{Session, State, killed};
 use crate::actors::messages::bucket::FlushRedirected;
-use crate::actors::worker::{STARTUP_WAIT_MS, WorkerState};
+use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_batch::admission::MemoryPressure;
 use quorate_batch::refusal::Refusal;
@@ -14,7 +14,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::tracking::{read_mode, visit_keys_read, writes_one_key};
 use quorate_commands::transaction::Queue;
-use quorate_pubsub::{CHANNEL_BYTES_MAX, TopicKind, TrackingMode};
+use quorate_pubsub::{CHANNEL_BYTES_MAX, Staleness, TopicKind, TrackingMode};
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
@@ -134,18 +134,16 @@ impl Session {
         self.output.send_messages();
     }
 
-    /// Waits for the peers' subscriptions if the node has just started serving.
-    async fn await_startup(&self) -> io::Result<()> {
-        let started = self.wait(|context| self.worker.pubsub.poll_started(context));
-        timeout(Duration::from_millis(STARTUP_WAIT_MS), started).await.unwrap_or(Ok(()))
-    }
-
-    /// Fetches missed subscription updates if this thread has stalled. Call this before publishing.
+    /// Waits for the subscriptions that this thread may have missed. Call this before publishing.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
-        self.await_startup().await?;
-        if self.worker.pubsub.has_stalled() {
-            self.await_ack(self.worker.pubsub.request_sync()).await?;
-            self.worker.pubsub.has_caught_up();
+        let pubsub = &self.worker.pubsub;
+        if let Some(Staleness::Starting { left_ms }) = pubsub.staleness() {
+            let started = self.wait(|context| pubsub.poll_started(context));
+            timeout(Duration::from_millis(left_ms), started).await.unwrap_or(Ok(()))?;
+        }
+        if let Some(Staleness::Stalled { until }) = pubsub.staleness() {
+            self.await_ack(pubsub.request_sync()).await?;
+            pubsub.on_caught_up(until);
         }
         Ok(())
     }
@@ -157,14 +155,11 @@ impl Session {
         argv: Argv<'_>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        self.await_startup().await?;
+        self.catch_up().await?;
         let resp3 = self.state.client.resp3;
         let mut reply = Reply::new(out, resp3);
         match call {
-            PubSubCall::Publish(kind) => {
-                self.catch_up().await?;
-                publish(kind, argv, &self.worker, &mut reply);
-            }
+            PubSubCall::Publish(kind) => publish(kind, argv, &self.worker, &mut reply),
             PubSubCall::Query(query) => {
                 self.worker.pubsub.with_subscriptions(|all| {
                     pubsub::write_query_reply(

@@ -17,15 +17,14 @@ use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now};
-use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_commands::pubsub::{message, message_head};
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
-    MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
-    TopicKind, WorkerId, worker_bit,
+    Freshness, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, Staleness,
+    SubscriptionTable, TopicKind, WorkerId, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
@@ -44,14 +43,6 @@ const MESSAGE_FRAME_BYTES: usize = 96;
 
 /// The size in bytes at which a new publish batch is started.
 const PUBLISH_BATCH_BYTES: usize = 1 << 20;
-
-/// A thread that has stalled for this many ms may have missed subscription updates. This is shorter
-/// than the time for which senders wait for its acknowledgement.
-const STALL_MS: u64 = 200;
-
-/// How long a node that has started serving waits for the subscriptions of its peers, in ms. A peer that
-/// takes longer is probably down.
-pub const STARTUP_WAIT_MS: u64 = 500;
 
 /// A worker thread's pub/sub state.
 #[derive(Debug)]
@@ -74,15 +65,7 @@ pub struct PubSub {
     /// The Sessions waiting for the acknowledgement of a subscription update or of published
     /// messages.
     waiting: RefCell<Vec<Waker>>,
-    /// The monotonic time of the last stall check, in ms.
-    awake_at: Cell<u64>,
-    /// Whether the thread has stalled since it last synchronised with the other threads and nodes.
-    /// If so, it may have missed subscriptions, and must fetch them before it publishes.
-    has_stalled: Cell<bool>,
-    /// For each node that has been linked, the number of its threads whose subscriptions have not arrived.
-    unsynced: RefCell<BTreeMap<NodeId, u16>>,
-    /// The end of the wait after startup, in monotonic ms. `None` outside that wait.
-    startup_until: Cell<Option<u64>>,
+    freshness: RefCell<Freshness>,
     counts: Cell<MessageCounts>,
     events: Cell<EventClasses>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
@@ -132,10 +115,7 @@ impl PubSub {
             pending_outputs: RefCell::default(),
             flush_scheduled: Cell::default(),
             waiting: RefCell::default(),
-            awake_at: Cell::new((setup.clock)().mono),
-            has_stalled: Cell::default(),
-            unsynced: RefCell::default(),
-            startup_until: Cell::default(),
+            freshness: RefCell::new(Freshness::new((setup.clock)().mono)),
             counts: Cell::default(),
             events: Cell::default(),
             needs_sync: Cell::default(),
@@ -397,45 +377,27 @@ impl PubSub {
             || subscriptions.has_trackers()
     }
 
-    /// Returns whether this thread has stalled since it last caught up, and may have missed new
-    /// subscriptions elsewhere. A gap of more than `STALL_MS` between calls counts as a stall, so
-    /// the Bucket calls this regularly.
-    pub fn has_stalled(&self) -> bool {
-        if !self.router.has_peers() {
-            return false;
-        }
-        let now = (self.clock)().mono;
-        let since = now.saturating_sub(self.awake_at.replace(now));
-        if since > STALL_MS {
-            self.has_stalled.set(true);
-        }
-        self.has_stalled.get()
+    /// Returns why this thread may have missed subscriptions on other nodes. The Bucket calls this on each
+    /// tick, so that an idle thread does not count as stalled.
+    pub fn staleness(&self) -> Option<Staleness> {
+        let check = || self.freshness.borrow_mut().check((self.clock)().mono);
+        self.router.has_peers().then(check).flatten()
     }
 
-    /// Records that the node has started serving. It may not be linked to all of its peers yet.
+    /// Records that the node has started serving.
     pub fn on_serving(&self) {
-        let until = (self.clock)().mono + STARTUP_WAIT_MS;
-        self.startup_until.set(enabled(Rule::NewNodesAwaitSubscriptions).then_some(until));
-    }
-
-    /// Returns whether the node has just started serving, and lacks the subscriptions of a peer.
-    pub fn is_starting(&self) -> bool {
-        let is_unsynced = |node| self.unsynced.borrow().get(&node) != Some(&0);
-        let until = self.startup_until.get().filter(|until| {
-            (self.clock)().mono < *until && self.router.other_nodes().any(is_unsynced)
-        });
-        self.startup_until.set(until);
-        until.is_some()
+        self.freshness.borrow_mut().on_serving(self.router.other_nodes(), (self.clock)().mono);
     }
 
     /// Polls until the subscriptions of all peers have arrived. The caller must limit the wait.
     pub fn poll_started(&self, context: &Context<'_>) -> Poll<()> {
-        self.poll_until(!self.is_starting(), context)
+        self.poll_until(!matches!(self.staleness(), Some(Staleness::Starting { .. })), context)
     }
 
-    /// Records that this thread has received the updates that it missed during a stall.
-    pub fn has_caught_up(&self) {
-        self.has_stalled.set(false);
+    /// Records that this thread has received the updates that it missed during the stall that ended at
+    /// `until`.
+    pub fn on_caught_up(&self, until: u64) {
+        self.freshness.borrow_mut().on_caught_up(until);
     }
 
     /// Requests that all worker threads in the cluster flush their pending changes. Returns the
@@ -574,17 +536,14 @@ impl PubSub {
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
         self.subscriptions.borrow_mut().apply_update(node, update);
         if update.ends {
-            self.unsynced
-                .borrow_mut()
-                .entry(node)
-                .and_modify(|left| *left = left.saturating_sub(1));
+            self.freshness.borrow_mut().on_full_sync(node);
             self.wake_all();
         }
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
     pub(super) fn on_node_up(&self, &Hello { node, incarnation, workers, .. }: &Hello) {
-        self.unsynced.borrow_mut().insert(node, workers);
+        self.freshness.borrow_mut().on_link_up(node, workers);
         let mut windows = self.windows.borrow_mut();
         let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
