@@ -600,8 +600,11 @@ fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, room: usize) -> &mut [
     if new > old {
         bytes.resize(new, 0);
     }
-    bytes.copy_within(end..old, start + room);
-    bytes.truncate(new);
+    // A counter or a timestamp usually replaces a value of the same size.
+    if new != old {
+        bytes.copy_within(end..old, start + room);
+        bytes.truncate(new);
+    }
     &mut bytes[start..start + room]
 }
 

@@ -294,9 +294,12 @@ const TRUNCATED: &str = "truncated entry";
 /// given its width in bytes.
 #[inline(always)]
 fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, &'static str> {
+    // Most entries are short strings, so one comparison finds them.
+    if (1..SMALL).contains(&mark) {
+        return Ok(1 + usize::from(mark));
+    }
     Ok(match mark {
         0 | SMALL..=SMALL_LAST => 0,
-        1..SMALL => 1 + usize::from(mark),
         LONG..=LONG_LAST => {
             let width = usize::from(mark - LONG) + 1;
             length(width).and_then(|len| len.checked_add(1 + 2 * width)).ok_or(TRUNCATED)?
