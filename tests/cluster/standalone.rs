@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const ALARM: &str = "-OOM command not allowed during a memory alarm";
@@ -158,6 +159,28 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
     let line = "server --bind 0.0.0.0 --requirepass a --peer-port 7101";
     let (code, _, error) = run(&line.split(' ').collect::<Vec<_>>());
     assert!(code == Some(2) && error.contains("set QUORATE_SECRET"), "{error}");
+}
+
+/// A stopping node waits up to 5 s for a client's host to receive its replies. On a Unix socket, replies
+/// that the client has not read look the same to the kernel, although closing cannot destroy them.
+#[test]
+fn unread_reply_on_the_unix_socket_does_not_delay_a_stop() {
+    let temporary = TempDir::new().unwrap();
+    let (dir, socket) = (temporary.path(), temporary.path().join("a.sock"));
+    let mut server = serve(dir, "a.log", "--port 0 --unixsocket a.sock --durability none", &[]);
+    let mut silent = UnixStream::connect(&socket).unwrap();
+    silent.write_all(b"INCR n\r\n").unwrap();
+    eventually("the command has run", TIMEOUT, || {
+        call_unix(&socket, "EXISTS n").starts_with(":1").then_some(())
+    });
+
+    let begun = Instant::now();
+    server.signal("TERM");
+    assert!(server.wait().success());
+    assert!(begun.elapsed() < Duration::from_secs(4), "the stop took {:?}", begun.elapsed());
+    let mut reply = String::new();
+    silent.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, ":1\r\n");
 }
 
 #[test]

@@ -321,8 +321,12 @@ fn restore_checks_the_disk_space_before_it_deletes() {
         assert_eq!(cluster.call(1, "SET live 1"), "OK");
         (1..=3).for_each(|id| cluster.set_free_space(id, 20 << 20));
         cluster.advance(seconds(2));
-        cluster.admin_fails(&format!("restore {path} --force"), "but the disk space allows");
-        assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
+        // Eviction frees memory, but nothing evicts keys because a disk is full.
+        for policy in ["noeviction", "allkeys-lru"] {
+            assert_eq!(cluster.call(1, &format!("CONFIG SET maxmemory-policy {policy}")), "OK");
+            cluster.admin_fails(&format!("restore {path} --force"), "but the disk space allows");
+            assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
+        }
     });
 }
 
