@@ -14,9 +14,12 @@ step_build() { cargo_test --no-run --lib --test tidy --test fuzz_corpus --test c
 step_unit() { cargo_test --lib --test tidy --test fuzz_corpus -- --quiet; }
 
 # Whole clusters in simulated time.
-step_scenarios() { scenario_test -- --quiet --skip history::; }
+step_scenarios() {
+    yield_cpu
+    scenario_test -- --quiet --skip history::
+}
 
 # Real processes.
 step_processes() { process_test --test cluster -- --quiet "${basic_process_tests[@]}"; }
 
-run_steps "build unit scenarios processes" "$@"
+run_steps "build processes+unit+scenarios" "$@"

@@ -28,38 +28,66 @@ process_test() {
 # The simulator's tests and its program. Unlike `cargo simulate`, these reuse the libraries of the unit
 # tests: the program is slower, but builds in a fraction of the time.
 scenario_test() { cargo_test --features simulation --example simulate "$@"; }
+build_simulator() { cargo build --locked --workspace --features simulation --example simulate; }
 simulate() {
-    cargo build --locked --workspace --features simulation --example simulate
+    build_simulator
     "$target/debug/examples/simulate" "$@"
+}
+
+# Lets a step that only computes use the time in which its neighbours wait.
+yield_cpu() { renice -n 5 -p $BASHPID >/dev/null; }
+
+# Runs the step $1, and appends its row to the file $2. The caller must not test the status: as the
+# condition of `if` or `||`, the step would run without `set -e`.
+run_step() {
+    local begun=$SECONDS result=passed status
+    printf '\n==== [%4d s] %s\n' "$SECONDS" "$1"
+    set +e
+    (
+        set -e
+        "step_$1"
+    )
+    status=$?
+    set -e
+    ((status == 0)) || result=FAILED
+    printf '%-12s %5d s  %s\n' "$1" $((SECONDS - begun)) $result >>"$2"
 }
 
 # Usage: run_steps "ALL STEPS" [CHOSEN STEP...]
 #
 # Runs the chosen steps, or all of them, and prints the time of each. A failed step does not stop the
 # later ones, so one run reports all failures.
+#
+# Steps that are joined by `+` run side by side, and the output of each follows that of the one before.
+# They start 3 s apart, because Cargo needs its lock to start a test, and a build holds that lock.
 run_steps() {
-    local all=$1 steps step begun status failures=0 table=
+    local all=$1 groups group steps step index logs
     shift
-    read -ra steps <<<"${*:-$all}"
+    read -ra groups <<<"${*:-$all}"
     for step; do
-        [[ " $all " == *" $step "* ]] && continue
-        echo "$0: unknown step '$step': choose from $all" >&2
+        [[ " ${all//+/ } " == *" $step "* ]] && continue
+        echo "$0: unknown step '$step': choose from ${all//+/ }" >&2
         exit 2
     done
-    for step in "${steps[@]}"; do
-        printf '\n==== [%4d s] %s\n' "$SECONDS" "$step"
-        begun=$SECONDS
-        # As the condition of `if` or `||`, the step would run without `set -e`.
-        set +e
-        (
-            set -e
-            "step_$step"
-        )
-        status=$?
-        set -e
-        ((status == 0)) && status=passed || status=FAILED failures=$((failures + 1))
-        printf -v table '%s%-12s %5d s  %s\n' "$table" "$step" $((SECONDS - begun)) "$status"
+    logs=$(mktemp -d)
+    # shellcheck disable=SC2064
+    trap "rm -r '$logs'" EXIT
+    for group in "${groups[@]}"; do
+        IFS=+ read -ra steps <<<"$group"
+        for ((index = 1; index < ${#steps[@]}; index++)); do
+            (
+                # A background job would ignore Ctrl-C.
+                trap - INT
+                sleep $((3 * index))
+                run_step "${steps[index]}" "$logs/table"
+            ) &>"$logs/${steps[index]}" &
+        done
+        run_step "${steps[0]}" "$logs/table"
+        wait
+        for step in "${steps[@]:1}"; do cat "$logs/$step"; done
     done
-    printf '\n==== %s\n%s%-12s %5d s\n' "$0" "$table" total "$SECONDS"
-    ((failures == 0))
+    printf '\n==== %s\n%s\n%-12s %5d s\n' "$0" "$(<"$logs/table")" total "$SECONDS"
+    # A step that was killed has no row.
+    read -ra steps <<<"${groups[*]//+/ }"
+    (($(grep -c ' passed$' "$logs/table") == ${#steps[@]}))
 }
