@@ -62,6 +62,26 @@ fn growth_from_one_node_survives_the_loss_of_a_new_disk() {
     }
 }
 
+/// Two nodes cannot hold three replicas, and the only one must not move to node 2 for balance.
+#[test]
+fn growth_from_one_node_survives_a_lost_disk_before_the_third_node_joins() {
+    few_partitions().nodes(1).run(|cluster| {
+        (2..=3).for_each(|id| drop(cluster.machine(id)));
+        fill(cluster, 1, 0);
+        cluster.set_yaml(&file(cluster, &[1, 2, 3], "defaults: { replicas: 3 }"));
+        cluster.admin("apply");
+        cluster.launch(2);
+        cluster.advance(seconds(10));
+        cluster.lose_disk(2);
+        cluster.advance(seconds(2));
+        assert_filled(cluster, 1, 0);
+
+        (2..=3).for_each(|id| cluster.launch(id));
+        watch_growth(cluster, 3, |voters| assert_ne!(voters.len(), 2));
+        assert_filled(cluster, 3, 0);
+    });
+}
+
 #[test]
 fn new_table_survives_the_loss_of_a_disk_at_any_step() {
     for delay in [100, 300, 600, 1_000, 1_500, 2_500] {

@@ -14,6 +14,9 @@
 //! The last two steps reduce the sum of the squared counts or, with equal counts, of the squared sizes,
 //! and no step fills a node so far that it needs relief. The plan therefore cannot oscillate. A replica without a valid destination stays where it is.
 //!
+//! They also skip a partition that still lacks replicas. For example, node 1 grows into a cluster of three,
+//! and only node 2 has joined so far. Balancing would move the only copy of half of the data to node 2.
+//!
 //! A cache grows until its node is full, so the keys that it may evict do not count towards a node's
 //! memory.
 //!
@@ -225,6 +228,8 @@ struct PlanDraft<'a> {
     /// The nodes of each partition after the moves in progress, and in the plan.
     current: Vec<Vec<usize>>,
     planned: Vec<Vec<usize>>,
+    /// The partitions that cannot get all of their replicas yet.
+    incomplete: BTreeSet<usize>,
 }
 
 impl PlanDraft<'_> {
@@ -281,7 +286,14 @@ impl PlanDraft<'_> {
             held.iter().for_each(|node| nodes[*node].add(assignment));
             current[map.schema.copies_of(id).next().unwrap_or(id).index()].extend(held);
         }
-        PlanDraft { map, nodes, zones, planned: current.clone(), current }
+        PlanDraft {
+            map,
+            nodes,
+            zones,
+            planned: current.clone(),
+            current,
+            incomplete: BTreeSet::new(),
+        }
     }
 
     /// Plans one class. `replicas` is `None` if their number is fixed.
@@ -326,6 +338,9 @@ impl PlanDraft<'_> {
         }
         if self.planned[partition].len().is_multiple_of(2) {
             self.change(partition, added, None);
+        }
+        if self.planned[partition].len() < replicas {
+            self.incomplete.insert(partition);
         }
     }
 
@@ -445,7 +460,8 @@ impl PlanDraft<'_> {
         let may_evict =
             self.nodes[to].capacity_per_replica(1) >= self.nodes[from].capacity_per_replica(0);
         let fits = move |partition: &usize| {
-            self.accepts(*partition, Some(from), to, self.planned[*partition].len())
+            !self.incomplete.contains(partition)
+                && self.accepts(*partition, Some(from), to, self.planned[*partition].len())
                 && (may_evict || self.has_room(*partition, to))
         };
         self.nodes[from].partitions.iter().copied().filter(fits)
