@@ -347,3 +347,35 @@ fn restore_checks_the_memory_before_it_deletes_and_reports_evictions() {
         assert!(cluster.admin(&restore).contains("the cluster now holds"));
     });
 }
+
+/// Small keys spend most of their memory on headers and hash table cells. A value just above one of the
+/// allocator's size classes wastes a fifth of the next.
+#[test]
+fn restore_does_not_underestimate_the_memory_of_a_backup() {
+    for (keys, bytes) in [(20_000, 4), (300, 8_200)] {
+        setup().nodes(1).run(|cluster| {
+            let (_dir, path) = backup_path();
+            let sets: Vec<_> =
+                (0..keys).map(|n| format!("SET {n:09} {n:0bytes$} EX 9999")).collect();
+            assert_eq!(cluster.connect(1).pipeline(&sets), vec!["OK"; keys]);
+            cluster.admin(&format!("backup {path}"));
+            let used: usize = cluster.connect(1).info("used_memory").parse().unwrap();
+            assert_eq!(cluster.call(1, &format!("CONFIG SET maxmemory {}", used / 20 * 19)), "OK");
+            cluster.admin_fails(&format!("restore {path} --force"), "nothing was changed");
+        });
+    }
+}
+
+/// `FLUSHALL` frees memory in the background, so the cluster is still full when the first key arrives.
+#[test]
+fn restore_into_a_full_cluster_waits_for_the_deleted_keys_to_be_freed() {
+    setup().nodes(1).run(|cluster| {
+        let (_dir, path) = backup_path();
+        write_filler(cluster, 100, 10);
+        cluster.admin(&format!("backup {path}"));
+        write_filler(cluster, 50_000, 10);
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 100kb"), "OK");
+        cluster.admin(&format!("restore {path} --force"));
+        assert_eq!(cluster.call(1, "DBSIZE"), "100");
+    });
+}

@@ -4,7 +4,7 @@
 //! together below the nodes' memory limits. The disks must have room for every durable table, after
 //! eviction. For example, 30 MiB in a table with three replicas need 18 MiB on each of five nodes.
 
-use super::load::{KEY_TOO_LONG, SLOT_BYTES};
+use super::load::KEY_TOO_LONG;
 use super::progress::human_bytes;
 use super::retry::RetryingClient;
 use super::settings::Overrides;
@@ -12,11 +12,12 @@ use super::{Cluster, unexpected_reply};
 use quorate_base::ids::TABLES;
 use quorate_base::size::Size;
 use quorate_resp::Value;
+use quorate_store::item::Item;
 use quorate_store::pages::PagedItem;
 use serde_json::Value as Json;
 
-/// The approximate size in bytes of an item's header and padding.
-const ITEM_OVERHEAD_BYTES: usize = 16;
+/// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are in use.
+const CELL_BYTES_MAX: usize = 20;
 
 /// The margin for errors of the estimate and for uneven nodes, in percent.
 const MARGIN_PERCENT: u64 = 10;
@@ -32,7 +33,7 @@ pub(super) struct SpaceNeeded {
 impl SpaceNeeded {
     /// Adds an item of the backup.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
-        let bytes = item.key.len() + item.value.bytes() + ITEM_OVERHEAD_BYTES + SLOT_BYTES;
+        let bytes = Item::bytes_for(item.key, item.value, item.expires) + CELL_BYTES_MAX;
         self.tables
             .get_mut(item.table.index())
             .into_iter()

@@ -38,7 +38,7 @@ use std::time::Duration;
 const KEY_BYTES_MAX: usize = 64 << 10;
 
 /// The average size in bytes of a key's slot in a hash table, including free slots.
-pub(super) const SLOT_BYTES: usize = 12;
+const SLOT_BYTES: usize = 12;
 
 /// The maximum number of auxiliary fields that are returned, and the maximum size of each in bytes.
 const AUX_FIELDS_MAX: usize = 256;

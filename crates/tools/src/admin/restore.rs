@@ -177,8 +177,8 @@ impl Verified<'_> {
         put.map_err(|reason: String| {
             let dir = self.dir.display();
             format!(
-                "{reason}; {done} of {keys} keys are restored, resume with: restore {dir} --from \
-                 {done}"
+                "{reason}; the first {done} of {keys} keys are restored, resume with: restore {dir} \
+                 --from {done}"
             )
         })?;
         let (without, dir) = (self.manifest.describe_skipped(), self.dir.display());
@@ -510,15 +510,15 @@ mod tests {
     fn failed_restore_reports_resume_position() {
         let (dir, expected) = backup();
         let mut keys = Keys::new();
-        let full: WriteBehaviour = |_, write| match write {
+        let denied: WriteBehaviour = |_, write| match write {
             0..700 => (true, Some("+OK")),
-            _ => (false, Some("-OOM command not allowed")),
+            _ => (false, Some("-NOPERM no access to the key")),
         };
-        let reason = restore(dir.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
+        let reason = restore(dir.path(), ExistingKeys::Reject, denied, &mut keys).unwrap_err();
         let (message, from) = reason.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
         assert!(message.starts_with("key \"key"), "{reason}");
-        assert!(message.contains(": OOM command not allowed; "), "{reason}");
+        assert!(message.contains(": NOPERM no access to the key; "), "{reason}");
         assert!(message.contains(&format!("{from} of 3000 keys are restored")), "{reason}");
         assert!((1..=700).contains(&from), "{reason}");
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
@@ -545,7 +545,7 @@ mod tests {
         let (dir, held) = (temp.path(), ExistingKeys::Reject);
         let reason = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
         assert!(reason.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{reason}");
-        assert!(reason.contains("; 0 of 3000 keys are restored"), "{reason}");
+        assert!(reason.contains("; the first 0 of 3000 keys are restored"), "{reason}");
     }
 
     #[test]

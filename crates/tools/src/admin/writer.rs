@@ -234,7 +234,10 @@ impl Failure {
     /// Classifies a reply that is not an acknowledgement.
     fn of(reply: &Value) -> Failure {
         match reply {
-            Value::Error(error) if is_transient(error) || error == REVOKED => {
+            // Memory can become free again. After `FLUSHALL`, that takes up to several minutes.
+            Value::Error(error)
+                if is_transient(error) || error == REVOKED || error.starts_with("OOM ") =>
+            {
                 Failure::Transient(error.clone())
             }
             other => Failure::Permanent(unexpected_reply(other)),
