@@ -34,8 +34,9 @@ simulate() {
     "$target/debug/examples/simulate" "$@"
 }
 
-# Lets a step that only computes use the time in which its neighbours wait.
-yield_cpu() { renice -n 5 -p $BASHPID >/dev/null; }
+# Lets a step that only computes use the time in which its neighbours wait. This fails only if the
+# priority is lower already.
+yield_cpu() { renice -n 5 -p $BASHPID &>/dev/null || true; }
 
 # Runs the step $1, and appends its row to the file $2. The caller must not test the status: as the
 # condition of `if` or `||`, the step would run without `set -e`.
