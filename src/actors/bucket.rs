@@ -262,7 +262,7 @@ impl Bucket {
             }
         }
         if !out.events.is_empty() {
-            out.events.iter().for_each(|event| worker.pubsub.publish_event(event));
+            worker.pubsub.publish_events(&out.events);
             worker.tracking().publish_changes(&out.events);
             out.events.clear();
         }
@@ -844,6 +844,10 @@ impl Handler<PubSubAck> for Bucket {
                 worker.pubsub.on_update_ack(UpdateRecipient::Node(node), number)
             }
             PubSubAck::Published(node, number) => return worker.pubsub.on_batch_ack(node, number),
+            PubSubAck::Probe(from, number) => return worker.pubsub.answer_probe(from, number),
+            PubSubAck::ProbeReply { node, number, map_revision } => {
+                return worker.pubsub.on_probe_reply(node, number, map_revision);
+            }
         }
         worker.tracking().finish_gathering();
     }

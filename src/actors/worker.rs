@@ -250,7 +250,7 @@ impl WorkerState {
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();
-        self.pubsub.staleness();
+        self.pubsub.catch_up();
         let idle = self.node.idle_timeout().as_millis() as u64;
         let unread = self.node.limits().output_timeout.as_millis() as u64;
         let (pressure, allowance) = (self.setup.memory.pressure(), self.setup.allowance());

@@ -134,6 +134,7 @@ impl Connection {
             | Packet::Coordinator(_)
             | Packet::SubscriptionUpdate(_)
             | Packet::SubscriptionAck { .. }
+            | Packet::SubscriptionsSent { .. }
             | Packet::Published { .. }
                 if follows =>
             {

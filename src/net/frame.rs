@@ -183,6 +183,7 @@ fn may_be_chunked(packet: &Packet) -> bool {
             | Packet::Coordinator(_)
             | Packet::SubscriptionUpdate(_)
             | Packet::SubscriptionAck { .. }
+            | Packet::SubscriptionsSent { .. }
             | Packet::Published { .. }
             | Packet::Console(_)
     )

@@ -1,12 +1,19 @@
-//! Decides whether a worker thread's subscription table may lack a confirmed subscription.
+//! Decides when a worker thread's subscription table is complete enough to publish.
 //!
 //! `SUBSCRIBE` waits only for the nodes that are linked and responsive. A thread can therefore miss a
-//! subscription in two ways, and must catch up before it publishes:
+//! confirmed subscription in two ways:
 //!
 //! - It has stalled. For example, node 2 is paused for a second, and node 1 confirms a subscription
 //!   without it. When node 2 resumes, it may read a client's `PUBLISH` before node 1's update.
-//! - Its node has just started. Node 2 serves as soon as it has reached node 1, which can be before the
-//!   full sync from node 3 arrives.
+//! - Its node has just started. Node 2 serves as soon as it has reached node 1, which can be before it has
+//!   a link to node 3, or even knows that node 4 has joined.
+//!
+//! In both cases the thread runs a *catch-up*, and holds its messages until that ends. It sends a probe
+//! to every peer. Each thread of the peer replies on its own connection, behind the updates that it has
+//! sent there. One reply for the whole node could overtake them.
+//!
+//! Catch-ups are numbered. A message waits only for the stalls that preceded it, so a thread that stalls
+//! all the time still publishes.
 
 use quorate_base::ids::NodeId;
 use quorate_base::rules::{Rule, enabled};
@@ -16,88 +23,144 @@ use std::collections::BTreeMap;
 /// the time for which senders wait for its acknowledgement.
 const STALL_MS: u64 = 200;
 
-/// How long a node that has started serving waits for the subscriptions of its peers, in ms. A peer that
-/// takes longer is probably down.
-const STARTUP_WAIT_MS: u64 = 500;
+/// How long a node that has started serving waits for its remaining links, in ms. A peer that takes longer
+/// is probably down.
+const LINK_WAIT_MS: u64 = 500;
 
-/// The reason why a subscription table may be out of date.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Staleness {
-    /// A peer's first full sync is missing. Commands wait for it, for at most `left_ms`.
-    Starting {
-        /// The rest of the wait.
-        left_ms: u64,
-    },
-    /// The thread has stalled. It must exchange an update with all peers, and then call
-    /// [`Freshness::on_caught_up`].
-    Stalled {
-        /// The end of the latest stall.
-        until: u64,
-    },
-}
+/// The longest duration of a catch-up, in ms.
+const CATCH_UP_MS_MAX: u64 = 3_000;
 
-/// One worker thread's knowledge of the updates that it may have missed. All times are monotonic, in ms.
+/// One worker thread's catch-ups. All times are monotonic, in ms.
 #[derive(Debug)]
 pub struct Freshness {
-    /// The time of the last check.
+    /// The time of the last call of [`Freshness::advance`].
     awake_at: u64,
-    /// The end of the latest stall, if the thread has not caught up since.
-    stalled_until: Option<u64>,
-    /// For each node that has been linked, the number of its threads whose full sync has not arrived.
-    unsynced: BTreeMap<NodeId, u16>,
-    /// The peers at the time when the node started serving, until they are synced or the wait ends.
-    awaited: Vec<NodeId>,
-    awaited_until: u64,
+    /// The number of the catch-up that covers all stalls so far, and of the last one that has ended.
+    required: u64,
+    completed: u64,
+    /// The number and the deadline of the running catch-up.
+    running: Option<(u64, u64)>,
+    /// The end of the wait for links after the start.
+    links_until: u64,
+    /// The newest revision of the cluster map that a peer has reported.
+    map_revision: u64,
+    /// The linked nodes. This node is included: its reply passes through the thread's mailbox, behind the
+    /// updates of its other threads.
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    workers: u16,
+    /// The number of threads whose full sync has not arrived yet.
+    unsynced: u16,
+    /// The number of threads that have not replied to the running catch-up's probe.
+    unanswered: u16,
+    is_suspected: bool,
 }
 
 impl Freshness {
-    /// Returns the state of a thread that starts at `now`.
-    pub fn new(now: u64) -> Freshness {
+    /// Returns the state of a thread of the node `own` that starts at `now`.
+    pub fn new(own: NodeId, now: u64) -> Freshness {
+        let mailbox = Peer { workers: 1, unsynced: 0, unanswered: 0, is_suspected: false };
         Freshness {
             awake_at: now,
-            stalled_until: None,
-            unsynced: BTreeMap::new(),
-            awaited: Vec::new(),
-            awaited_until: now,
+            required: 0,
+            completed: 0,
+            running: None,
+            links_until: now,
+            map_revision: 0,
+            peers: BTreeMap::from([(own, mailbox)]),
         }
     }
 
-    /// Records that the node has started serving. It may not be linked to all of its `peers` yet.
-    pub fn on_serving(&mut self, peers: impl Iterator<Item = NodeId>, now: u64) {
+    /// Records that the node has started serving.
+    pub fn on_serving(&mut self, now: u64) {
         if enabled(Rule::NewNodesAwaitSubscriptions) {
-            (self.awaited, self.awaited_until) = (peers.collect(), now + STARTUP_WAIT_MS);
+            self.required += 1;
+            self.links_until = now + LINK_WAIT_MS;
         }
     }
 
     /// Records a new link to a node, each of whose `workers` threads sends a full sync.
     pub fn on_link_up(&mut self, node: NodeId, workers: u16) {
-        self.unsynced.insert(node, workers);
+        self.peers
+            .insert(node, Peer { workers, unsynced: workers, unanswered: 0, is_suspected: false });
+    }
+
+    /// Records that the link to a node has broken.
+    pub fn on_link_down(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
+
+    /// Sets whether a linked node has stopped responding. No catch-up waits for such a node.
+    pub fn suspect(&mut self, node: NodeId, is_suspected: bool) {
+        self.peers.entry(node).and_modify(|peer| peer.is_suspected = is_suspected);
     }
 
     /// Records the end of the full sync from one of a node's threads.
     pub fn on_full_sync(&mut self, node: NodeId) {
-        self.unsynced.entry(node).and_modify(|left| *left = left.saturating_sub(1));
+        self.peers.entry(node).and_modify(|peer| peer.unsynced = peer.unsynced.saturating_sub(1));
     }
 
-    /// Records that the thread has received the updates that it missed during the stall that ended at
-    /// `until`. A later stall needs another exchange.
-    pub fn on_caught_up(&mut self, until: u64) {
-        self.stalled_until.take_if(|latest| *latest == until);
+    /// Records one thread's reply to the probe `number`, with the revision of its cluster map.
+    pub fn on_reply(&mut self, node: NodeId, number: u64, map_revision: u64) {
+        self.map_revision = self.map_revision.max(map_revision);
+        if self.running.is_some_and(|(running, _)| running == number) {
+            self.peers
+                .entry(node)
+                .and_modify(|peer| peer.unanswered = peer.unanswered.saturating_sub(1));
+        }
     }
 
-    /// Returns why the table may be out of date, or `None` if it is current. A gap of more than 200 ms
-    /// between two calls counts as a stall, so the thread must also call this on a timer.
-    pub fn check(&mut self, now: u64) -> Option<Staleness> {
-        if now.saturating_sub(self.awake_at) > STALL_MS {
-            self.stalled_until = Some(now);
+    /// Ends and starts catch-ups. Returns the number of a probe that the caller must send to all peers,
+    /// and to its own mailbox. `map` returns the revision and the other members of this node's cluster map.
+    ///
+    /// A gap of more than 200 ms between two calls counts as a stall, so the thread must also call this on
+    /// a timer.
+    pub fn advance<I: Iterator<Item = NodeId>>(
+        &mut self,
+        now: u64,
+        map: impl FnOnce() -> (u64, I),
+    ) -> Option<u64> {
+        let gap = now.saturating_sub(std::mem::replace(&mut self.awake_at, now));
+        if gap > STALL_MS {
+            self.required += 1;
+            // The replies may have arrived during the stall, and still be unread.
+            self.running.iter_mut().for_each(|(_, deadline)| *deadline += gap);
         }
-        self.awake_at = now;
-        let left_ms = self.awaited_until.saturating_sub(now);
-        self.awaited.retain(|node| left_ms > 0 && self.unsynced.get(node) != Some(&0));
-        match self.awaited.is_empty() {
-            true => self.stalled_until.map(|until| Staleness::Stalled { until }),
-            false => Some(Staleness::Starting { left_ms }),
+        if let Some((number, deadline)) = self.running {
+            let is_done =
+                |peer: &Peer| peer.is_suspected || peer.unsynced == 0 && peer.unanswered == 0;
+            let has_all_links = || {
+                let (revision, mut members) = map();
+                revision >= self.map_revision && members.all(|node| self.peers.contains_key(&node))
+            };
+            let is_complete =
+                self.peers.values().all(is_done) && (now >= self.links_until || has_all_links());
+            if !is_complete && now < deadline {
+                return None;
+            }
+            (self.completed, self.running) = (number, None);
+            // A full sync that has not arrived by now must not delay every later catch-up.
+            self.peers.values_mut().for_each(|peer| peer.unsynced = 0);
         }
+        if self.required == self.completed {
+            return None;
+        }
+        self.running = Some((self.required, now + CATCH_UP_MS_MAX));
+        self.peers.values_mut().for_each(|peer| peer.unanswered = peer.workers);
+        Some(self.required)
+    }
+
+    /// Returns the number of the catch-up that a new message must wait for.
+    pub fn required(&self) -> u64 {
+        self.required
+    }
+
+    /// Returns the number of the last catch-up that has ended.
+    pub fn completed(&self) -> u64 {
+        self.completed
     }
 }
 
@@ -105,38 +168,71 @@ impl Freshness {
 mod tests {
     use super::*;
 
-    #[test]
-    fn new_node_waits_for_every_thread_of_every_peer() {
-        let mut freshness = Freshness::new(0);
-        freshness.on_link_up(NodeId(1), 1);
-        freshness.on_full_sync(NodeId(1));
-        freshness.on_serving([NodeId(1), NodeId(3)].into_iter(), 0);
-        assert_eq!(freshness.check(10), Some(Staleness::Starting { left_ms: 490 }));
-        freshness.on_link_up(NodeId(3), 2);
-        freshness.on_full_sync(NodeId(3));
-        assert_eq!(freshness.check(20), Some(Staleness::Starting { left_ms: 480 }));
-        freshness.on_full_sync(NodeId(3));
-        assert_eq!(freshness.check(30), None);
+    const OWN: NodeId = NodeId(2);
+    const PEER: NodeId = NodeId(1);
+
+    /// Returns a thread whose peer has two threads, and has sent its subscriptions.
+    fn linked() -> Freshness {
+        let mut freshness = Freshness::new(OWN, 0);
+        freshness.on_link_up(PEER, 2);
+        (0..2).for_each(|_| freshness.on_full_sync(PEER));
+        freshness
+    }
+
+    /// Advances with a map of revision 1, and returns the probe and the last completed catch-up.
+    fn advance(freshness: &mut Freshness, now: u64, members: &[NodeId]) -> (Option<u64>, u64) {
+        (freshness.advance(now, || (1, members.iter().copied())), freshness.completed())
+    }
+
+    fn reply_all(freshness: &mut Freshness, number: u64, map_revision: u64) {
+        [OWN, PEER, PEER]
+            .into_iter()
+            .for_each(|node| freshness.on_reply(node, number, map_revision));
     }
 
     #[test]
-    fn new_node_gives_up_on_a_peer_that_is_down() {
-        let mut freshness = Freshness::new(0);
-        freshness.on_serving([NodeId(3)].into_iter(), 0);
-        assert!((1..5).all(|step| freshness.check(step * 100).is_some()));
-        assert_eq!(freshness.check(500), None);
+    fn stalled_thread_waits_for_every_thread_of_its_peer() {
+        let mut freshness = linked();
+        assert_eq!(advance(&mut freshness, 200, &[PEER]), (None, 0));
+        assert_eq!(advance(&mut freshness, 401, &[PEER]), (Some(1), 0));
+        for node in [OWN, PEER, PEER] {
+            assert_eq!(advance(&mut freshness, 402, &[PEER]), (None, 0));
+            freshness.on_reply(node, 1, 1);
+        }
+        assert_eq!(advance(&mut freshness, 403, &[PEER]), (None, 1));
     }
 
     #[test]
-    fn stall_lasts_until_the_thread_has_caught_up() {
-        let mut freshness = Freshness::new(0);
-        assert_eq!(freshness.check(200), None);
-        assert_eq!(freshness.check(401), Some(Staleness::Stalled { until: 401 }));
-        // The thread stalls again while it waits for its peers.
-        assert_eq!(freshness.check(700), Some(Staleness::Stalled { until: 700 }));
-        freshness.on_caught_up(401);
-        assert_eq!(freshness.check(701), Some(Staleness::Stalled { until: 700 }));
-        freshness.on_caught_up(700);
-        assert_eq!(freshness.check(702), None);
+    fn stall_during_a_catch_up_needs_another_but_does_not_restart_it() {
+        let mut freshness = linked();
+        assert_eq!(advance(&mut freshness, 300, &[PEER]), (Some(1), 0));
+        assert_eq!(advance(&mut freshness, 9_000, &[PEER]), (None, 0));
+        reply_all(&mut freshness, 1, 1);
+        assert_eq!(advance(&mut freshness, 9_001, &[PEER]), (Some(2), 1));
+        reply_all(&mut freshness, 1, 1);
+        assert_eq!(advance(&mut freshness, 9_002, &[PEER]), (None, 1));
+    }
+
+    #[test]
+    fn new_node_waits_half_a_second_for_a_link_or_a_newer_map() {
+        for (members, map_revision) in [(&[PEER, NodeId(3)][..], 1), (&[PEER], 2)] {
+            let mut freshness = linked();
+            freshness.on_serving(0);
+            assert_eq!(advance(&mut freshness, 0, members), (Some(1), 0));
+            reply_all(&mut freshness, 1, map_revision);
+            assert!((1..5).all(|step| advance(&mut freshness, step * 100, members) == (None, 0)));
+            assert_eq!(advance(&mut freshness, 500, members), (None, 1));
+        }
+    }
+
+    #[test]
+    fn new_node_waits_three_seconds_for_the_full_sync_of_a_linked_peer() {
+        let mut freshness = Freshness::new(OWN, 0);
+        freshness.on_link_up(PEER, 2);
+        freshness.on_serving(0);
+        assert_eq!(advance(&mut freshness, 0, &[PEER]), (Some(1), 0));
+        reply_all(&mut freshness, 1, 1);
+        assert!((1..30).all(|step| advance(&mut freshness, step * 100, &[PEER]) == (None, 0)));
+        assert_eq!(advance(&mut freshness, 3_000, &[PEER]), (None, 1));
     }
 }

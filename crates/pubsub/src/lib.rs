@@ -37,7 +37,7 @@
 //! | `patterns` | The prefix index for pattern subscriptions. |
 //! | `subscriptions` | One client's subscriptions and their limits. |
 //! | [`updates`] | Subscription updates and their acknowledgements. |
-//! | `freshness` | Whether a table may lack a subscription, after a stall or a start. |
+//! | `freshness` | The catch-up of a table that may lack subscriptions, after a stall or a start. |
 //! | `batch` | The encoding of a batch of messages ([`PublishBatch`]). |
 //! | `window` | Flow control for the batches to one node. |
 //! | `tracking` | Client-side caching (`CLIENT TRACKING`). |
@@ -58,7 +58,7 @@ pub mod updates;
 mod window;
 
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
-pub use self::freshness::{Freshness, Staleness};
+pub use self::freshness::Freshness;
 pub use self::gathering::{BroadcastKeys, Gatherer};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};

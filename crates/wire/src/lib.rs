@@ -175,6 +175,23 @@ pub enum Packet {
     Joined(JoinResponse),
     /// The response to the handshake of a node that has been removed from the cluster with this id.
     Removed(ClusterIdState),
+    /// Requests a `SubscriptionsSent` from each worker thread of the receiver. See
+    /// [`quorate_pubsub::Freshness`].
+    SubscriptionProbe {
+        /// The sender's worker thread.
+        worker: u16,
+        /// The number of that thread's catch-up.
+        number: u64,
+    },
+    /// The reply to a `SubscriptionProbe`, which follows all updates of the replying thread.
+    SubscriptionsSent {
+        /// The receiver's worker thread that sent the probe.
+        worker: u16,
+        /// The number of the probe.
+        number: u64,
+        /// The revision of the sender's cluster map.
+        map_revision: u64,
+    },
 }
 
 /// A node's request to be listed in the cluster map.
@@ -451,6 +468,8 @@ impl Packet {
             }
             Packet::SubscriptionUpdate(_)
             | Packet::SubscriptionAck { .. }
+            | Packet::SubscriptionProbe { .. }
+            | Packet::SubscriptionsSent { .. }
             | Packet::PublishAck { .. }
             | Packet::Hello(_)
             | Packet::Refused

@@ -27,6 +27,7 @@ use quorate_consensus::Fetch;
 use quorate_consensus::Group;
 use quorate_console::workload::NodeWorkload;
 use quorate_partition::snapshots::FromSnapshotStore;
+use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
@@ -302,7 +303,7 @@ pub struct ApplySubscriptions {
     pub applied: oneshot::Sender<()>,
 }
 
-/// An acknowledgement of pub/sub traffic that this thread has sent.
+/// An acknowledgement of pub/sub traffic that this thread has sent, or a request for one.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum PubSubAck {
@@ -314,6 +315,17 @@ pub enum PubSubAck {
     /// A node has delivered this thread's publish batch with this number, which frees space in the
     /// send window for that node.
     Published(NodeId, u64),
+    /// A thread of another node has started the catch-up with this number.
+    Probe(WorkerId, u64),
+    /// A thread of a node has replied to this thread's probe.
+    ProbeReply {
+        /// The replying node.
+        node: NodeId,
+        /// The number of the probe.
+        number: u64,
+        /// The revision of that node's cluster map.
+        map_revision: u64,
+    },
 }
 
 /// An invalidation that client-side caching redirects to another client. Like [`DeliverMessages`],

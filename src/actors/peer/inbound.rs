@@ -20,6 +20,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::InputState;
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
+use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
@@ -154,6 +155,19 @@ impl Peer {
             Packet::SubscriptionAck { worker, number } => {
                 if let Some(bucket) = router.buckets.get(usize::from(worker)) {
                     bucket.do_send(PubSubAck::RemoteUpdate(self.other, number));
+                }
+            }
+            Packet::SubscriptionProbe { worker, number } => {
+                let from = WorkerId { node: self.other, worker };
+                router.buckets.iter().for_each(|one| one.do_send(PubSubAck::Probe(from, number)));
+            }
+            Packet::SubscriptionsSent { worker, number, map_revision } => {
+                if let Some(bucket) = router.buckets.get(usize::from(worker)) {
+                    bucket.do_send(PubSubAck::ProbeReply {
+                        node: self.other,
+                        number,
+                        map_revision,
+                    });
                 }
             }
             Packet::PublishAck { worker, number } => {

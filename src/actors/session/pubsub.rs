@@ -14,7 +14,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::tracking::{read_mode, visit_keys_read, writes_one_key};
 use quorate_commands::transaction::Queue;
-use quorate_pubsub::{CHANNEL_BYTES_MAX, Staleness, TopicKind, TrackingMode};
+use quorate_pubsub::{CHANNEL_BYTES_MAX, TopicKind, TrackingMode};
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
@@ -26,9 +26,12 @@ use tokio::time::timeout;
 /// The number of topics that a client subscribes to or unsubscribes from before yielding.
 const TOPICS_AT_ONCE: usize = 1_000;
 
-/// How long a Session waits for other threads and nodes to acknowledge a subscription update.
-/// Recipients that miss the timeout are assumed to be busy, and the command proceeds.
+/// How long a tracking client waits for other threads and nodes. It then invalidates all keys instead.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long `SUBSCRIBE` waits for a node that answers pings, but does not acknowledge the subscription. One
+/// of its threads may be running a long command, while the others publish without knowing the subscriber.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keys that a client with `CLIENT TRACKING` is about to read or write in the gathered
 /// requests. They are registered before the requests run, so that no invalidation is missed.
@@ -136,16 +139,8 @@ impl Session {
 
     /// Waits for the subscriptions that this thread may have missed. Call this before publishing.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
-        let pubsub = &self.worker.pubsub;
-        if let Some(Staleness::Starting { left_ms }) = pubsub.staleness() {
-            let started = self.wait(|context| pubsub.poll_started(context));
-            timeout(Duration::from_millis(left_ms), started).await.unwrap_or(Ok(()))?;
-        }
-        if let Some(Staleness::Stalled { until }) = pubsub.staleness() {
-            self.await_ack(pubsub.request_sync()).await?;
-            pubsub.on_caught_up(until);
-        }
-        Ok(())
+        let Some(number) = self.worker.pubsub.catch_up() else { return Ok(()) };
+        self.wait(|context| self.worker.pubsub.poll_caught_up(number, context)).await
     }
 
     /// Executes a pub/sub command. All earlier commands must have been answered.
@@ -196,7 +191,8 @@ impl Session {
                     }
                     self.count_topics();
                     // Any message published after the confirmation must reach the client.
-                    self.await_ack(self.worker.pubsub.next_announcement()).await?;
+                    self.await_ack(self.worker.pubsub.next_announcement(), SUBSCRIBE_TIMEOUT)
+                        .await?;
                 }
                 if self.entry.login.has_changed.get() {
                     self.entry.review();
@@ -258,7 +254,7 @@ impl Session {
                 self.worker.tracking().redirect_invalidation(target, Some(&[])).await;
             }
             // No change made after the confirmation may be missed.
-            self.await_ack(self.worker.pubsub.next_announcement()).await?;
+            self.await_ack(self.worker.pubsub.next_announcement(), ACK_TIMEOUT).await?;
         } else {
             self.worker.tracking().untrack(client);
         }
@@ -272,7 +268,8 @@ impl Session {
     /// Invalidates all keys instead if a node or thread does not respond.
     pub(super) async fn sync_invalidations(&mut self) -> io::Result<()> {
         let client = self.state.client.id;
-        let is_acknowledged = self.await_ack(self.worker.pubsub.request_sync()).await?;
+        let is_acknowledged =
+            self.await_ack(self.worker.pubsub.request_sync(), ACK_TIMEOUT).await?;
         let is_complete = is_acknowledged && !self.worker.tracking().may_miss_changes();
         if is_complete {
             self.worker.tracking().await_gathered(&[client]).await;
@@ -343,7 +340,8 @@ impl Session {
     /// invalidates the written keys that other clients may also have changed. Invalidates the
     /// client's whole cache if the wait times out.
     pub(super) async fn end_writes(&mut self) -> io::Result<()> {
-        let is_acknowledged = self.await_ack(self.worker.pubsub.request_sync()).await?;
+        let is_acknowledged =
+            self.await_ack(self.worker.pubsub.request_sync(), ACK_TIMEOUT).await?;
         self.worker.tracking().finish_writes(self.state.client.id);
         if !is_acknowledged {
             self.worker.tracking().invalidate(self.state.client.id, None);
@@ -377,11 +375,10 @@ impl Session {
     }
 
     /// Waits until a subscription update has been acknowledged, and returns false on a timeout.
-    /// Giving up is safe, because a stalled thread fetches missed updates before it publishes.
-    pub(super) async fn await_ack(&self, update: u64) -> io::Result<bool> {
+    pub(super) async fn await_ack(&self, update: u64, limit: Duration) -> io::Result<bool> {
         let worker = self.worker.clone();
         let acked = self.wait(|context| worker.pubsub.poll_acknowledged(update, context));
-        timeout(ACK_TIMEOUT, acked).await.map_or(Ok(false), |acked| acked.map(|()| true))
+        timeout(limit, acked).await.map_or(Ok(false), |acked| acked.map(|()| true))
     }
 
     /// Waits for `ready`, or returns an error if the Session is killed.

@@ -460,7 +460,7 @@ fn intercepted(next: Option<Next>, worker: &WorkerState, gathered: &mut Gathered
 /// Returns whether this thread has neither stalled nor just started, so that its subscription table is
 /// current and `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
 fn is_awake(state: &mut State, worker: &WorkerState) -> bool {
-    state.is_awake = state.is_awake || worker.pubsub.staleness().is_none();
+    state.is_awake = state.is_awake || worker.pubsub.catch_up().is_none();
     state.is_awake
 }
 

@@ -17,20 +17,21 @@ use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_commands::pubsub::{message, message_head};
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
-    Freshness, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, Staleness,
+    Freshness, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow,
     SubscriptionTable, TopicKind, WorkerId, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -43,6 +44,10 @@ const MESSAGE_FRAME_BYTES: usize = 96;
 
 /// The size in bytes at which a new publish batch is started.
 const PUBLISH_BATCH_BYTES: usize = 1 << 20;
+
+/// The most bytes of keyspace events that wait for a catch-up. Beyond that, the oldest go to the subscribers
+/// that are known so far.
+const HELD_EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// A worker thread's pub/sub state.
 #[derive(Debug)]
@@ -66,6 +71,9 @@ pub struct PubSub {
     /// messages.
     waiting: RefCell<Vec<Waker>>,
     freshness: RefCell<Freshness>,
+    /// The keyspace events that wait, each with the number of its catch-up, and their size in bytes.
+    held_events: RefCell<VecDeque<(u64, KeyEvent)>>,
+    held_bytes: Cell<usize>,
     counts: Cell<MessageCounts>,
     events: Cell<EventClasses>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
@@ -84,6 +92,11 @@ fn gap() -> PublishBatch {
         payload: ALL_KEYS,
     });
     gap
+}
+
+/// Returns the memory in bytes of a keyspace event that waits for a catch-up.
+fn held_bytes(event: &KeyEvent) -> usize {
+    size_of::<(u64, KeyEvent)>() + event.key.as_ref().map_or(0, |key| key.len())
 }
 
 impl PubSub {
@@ -115,7 +128,9 @@ impl PubSub {
             pending_outputs: RefCell::default(),
             flush_scheduled: Cell::default(),
             waiting: RefCell::default(),
-            freshness: RefCell::new(Freshness::new((setup.clock)().mono)),
+            freshness: RefCell::new(Freshness::new(own.node, (setup.clock)().mono)),
+            held_events: RefCell::default(),
+            held_bytes: Cell::default(),
             counts: Cell::default(),
             events: Cell::default(),
             needs_sync: Cell::default(),
@@ -369,35 +384,63 @@ impl PubSub {
         self.needs_sync.get() || self.subscriptions.borrow().has_changed()
     }
 
-    /// Returns whether any client in the cluster needs keyspace events or tracking invalidations.
-    /// Otherwise the core does not produce key events.
+    /// Returns whether the core must produce key events. Keyspace events are produced even without a known
+    /// subscriber, because a catch-up may still find one.
     pub fn needs_key_events(&self) -> bool {
-        let subscriptions = self.subscriptions.borrow();
-        self.events.get().any() && subscriptions.has_keyspace_subscribers()
-            || subscriptions.has_trackers()
+        self.events.get().any() || self.subscriptions.borrow().has_trackers()
     }
 
-    /// Returns why this thread may have missed subscriptions on other nodes. The Bucket calls this on each
-    /// tick, so that an idle thread does not count as stalled.
-    pub fn staleness(&self) -> Option<Staleness> {
-        let check = || self.freshness.borrow_mut().check((self.clock)().mono);
-        self.router.has_peers().then(check).flatten()
+    /// Advances this thread's catch-up (see [`Freshness`]). Returns the number of the one that a new message
+    /// must wait for, if any. The Bucket calls this on each tick, so that an idle thread does not count as
+    /// stalled.
+    pub fn catch_up(&self) -> Option<u64> {
+        let mut freshness = self.freshness.borrow_mut();
+        let before = freshness.completed();
+        if before == freshness.required() && !self.router.has_peers() {
+            return None;
+        }
+        let map = || (self.router.map().revision, self.router.other_nodes());
+        if let Some(number) = freshness.advance((self.clock)().mono, map) {
+            let WorkerId { node, worker } = self.own;
+            for (_, peer) in self.router.peers() {
+                peer.do_send(SendPacket(Packet::SubscriptionProbe { worker, number }));
+            }
+            self.bucket.do_send(PubSubAck::ProbeReply { node, number, map_revision: 0 });
+        }
+        let (required, completed) = (freshness.required(), freshness.completed());
+        drop(freshness);
+        if completed > before {
+            self.release_events(completed);
+            self.wake_all();
+        }
+        (required > completed).then_some(required)
+    }
+
+    /// Polls until the catch-up `number` has ended.
+    pub fn poll_caught_up(&self, number: u64, context: &Context<'_>) -> Poll<()> {
+        self.poll_until(self.freshness.borrow().completed() >= number, context)
     }
 
     /// Records that the node has started serving.
     pub fn on_serving(&self) {
-        self.freshness.borrow_mut().on_serving(self.router.other_nodes(), (self.clock)().mono);
+        if self.router.has_peers() {
+            self.freshness.borrow_mut().on_serving((self.clock)().mono);
+            self.catch_up();
+        }
     }
 
-    /// Polls until the subscriptions of all peers have arrived. The caller must limit the wait.
-    pub fn poll_started(&self, context: &Context<'_>) -> Poll<()> {
-        self.poll_until(!matches!(self.staleness(), Some(Staleness::Starting { .. })), context)
+    /// Replies to another node's probe, on the connection of this thread's subscription updates.
+    pub fn answer_probe(&self, WorkerId { node, worker }: WorkerId, number: u64) {
+        let map_revision = self.router.map().revision;
+        if let Some(peer) = self.router.peer(node) {
+            peer.do_send(SendPacket(Packet::SubscriptionsSent { worker, number, map_revision }));
+        }
     }
 
-    /// Records that this thread has received the updates that it missed during the stall that ended at
-    /// `until`.
-    pub fn on_caught_up(&self, until: u64) {
-        self.freshness.borrow_mut().on_caught_up(until);
+    /// Records a reply to this thread's probe.
+    pub fn on_probe_reply(&self, node: NodeId, number: u64, map_revision: u64) {
+        self.freshness.borrow_mut().on_reply(node, number, map_revision);
+        self.catch_up();
     }
 
     /// Requests that all worker threads in the cluster flush their pending changes. Returns the
@@ -422,9 +465,38 @@ impl PubSub {
         self.schedule_flush();
     }
 
+    /// Publishes keyspace events, or holds them until this thread has caught up.
+    pub fn publish_events(&self, events: &[KeyEvent]) {
+        if !self.events.get().any() {
+            return;
+        }
+        let Some(number) = self.catch_up().filter(|_| enabled(Rule::EventsWaitForTheCatchUp))
+        else {
+            return events.iter().for_each(|event| self.publish_event(event));
+        };
+        self.held_events.borrow_mut().extend(events.iter().map(|event| (number, event.clone())));
+        self.held_bytes.update(|bytes| bytes + events.iter().map(held_bytes).sum::<usize>());
+        self.release_events(0);
+    }
+
+    /// Publishes the events that have waited for the catch-ups up to `completed`, or exceed the limit.
+    fn release_events(&self, completed: u64) {
+        let mut held = self.held_events.borrow_mut();
+        let is_due = |(number, _): &mut (u64, KeyEvent)| {
+            *number <= completed || self.held_bytes.get() > HELD_EVENT_BYTES_MAX
+        };
+        while let Some((_, event)) = held.pop_front_if(is_due) {
+            self.held_bytes.update(|bytes| bytes - held_bytes(&event));
+            self.publish_event(&event);
+        }
+        if held.is_empty() {
+            held.shrink_to_fit();
+        }
+    }
+
     /// Publishes a keyspace event on its `__keyspace@` and `__keyevent@` channels, as far as
     /// `notify-keyspace-events` enables them.
-    pub fn publish_event(&self, key_event: &KeyEvent) {
+    fn publish_event(&self, key_event: &KeyEvent) {
         let (KeyEvent { table, event, .. }, Some(key)) = (key_event, &key_event.key) else {
             return;
         };
@@ -537,7 +609,7 @@ impl PubSub {
         self.subscriptions.borrow_mut().apply_update(node, update);
         if update.ends {
             self.freshness.borrow_mut().on_full_sync(node);
-            self.wake_all();
+            self.catch_up();
         }
     }
 
@@ -577,6 +649,7 @@ impl PubSub {
     /// its subscriptions are dropped.
     pub(super) fn on_node_down(&self, node: NodeId, has_ended: bool) {
         self.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
+        self.freshness.borrow_mut().on_link_down(node);
         self.drop_in_flight(node);
         let mut subscriptions = self.subscriptions.borrow_mut();
         subscriptions.cut(node, true);
@@ -592,6 +665,7 @@ impl PubSub {
     pub(super) fn on_node_suspected(&self, node: NodeId, suspected: bool) {
         self.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
         self.windows.borrow_mut().entry(node).or_default().suspect(suspected);
+        self.freshness.borrow_mut().suspect(node, suspected);
         self.update_backpressure();
         self.wake_all();
     }

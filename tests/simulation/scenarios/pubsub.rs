@@ -2,7 +2,7 @@
 
 use crate::machine::Exit;
 use crate::plan::CLIENT_PORT;
-use crate::scripted::{Client, Cluster, Rule, Setup, ms, seconds};
+use crate::scripted::{Client, Cluster, IN_MEMORY, LinkKind, Rule, Setup, ms, seconds};
 use std::collections::BTreeSet;
 
 #[track_caller]
@@ -154,6 +154,53 @@ fn restarted_node_does_not_publish_before_a_slow_peer_has_sent_its_subscriptions
         while publisher.call("PING").starts_with("-LOADING") {}
         cluster.after(ms(50), |cluster| cluster.resume(3));
         assert_eq!(publisher.call("PUBLISH news hello"), "1");
+    });
+}
+
+/// The map on node 2's disk does not list node 4.
+#[test]
+fn restarted_node_publishes_to_a_node_that_has_joined_in_the_meantime() {
+    Setup::new().with("partitions: 4").run(|cluster| {
+        cluster.kill(2);
+        cluster.join(1);
+        let _subscribers = [1, 3, 4].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
+        cluster.pause(4);
+        cluster.launch(2);
+        let connect = || cluster.try_connect(2, CLIENT_PORT).ok();
+        let mut publisher = cluster.wait_for("node 2 listens", seconds(1), connect);
+        while publisher.call("PING").starts_with("-LOADING") {}
+        cluster.after(ms(50), |cluster| cluster.resume(4));
+        assert_eq!(publisher.call("PUBLISH news hello"), "3");
+    });
+}
+
+/// Node 3 confirms the subscription without node 2, which then reads the write before the update.
+#[test]
+fn paused_node_holds_keyspace_events_until_it_has_caught_up() {
+    Setup::new().class(IN_MEMORY).detects(Rule::EventsWaitForTheCatchUp).run(|cluster| {
+        assert_eq!(cluster.call(2, "CONFIG SET notify-keyspace-events E$"), "OK");
+        let (key, mut writer) = (cluster.key_on(2, "key"), cluster.connect(2));
+        cluster.pause(2);
+        cluster.stall(3, 2, LinkKind::Data);
+        let mut listener = subscriber(cluster, 3, "SUBSCRIBE __keyevent@0__:set");
+        writer.send(&format!("SET {key} 1"));
+        cluster.resume(2);
+        cluster.after(ms(100), Cluster::heal);
+        assert_eq!(writer.reply(), "OK");
+        assert!(listener.reply_within(seconds(1)).is_some_and(|event| event.contains(&key)));
+    });
+}
+
+/// Node 2 runs and answers pings, so it has no reason to catch up before it publishes.
+#[test]
+fn subscription_is_not_confirmed_while_a_responsive_node_lacks_it() {
+    Setup::new().run(|cluster| {
+        let mut listener = cluster.connect(3);
+        cluster.stall(3, 2, LinkKind::Data);
+        listener.send("SUBSCRIBE news");
+        assert_eq!(listener.reply_within(ms(1_200)), None);
+        cluster.heal();
+        assert!(listener.reply().contains("subscribe"));
     });
 }
 
