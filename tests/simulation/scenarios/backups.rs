@@ -362,6 +362,7 @@ fn restore_does_not_underestimate_the_memory_of_a_backup() {
             let used: usize = cluster.connect(1).info("used_memory").parse().unwrap();
             assert_eq!(cluster.call(1, &format!("CONFIG SET maxmemory {}", used / 20 * 19)), "OK");
             cluster.admin_fails(&format!("restore {path} --force"), "nothing was changed");
+            assert_eq!(cluster.call(1, "CONFIG SET maxmemory 0"), "OK");
         });
     }
 }
