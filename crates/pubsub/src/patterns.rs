@@ -27,7 +27,7 @@ pub(super) struct Patterns<L> {
 }
 
 /// Returns the part of a pattern before its first special character.
-fn literal_prefix(pattern: &[u8]) -> &[u8] {
+pub(super) fn literal_prefix(pattern: &[u8]) -> &[u8] {
     let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
     &pattern[..pattern.iter().position(special).unwrap_or(pattern.len())]
 }

@@ -2,7 +2,7 @@
 //! other threads in the cluster.
 
 use super::batch::worker_bit;
-use super::patterns::Patterns;
+use super::patterns::{Patterns, literal_prefix};
 use super::updates::{SubscriberCount, SubscriptionUpdate};
 use super::{MessageRule, TopicKind, WorkerId};
 use foldhash::SharedSeed;
@@ -25,6 +25,9 @@ pub struct SubscriptionTable<L> {
     /// The clients that use client-side caching.
     trackers: Topics<L>,
     patterns: Patterns<L>,
+    /// The number of subscribed topics in the cluster that can receive keyspace events. While it is
+    /// 0, those events need not be published.
+    keyspace_topics: usize,
     /// The topics whose local subscriber count has changed since the last update was sent.
     changed: BTreeSet<(TopicKind, Box<[u8]>)>,
     /// The number of each remote thread's latest full sync. Counts from earlier syncs are removed
@@ -99,6 +102,19 @@ impl<L> Subscribers<L> {
     }
 }
 
+/// Returns whether this topic can receive keyspace events.
+fn is_keyspace_topic(kind: TopicKind, name: &[u8]) -> bool {
+    const BEGINNING: &[u8] = b"__key";
+    match kind {
+        TopicKind::Channel => name.starts_with(BEGINNING),
+        TopicKind::Pattern => {
+            let begins = literal_prefix(name);
+            begins.starts_with(BEGINNING) || BEGINNING.starts_with(begins)
+        }
+        TopicKind::Shard | TopicKind::Change => false,
+    }
+}
+
 impl<L> SubscriptionTable<L> {
     /// Creates the table of a worker thread. `seed` seeds the hash tables and must be unknown to
     /// clients.
@@ -110,6 +126,7 @@ impl<L> SubscriptionTable<L> {
             shards: Topics::with_hasher(hasher.clone()),
             trackers: Topics::with_hasher(hasher.clone()),
             patterns: Patterns::new(hasher),
+            keyspace_topics: 0,
             changed: BTreeSet::new(),
             rounds: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -125,6 +142,29 @@ impl<L> SubscriptionTable<L> {
     }
 
     fn change(&mut self, kind: TopicKind, name: &[u8], change: impl FnOnce(&mut Subscribers<L>)) {
+        let may_be = is_keyspace_topic(kind, name);
+        let was_there = may_be && self.has(kind, name);
+        self.change_subscribers(kind, name, change);
+        if may_be {
+            let is_there = self.has(kind, name);
+            self.keyspace_topics =
+                self.keyspace_topics + usize::from(is_there) - usize::from(was_there);
+        }
+    }
+
+    fn has(&self, kind: TopicKind, name: &[u8]) -> bool {
+        match kind {
+            TopicKind::Pattern => self.patterns.get(name).is_some(),
+            kind => self.topics(kind).contains_key(name),
+        }
+    }
+
+    fn change_subscribers(
+        &mut self,
+        kind: TopicKind,
+        name: &[u8],
+        change: impl FnOnce(&mut Subscribers<L>),
+    ) {
         let topics = match kind {
             TopicKind::Pattern => return self.patterns.change(name, change),
             TopicKind::Channel => &mut self.channels,
@@ -229,6 +269,12 @@ impl<L> SubscriptionTable<L> {
             .is_some_and(|subscribers| subscribers.local.contains_key(&client))
     }
 
+    /// Returns whether any client in the cluster can receive keyspace events.
+    #[inline]
+    pub fn has_keyspace_subscribers(&self) -> bool {
+        self.keyspace_topics > 0
+    }
+
     /// Returns whether local subscriber counts have changed and must still be sent to the other
     /// worker threads.
     pub fn has_changed(&self) -> bool {
@@ -319,6 +365,11 @@ impl<L> SubscriptionTable<L> {
             });
         }
         self.patterns.change_all(forget);
+        let channels = self.channels.keys().map(|name| (TopicKind::Channel, &**name));
+        let patterns = self.patterns.iter().map(|(name, _)| (TopicKind::Pattern, name));
+        let about_keys =
+            channels.chain(patterns).filter(|(kind, name)| is_keyspace_topic(*kind, name));
+        self.keyspace_topics = about_keys.count();
     }
 
     /// Sets whether a node is unreachable. While it is, `publish` counts the node as missed instead

@@ -312,7 +312,9 @@ impl PlanDraft<'_> {
         for partition in partitions {
             let own = self.map.catalog_replicas(PartitionId(partition as u16)).map(usize::from);
             own.or(replicas).into_iter().for_each(|replicas| self.resize(partition, replicas));
-            self.repair(partition);
+            if !self.awaits_joining_node(partition) {
+                self.repair(partition);
+            }
         }
         (0..self.nodes.len()).for_each(|node| self.relieve(node));
         while self.balance() {}
@@ -344,6 +346,14 @@ impl PlanDraft<'_> {
         }
     }
 
+    /// Returns whether a partition should stay in place until it can get its missing replicas. Even a full
+    /// or leaving node is a safer place than a single new one.
+    fn awaits_joining_node(&self, partition: usize) -> bool {
+        self.incomplete.contains(&partition)
+            && self.map.nodes_in(MemberState::Joining).next().is_some()
+            && !self.planned[partition].iter().any(|node| self.nodes[*node].member.is_dead)
+    }
+
     fn repair(&mut self, partition: usize) {
         let replicas = self.planned[partition].len();
         let is_misplaced = |draft: &PlanDraft<'_>, node: usize| {
@@ -370,6 +380,7 @@ impl PlanDraft<'_> {
             let mean = node.charged / node.replicas.max(1) as u64;
             let large =
                 node.partitions.iter().copied().filter(|one| self.charge(*one, from) >= mean);
+            let large = large.filter(|one| !self.awaits_joining_node(*one));
             let moves = large.filter_map(|partition| {
                 let replicas = self.planned[partition].len();
                 Some((partition, self.best_destination(partition, Some(from), replicas)?))

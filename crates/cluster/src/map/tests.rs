@@ -508,6 +508,23 @@ fn single_replica_grows_only_once_two_more_nodes_run() {
 }
 
 #[test]
+fn single_replica_stays_on_a_full_or_leaving_node_until_enough_others_run() {
+    for is_leaving in [false, true] {
+        let mut model = Model::of(1, 12, 1);
+        let [two, three, four] = [2, 3, 4].map(|id| MapEdit::Join(node(id, None)));
+        model.edit(&[two, three, four, MapEdit::SetReplicas(0, 3)]).unwrap();
+        match is_leaving {
+            true => model.edit(&[MapEdit::Decommission(NodeId(1))]).unwrap(),
+            false => _ = model.capacity.insert(NodeId(1), 12 * PARTITION_BYTES),
+        }
+        model.controller.set_reachable(NodeId(2), true);
+        model.now_ms += 60_000;
+        model.settle();
+        assert_eq!(model.counts(), [12, 0, 0, 0]);
+    }
+}
+
+#[test]
 fn move_to_a_failed_node_is_abandoned_in_either_phase() {
     for phase in [MovePhase::Copy, MovePhase::Switch] {
         let mut model = Model::of(3, 12, 3);
