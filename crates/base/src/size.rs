@@ -13,6 +13,10 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// A node's available memory as a multiple of the largest record of an eventual table. A merge copies the
+/// record about 16 times, also while the tables are full.
+pub const MEMORY_PER_RECORD: usize = 64;
+
 /// A number of bytes, or a share of a total that is known only later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

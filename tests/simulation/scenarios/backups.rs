@@ -4,7 +4,7 @@ use crate::client::{elements, number, text};
 use crate::connection::Connection;
 use crate::machine::Exit;
 use crate::plan::CLIENT_PORT;
-use crate::scripted::{Client, Cluster, Setup, TIMEOUT, seconds};
+use crate::scripted::{Client, Cluster, IN_MEMORY, Setup, TIMEOUT, seconds};
 use quorate_resp::Value;
 use std::cell::Cell;
 use std::fs;
@@ -378,5 +378,34 @@ fn restore_into_a_full_cluster_waits_for_the_deleted_keys_to_be_freed() {
         assert_eq!(cluster.call(1, "CONFIG SET maxmemory 100kb"), "OK");
         cluster.admin(&format!("restore {path} --force"));
         assert_eq!(cluster.call(1, "DBSIZE"), "100");
+    });
+}
+
+/// The three nodes have 6 MiB together, but all keys belong to one of them.
+#[test]
+fn restore_checks_the_memory_of_each_node() {
+    setup().class(IN_MEMORY).run(|cluster| {
+        let (_dir, path) = backup_path();
+        let sets: Vec<_> = (0..300).map(|n| format!("SET {{tag}}{n} {n:010000}")).collect();
+        assert_eq!(cluster.connect(1).pipeline(&sets), vec!["OK"; 300]);
+        cluster.admin(&format!("backup {path}"));
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 2mb"), "OK");
+        cluster.admin_fails(&format!("restore {path} --force"), "but maxmemory allows");
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 4mb"), "OK");
+        cluster.admin(&format!("restore {path} --force"));
+    });
+}
+
+#[test]
+fn restore_checks_the_largest_eventual_value_before_it_deletes() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        assert_eq!(cluster.connect_to_table(1, 1).call("SETRANGE large 1999999 x"), "2000000");
+        cluster.admin(&format!("backup {path}"));
+        let small = "process_memory: 256MiB\ntables: [{ index: 1, mode: eventual, replicas: 3 }]";
+        start_afresh(cluster, &[1, 2, 3], &format!("partitions: 6\n{small}"));
+        assert_eq!(cluster.call(1, "SET live 1"), "OK");
+        cluster.admin_fails(&format!("restore {path} --force"), "but process_memory allows");
+        assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
     });
 }

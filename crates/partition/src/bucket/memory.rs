@@ -19,16 +19,13 @@
 
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex, TableSet};
+use quorate_base::size::MEMORY_PER_RECORD;
 use quorate_batch::refusal::Refusal;
 use quorate_store::eviction::CacheRoom;
 use quorate_store::tables::TableUsage;
 
 /// The peak memory of a node that replicates a value, as a multiple of the value's size.
 const REPLICATED_COPIES: usize = 10;
-
-/// The available memory as a multiple of the largest record of an eventual table. A merge copies the
-/// record about 16 times, also while the tables are full.
-const MEMORY_PER_RECORD: usize = 64;
 
 /// The memory limits of a node and its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

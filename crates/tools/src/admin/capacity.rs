@@ -2,42 +2,86 @@
 //!
 //! Tables with an eviction policy always fit in memory. The others must stay below their own budgets, and
 //! together below the nodes' memory limits. The disks must have room for every durable table, after
-//! eviction. For example, 30 MiB in a table with three replicas need 18 MiB on each of five nodes.
+//! eviction. Each node is checked for the partitions that it holds: 30 MiB under one hash tag need 30 MiB on
+//! every replica of that partition, however many nodes the cluster has.
 
 use super::load::KEY_TOO_LONG;
 use super::progress::human_bytes;
 use super::retry::RetryingClient;
 use super::settings::Overrides;
 use super::{Cluster, unexpected_reply};
-use quorate_base::ids::TABLES;
-use quorate_base::size::Size;
+use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
+use quorate_base::size::{MEMORY_PER_RECORD, Size};
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
 use quorate_resp::Value;
 use quorate_store::item::Item;
 use quorate_store::pages::PagedItem;
+use quorate_store::value::Encoding;
 use serde_json::Value as Json;
 
 /// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are in use.
 const CELL_BYTES_MAX: usize = 20;
 
-/// The margin for errors of the estimate and for uneven nodes, in percent.
+/// The margin for errors of the estimate, in percent.
 const MARGIN_PERCENT: u64 = 10;
 
 /// The resources that a backup needs.
 #[derive(Debug, Default)]
 pub(super) struct SpaceNeeded {
-    /// The estimated memory for one replica of each table, in bytes.
-    tables: [u64; TABLES],
+    tables: [TableSpace; TABLES],
     longest_key: Vec<u8>,
+}
+
+/// The size of one replica of a table.
+#[derive(Debug, Default)]
+struct TableSpace {
+    /// The estimated memory of each slot in bytes. It is empty if the table has no keys.
+    slots: Vec<u64>,
+    /// The bytes of the largest record from an eventual table, and of the largest other value.
+    largest_record: usize,
+    largest_value: usize,
+}
+
+impl TableSpace {
+    /// Returns the bytes that a node would hold. Without a map, all `nodes` get an equal share.
+    fn on_node(
+        &self,
+        table: TableIndex,
+        node: NodeId,
+        map: Option<&ClusterMap>,
+        nodes: u64,
+    ) -> u64 {
+        let Some(map) = map else { return with_margin(self.slots.iter().sum::<u64>() / nodes) };
+        let ranges = SlotRanges::new(map.schema.partitions());
+        let partitions = map.schema.ids_of(map.schema.class_of_table(table));
+        let is_held = |id| map.schema.copies_of(id).any(|copy| map.placement.holds(copy, node));
+        let held = (0..).zip(partitions).filter(|(_, id)| is_held(*id));
+        let held = held.flat_map(|(index, _)| ranges.slots_of(PartitionId(index)));
+        with_margin(held.filter_map(|slot| self.slots.get(usize::from(slot))).sum())
+    }
+
+    /// Checks that an eventual table accepts the largest value, on nodes with `available` bytes of memory.
+    fn check_records(&self, replicas: usize, available: u64) -> Result<(), String> {
+        // A plain value may take only one replica's share of a record.
+        let bytes = self.largest_record.max(self.largest_value * replicas);
+        check_fits((bytes * MEMORY_PER_RECORD) as u64, "process_memory", Some(available))
+    }
 }
 
 impl SpaceNeeded {
     /// Adds an item of the backup.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
-        let bytes = Item::bytes_for(item.key, item.value, item.expires) + CELL_BYTES_MAX;
-        self.tables
-            .get_mut(item.table.index())
-            .into_iter()
-            .for_each(|total| *total += bytes as u64);
+        if let Some(table) = self.tables.get_mut(item.table.index()) {
+            let bytes = Item::bytes_for(item.key, item.value, item.expires) + CELL_BYTES_MAX;
+            table.slots.resize(SLOTS.into(), 0);
+            table.slots[usize::from(slot_of(item.key).0)] += bytes as u64;
+            let largest = match item.value.encoding() {
+                Encoding::Siblings | Encoding::Pieces => &mut table.largest_record,
+                _ => &mut table.largest_value,
+            };
+            *largest = item.value.bytes().max(*largest);
+        }
         if item.key.len() > self.longest_key.len() {
             self.longest_key = item.key.to_vec();
         }
@@ -67,67 +111,53 @@ impl SpaceNeeded {
         settings.extend(restored.clone());
         let setting = |name: &str| settings.get(name).map(String::as_str);
         let statuses = || cluster.nodes.iter().map(|node| node.status.as_ref());
-        let available = statuses().flatten().filter_map(|one| one["memory"]["available"].as_u64());
-        let total = limit(setting("maxmemory"), available.min().unwrap_or(0));
+        let available =
+            statuses().flatten().filter_map(|one| one["memory"]["available"].as_u64()).min();
+        let total = limit(setting("maxmemory"), available.unwrap_or(0));
         let classes = statuses().flatten().find_map(|status| status["tables"].as_array());
-        let nodes = cluster.nodes.len() as u64;
-        let (mut in_memory, mut on_disk) = (Demand::default(), Demand::default());
+        let mut tables = Vec::new();
         for class in classes.into_iter().flatten() {
-            let replicas = class["replicas"].as_u64().unwrap_or(1).min(nodes);
-            for table in class["tables"].as_array().into_iter().flatten().filter_map(Json::as_u64) {
+            let numbers = class["tables"].as_array().into_iter().flatten().filter_map(Json::as_u64);
+            let numbers: Vec<u64> = numbers.collect();
+            for table in TableIndex::all().filter(|one| numbers.contains(&(one.index() as u64))) {
+                if let Some(replicas @ 2..) = class["replicas"].as_u64()
+                    && let Some(available @ 1..) = available
+                    && class["mode"] == "eventual"
+                {
+                    self.tables[table.index()].check_records(replicas as usize, available)?;
+                }
+                tables.push((table, class["durability"] != "none"));
+            }
+        }
+        let (map, nodes) = (cluster.map(), cluster.nodes.len() as u64);
+        for node in &cluster.nodes {
+            let status = node.status.as_ref().unwrap_or(&Json::Null);
+            let memory = match status["memory"]["limit"].as_u64() {
+                Some(own) if !restored.contains_key("maxmemory") => (own > 0).then_some(own),
+                _ => total,
+            };
+            let (mut in_memory, mut on_disk) = (0, 0);
+            for &(table, is_durable) in &tables {
+                let space = &self.tables[table.index()];
+                let mut bytes = space.on_node(table, NodeId(node.id), map.as_ref(), nodes);
                 let policy = setting(&format!("maxmemory-policy.{table}"))
                     .filter(|policy| *policy != "default")
                     .or(setting("maxmemory-policy"));
-                let mut bytes =
-                    self.tables.get(table as usize).map_or(0, |bytes| with_margin(*bytes));
                 let name = format!("maxmemory.{table}");
                 let budget = limit(setting(&name), total.unwrap_or(0));
                 // The `volatile-` policies cannot evict keys without an expiry.
                 if policy.is_some_and(|policy| policy.starts_with("allkeys")) {
-                    let kept = budget.or(total).map(|bytes| bytes * nodes / replicas.max(1));
-                    bytes = bytes.min(kept.unwrap_or(u64::MAX));
-                } else if let Some(budget) = budget.filter(|one| bytes * replicas > one * nodes) {
-                    return Err(too_large(bytes * replicas / nodes, &name, budget));
+                    bytes = bytes.min(budget.or(memory).unwrap_or(u64::MAX));
                 } else {
-                    in_memory.add(bytes, replicas);
+                    check_fits(bytes, &name, budget)?;
+                    in_memory += bytes;
                 }
-                if class["durability"] != "none" {
-                    on_disk.add(bytes, replicas);
-                }
+                on_disk += if is_durable { bytes } else { 0 };
             }
+            check_fits(in_memory, "maxmemory", memory)?;
+            check_fits(on_disk, "the disk space", status["disk"]["table_capacity"].as_u64())?;
         }
-        let memory = statuses().map(|status| match restored.get("maxmemory") {
-            Some(_) => total,
-            None => status?["memory"]["limit"].as_u64().filter(|bytes| *bytes > 0),
-        });
-        in_memory.check(memory.collect(), "maxmemory")?;
-        let disks = statuses().map(|status| status?["disk"]["table_capacity"].as_u64());
-        on_disk.check(disks.collect(), "the disk space")
-    }
-}
-
-/// The bytes that some tables need.
-#[derive(Default)]
-struct Demand {
-    one_replica: u64,
-    all_replicas: u64,
-}
-
-impl Demand {
-    fn add(&mut self, bytes: u64, replicas: u64) {
-        self.one_replica += bytes;
-        self.all_replicas += bytes * replicas;
-    }
-
-    /// Checks the demand against each node's limit, which is `None` if it has none or is unreachable.
-    fn check(&self, limits: Vec<Option<u64>>, name: &str) -> Result<(), String> {
-        let nodes = limits.len() as u64;
-        // A node stores at most one replica, however much room it has.
-        let usable = |limit: Option<u64>| limit.unwrap_or(u64::MAX).min(self.one_replica);
-        match limits.into_iter().map(usable).sum::<u64>() {
-            total if total >= self.all_replicas => Ok(()),
-            total => Err(too_large(self.all_replicas / nodes, name, total / nodes)),
-        }
+        Ok(())
     }
 }
 
@@ -140,13 +170,15 @@ fn limit(value: Option<&str>, whole: u64) -> Option<u64> {
     Some(Size::parse(value?)?.bytes(whole)).filter(|bytes| (1..1 << 48).contains(bytes))
 }
 
-fn too_large(needed: u64, setting: &str, limit: u64) -> String {
-    format!(
-        "the backup needs about {} on each node, but {setting} allows {}: nothing was changed; raise \
+/// Checks the bytes that one node needs against the limit that `setting` gives it, if any.
+fn check_fits(needed: u64, setting: &str, limit: Option<u64>) -> Result<(), String> {
+    let Some(limit) = limit.filter(|limit| needed > *limit) else { return Ok(()) };
+    Err(format!(
+        "the backup needs about {} on one node, but {setting} allows {}: nothing was changed; raise \
          the limit, or run FLUSHALL first to try anyway",
         human_bytes(needed),
         human_bytes(limit)
-    )
+    ))
 }
 
 /// Returns the cluster's memory limits and eviction policies, by name.

@@ -234,15 +234,20 @@ impl Failure {
     /// Classifies a reply that is not an acknowledgement.
     fn of(reply: &Value) -> Failure {
         match reply {
-            // Memory can become free again. After `FLUSHALL`, that takes up to several minutes.
-            Value::Error(error)
-                if is_transient(error) || error == REVOKED || error.starts_with("OOM ") =>
-            {
+            Value::Error(error) if is_transient(error) || error == REVOKED || is_full(error) => {
                 Failure::Transient(error.clone())
             }
             other => Failure::Permanent(unexpected_reply(other)),
         }
     }
+}
+
+/// Returns whether an error reports a lack of space that can end. After `FLUSHALL`, the nodes need up to
+/// several minutes to free the memory.
+fn is_full(error: &str) -> bool {
+    ["OOM command not allowed when", "OOM command not allowed during"]
+        .iter()
+        .any(|start| error.starts_with(start))
 }
 
 /// A connection, and the writes that it has yet to get acknowledged.
