@@ -32,8 +32,8 @@ const CATCH_UP_MS_MAX: u64 = 3_000;
 
 /// One worker thread's catch-ups. All times are monotonic, in ms.
 #[derive(Debug)]
-pub struct Freshness {
-    /// The time of the last call of [`Freshness::advance`].
+pub struct CatchUps {
+    /// The time of the last call of [`CatchUps::advance`].
     awake_at: u64,
     /// The number of the catch-up that covers all stalls so far, and of the last one that has ended.
     required: u64,
@@ -46,11 +46,11 @@ pub struct Freshness {
     map_revision: u64,
     /// The linked nodes. This node is included: its reply passes through the thread's mailbox, behind the
     /// updates of its other threads.
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, LinkedNode>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct LinkedNode {
     workers: u16,
     /// The number of threads whose full sync has not arrived yet.
     unsynced: u16,
@@ -59,11 +59,11 @@ struct Peer {
     is_suspected: bool,
 }
 
-impl Freshness {
+impl CatchUps {
     /// Returns the state of a thread of the node `own` that starts at `now`.
-    pub fn new(own: NodeId, now: u64) -> Freshness {
-        let mailbox = Peer { workers: 1, unsynced: 0, unanswered: 0, is_suspected: false };
-        Freshness {
+    pub fn new(own: NodeId, now: u64) -> CatchUps {
+        let mailbox = LinkedNode { workers: 1, unsynced: 0, unanswered: 0, is_suspected: false };
+        CatchUps {
             awake_at: now,
             required: 0,
             completed: 0,
@@ -84,8 +84,10 @@ impl Freshness {
 
     /// Records a new link to a node, each of whose `workers` threads sends a full sync.
     pub fn on_link_up(&mut self, node: NodeId, workers: u16) {
-        self.peers
-            .insert(node, Peer { workers, unsynced: workers, unanswered: 0, is_suspected: false });
+        self.peers.insert(
+            node,
+            LinkedNode { workers, unsynced: workers, unanswered: 0, is_suspected: false },
+        );
     }
 
     /// Records that the link to a node has broken.
@@ -131,7 +133,7 @@ impl Freshness {
         }
         if let Some((number, deadline)) = self.running {
             let is_done =
-                |peer: &Peer| peer.is_suspected || peer.unsynced == 0 && peer.unanswered == 0;
+                |peer: &LinkedNode| peer.is_suspected || peer.unsynced == 0 && peer.unanswered == 0;
             let has_all_links = || {
                 let (revision, mut members) = map();
                 revision >= self.map_revision && members.all(|node| self.peers.contains_key(&node))
@@ -172,67 +174,67 @@ mod tests {
     const PEER: NodeId = NodeId(1);
 
     /// Returns a thread whose peer has two threads, and has sent its subscriptions.
-    fn linked() -> Freshness {
-        let mut freshness = Freshness::new(OWN, 0);
-        freshness.on_link_up(PEER, 2);
-        (0..2).for_each(|_| freshness.on_full_sync(PEER));
-        freshness
+    fn linked() -> CatchUps {
+        let mut catch_ups = CatchUps::new(OWN, 0);
+        catch_ups.on_link_up(PEER, 2);
+        (0..2).for_each(|_| catch_ups.on_full_sync(PEER));
+        catch_ups
     }
 
     /// Advances with a map of revision 1, and returns the probe and the last completed catch-up.
-    fn advance(freshness: &mut Freshness, now: u64, members: &[NodeId]) -> (Option<u64>, u64) {
-        (freshness.advance(now, || (1, members.iter().copied())), freshness.completed())
+    fn advance(catch_ups: &mut CatchUps, now: u64, members: &[NodeId]) -> (Option<u64>, u64) {
+        (catch_ups.advance(now, || (1, members.iter().copied())), catch_ups.completed())
     }
 
-    fn reply_all(freshness: &mut Freshness, number: u64, map_revision: u64) {
+    fn reply_all(catch_ups: &mut CatchUps, number: u64, map_revision: u64) {
         [OWN, PEER, PEER]
             .into_iter()
-            .for_each(|node| freshness.on_reply(node, number, map_revision));
+            .for_each(|node| catch_ups.on_reply(node, number, map_revision));
     }
 
     #[test]
     fn stalled_thread_waits_for_every_thread_of_its_peer() {
-        let mut freshness = linked();
-        assert_eq!(advance(&mut freshness, 200, &[PEER]), (None, 0));
-        assert_eq!(advance(&mut freshness, 401, &[PEER]), (Some(1), 0));
+        let mut catch_ups = linked();
+        assert_eq!(advance(&mut catch_ups, 200, &[PEER]), (None, 0));
+        assert_eq!(advance(&mut catch_ups, 401, &[PEER]), (Some(1), 0));
         for node in [OWN, PEER, PEER] {
-            assert_eq!(advance(&mut freshness, 402, &[PEER]), (None, 0));
-            freshness.on_reply(node, 1, 1);
+            assert_eq!(advance(&mut catch_ups, 402, &[PEER]), (None, 0));
+            catch_ups.on_reply(node, 1, 1);
         }
-        assert_eq!(advance(&mut freshness, 403, &[PEER]), (None, 1));
+        assert_eq!(advance(&mut catch_ups, 403, &[PEER]), (None, 1));
     }
 
     #[test]
     fn stall_during_a_catch_up_needs_another_but_does_not_restart_it() {
-        let mut freshness = linked();
-        assert_eq!(advance(&mut freshness, 300, &[PEER]), (Some(1), 0));
-        assert_eq!(advance(&mut freshness, 9_000, &[PEER]), (None, 0));
-        reply_all(&mut freshness, 1, 1);
-        assert_eq!(advance(&mut freshness, 9_001, &[PEER]), (Some(2), 1));
-        reply_all(&mut freshness, 1, 1);
-        assert_eq!(advance(&mut freshness, 9_002, &[PEER]), (None, 1));
+        let mut catch_ups = linked();
+        assert_eq!(advance(&mut catch_ups, 300, &[PEER]), (Some(1), 0));
+        assert_eq!(advance(&mut catch_ups, 9_000, &[PEER]), (None, 0));
+        reply_all(&mut catch_ups, 1, 1);
+        assert_eq!(advance(&mut catch_ups, 9_001, &[PEER]), (Some(2), 1));
+        reply_all(&mut catch_ups, 1, 1);
+        assert_eq!(advance(&mut catch_ups, 9_002, &[PEER]), (None, 1));
     }
 
     #[test]
     fn new_node_waits_half_a_second_for_a_link_or_a_newer_map() {
         for (members, map_revision) in [(&[PEER, NodeId(3)][..], 1), (&[PEER], 2)] {
-            let mut freshness = linked();
-            freshness.on_serving(0);
-            assert_eq!(advance(&mut freshness, 0, members), (Some(1), 0));
-            reply_all(&mut freshness, 1, map_revision);
-            assert!((1..5).all(|step| advance(&mut freshness, step * 100, members) == (None, 0)));
-            assert_eq!(advance(&mut freshness, 500, members), (None, 1));
+            let mut catch_ups = linked();
+            catch_ups.on_serving(0);
+            assert_eq!(advance(&mut catch_ups, 0, members), (Some(1), 0));
+            reply_all(&mut catch_ups, 1, map_revision);
+            assert!((1..5).all(|step| advance(&mut catch_ups, step * 100, members) == (None, 0)));
+            assert_eq!(advance(&mut catch_ups, 500, members), (None, 1));
         }
     }
 
     #[test]
     fn new_node_waits_three_seconds_for_the_full_sync_of_a_linked_peer() {
-        let mut freshness = Freshness::new(OWN, 0);
-        freshness.on_link_up(PEER, 2);
-        freshness.on_serving(0);
-        assert_eq!(advance(&mut freshness, 0, &[PEER]), (Some(1), 0));
-        reply_all(&mut freshness, 1, 1);
-        assert!((1..30).all(|step| advance(&mut freshness, step * 100, &[PEER]) == (None, 0)));
-        assert_eq!(advance(&mut freshness, 3_000, &[PEER]), (None, 1));
+        let mut catch_ups = CatchUps::new(OWN, 0);
+        catch_ups.on_link_up(PEER, 2);
+        catch_ups.on_serving(0);
+        assert_eq!(advance(&mut catch_ups, 0, &[PEER]), (Some(1), 0));
+        reply_all(&mut catch_ups, 1, 1);
+        assert!((1..30).all(|step| advance(&mut catch_ups, step * 100, &[PEER]) == (None, 0)));
+        assert_eq!(advance(&mut catch_ups, 3_000, &[PEER]), (None, 1));
     }
 }

@@ -37,7 +37,7 @@
 //! | `patterns` | The prefix index for pattern subscriptions. |
 //! | `subscriptions` | One client's subscriptions and their limits. |
 //! | [`updates`] | Subscription updates and their acknowledgements. |
-//! | `freshness` | The catch-up of a table that may lack subscriptions, after a stall or a start. |
+//! | `catch_up` | The catch-up of a table that may lack subscriptions, after a stall or a start. |
 //! | `batch` | The encoding of a batch of messages ([`PublishBatch`]). |
 //! | `window` | Flow control for the batches to one node. |
 //! | `tracking` | Client-side caching (`CLIENT TRACKING`). |
@@ -46,7 +46,7 @@
 #![forbid(unsafe_code)]
 
 mod batch;
-mod freshness;
+mod catch_up;
 mod gathering;
 mod patterns;
 mod subscriptions;
@@ -58,7 +58,7 @@ pub mod updates;
 mod window;
 
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
-pub use self::freshness::Freshness;
+pub use self::catch_up::CatchUps;
 pub use self::gathering::{BroadcastKeys, Gatherer};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};

@@ -86,7 +86,7 @@ pub enum Packet {
         /// Whether this is the last chunk.
         last: bool,
     },
-    /// A message of the commit protocol for a partition. A prepare needs a proof of freshness, so
+    /// A message of the commit protocol for a partition. A prepare needs a proof of catch_ups, so
     /// that the receiver can tell whether its Coordinator still waits for the vote.
     Partition(PartitionId, ToPartition, Option<FreshnessProof>),
     /// A message of the commit protocol for the Coordinator.
@@ -176,7 +176,7 @@ pub enum Packet {
     /// The response to the handshake of a node that has been removed from the cluster with this id.
     Removed(ClusterIdState),
     /// Requests a `SubscriptionsSent` from each worker thread of the receiver. See
-    /// [`quorate_pubsub::Freshness`].
+    /// [`quorate_pubsub::CatchUps`].
     SubscriptionProbe {
         /// The sender's worker thread.
         worker: u16,

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The number of topics that a client subscribes to or unsubscribes from before yielding.
 const TOPICS_AT_ONCE: usize = 1_000;
@@ -180,6 +180,7 @@ impl Session {
                 }
                 self.output.hold_messages();
                 self.output.subscribe(true);
+                let deadline = Instant::now() + SUBSCRIBE_TIMEOUT;
                 for first in (1..argv.len()).step_by(TOPICS_AT_ONCE) {
                     for name in argv.from(first).take(TOPICS_AT_ONCE) {
                         if self.entry.topics.borrow_mut().add(kind, name) {
@@ -191,8 +192,8 @@ impl Session {
                     }
                     self.count_topics();
                     // Any message published after the confirmation must reach the client.
-                    self.await_ack(self.worker.pubsub.next_announcement(), SUBSCRIBE_TIMEOUT)
-                        .await?;
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    self.await_ack(self.worker.pubsub.next_announcement(), left).await?;
                 }
                 if self.entry.login.has_changed.get() {
                     self.entry.review();

@@ -24,7 +24,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
-    Freshness, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow,
+    CatchUps, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow,
     SubscriptionTable, TopicKind, WorkerId, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
@@ -70,7 +70,7 @@ pub struct PubSub {
     /// The Sessions waiting for the acknowledgement of a subscription update or of published
     /// messages.
     waiting: RefCell<Vec<Waker>>,
-    freshness: RefCell<Freshness>,
+    catch_ups: RefCell<CatchUps>,
     /// The keyspace events that wait, each with the number of its catch-up, and their size in bytes.
     held_events: RefCell<VecDeque<(u64, KeyEvent)>>,
     held_bytes: Cell<usize>,
@@ -128,7 +128,7 @@ impl PubSub {
             pending_outputs: RefCell::default(),
             flush_scheduled: Cell::default(),
             waiting: RefCell::default(),
-            freshness: RefCell::new(Freshness::new(own.node, (setup.clock)().mono)),
+            catch_ups: RefCell::new(CatchUps::new(own.node, (setup.clock)().mono)),
             held_events: RefCell::default(),
             held_bytes: Cell::default(),
             counts: Cell::default(),
@@ -390,25 +390,25 @@ impl PubSub {
         self.events.get().any() || self.subscriptions.borrow().has_trackers()
     }
 
-    /// Advances this thread's catch-up (see [`Freshness`]). Returns the number of the one that a new message
+    /// Advances this thread's catch-up (see [`CatchUps`]). Returns the number of the one that a new message
     /// must wait for, if any. The Bucket calls this on each tick, so that an idle thread does not count as
     /// stalled.
     pub fn catch_up(&self) -> Option<u64> {
-        let mut freshness = self.freshness.borrow_mut();
-        let before = freshness.completed();
-        if before == freshness.required() && !self.router.has_peers() {
+        let mut catch_ups = self.catch_ups.borrow_mut();
+        let before = catch_ups.completed();
+        if before == catch_ups.required() && !self.router.has_peers() {
             return None;
         }
         let map = || (self.router.map().revision, self.router.other_nodes());
-        if let Some(number) = freshness.advance((self.clock)().mono, map) {
+        if let Some(number) = catch_ups.advance((self.clock)().mono, map) {
             let WorkerId { node, worker } = self.own;
             for (_, peer) in self.router.peers() {
                 peer.do_send(SendPacket(Packet::SubscriptionProbe { worker, number }));
             }
             self.bucket.do_send(PubSubAck::ProbeReply { node, number, map_revision: 0 });
         }
-        let (required, completed) = (freshness.required(), freshness.completed());
-        drop(freshness);
+        let (required, completed) = (catch_ups.required(), catch_ups.completed());
+        drop(catch_ups);
         if completed > before {
             self.release_events(completed);
             self.wake_all();
@@ -418,13 +418,13 @@ impl PubSub {
 
     /// Polls until the catch-up `number` has ended.
     pub fn poll_caught_up(&self, number: u64, context: &Context<'_>) -> Poll<()> {
-        self.poll_until(self.freshness.borrow().completed() >= number, context)
+        self.poll_until(self.catch_ups.borrow().completed() >= number, context)
     }
 
     /// Records that the node has started serving.
     pub fn on_serving(&self) {
         if self.router.has_peers() {
-            self.freshness.borrow_mut().on_serving((self.clock)().mono);
+            self.catch_ups.borrow_mut().on_serving((self.clock)().mono);
             self.catch_up();
         }
     }
@@ -439,7 +439,7 @@ impl PubSub {
 
     /// Records a reply to this thread's probe.
     pub fn on_probe_reply(&self, node: NodeId, number: u64, map_revision: u64) {
-        self.freshness.borrow_mut().on_reply(node, number, map_revision);
+        self.catch_ups.borrow_mut().on_reply(node, number, map_revision);
         self.catch_up();
     }
 
@@ -472,7 +472,10 @@ impl PubSub {
         }
         let Some(number) = self.catch_up().filter(|_| enabled(Rule::EventsWaitForTheCatchUp))
         else {
-            return events.iter().for_each(|event| self.publish_event(event));
+            if self.subscriptions.borrow().has_keyspace_subscribers() {
+                events.iter().for_each(|event| self.publish_event(event));
+            }
+            return;
         };
         self.held_events.borrow_mut().extend(events.iter().map(|event| (number, event.clone())));
         self.held_bytes.update(|bytes| bytes + events.iter().map(held_bytes).sum::<usize>());
@@ -608,14 +611,14 @@ impl PubSub {
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
         self.subscriptions.borrow_mut().apply_update(node, update);
         if update.ends {
-            self.freshness.borrow_mut().on_full_sync(node);
+            self.catch_ups.borrow_mut().on_full_sync(node);
             self.catch_up();
         }
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
     pub(super) fn on_node_up(&self, &Hello { node, incarnation, workers, .. }: &Hello) {
-        self.freshness.borrow_mut().on_link_up(node, workers);
+        self.catch_ups.borrow_mut().on_link_up(node, workers);
         let mut windows = self.windows.borrow_mut();
         let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
@@ -649,7 +652,7 @@ impl PubSub {
     /// its subscriptions are dropped.
     pub(super) fn on_node_down(&self, node: NodeId, has_ended: bool) {
         self.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
-        self.freshness.borrow_mut().on_link_down(node);
+        self.catch_ups.borrow_mut().on_link_down(node);
         self.drop_in_flight(node);
         let mut subscriptions = self.subscriptions.borrow_mut();
         subscriptions.cut(node, true);
@@ -665,7 +668,7 @@ impl PubSub {
     pub(super) fn on_node_suspected(&self, node: NodeId, suspected: bool) {
         self.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
         self.windows.borrow_mut().entry(node).or_default().suspect(suspected);
-        self.freshness.borrow_mut().suspect(node, suspected);
+        self.catch_ups.borrow_mut().suspect(node, suspected);
         self.update_backpressure();
         self.wake_all();
     }
