@@ -16,6 +16,10 @@ export PROPTEST_RNG_SEED=1
 # shellcheck disable=SC2034
 basic_process_tests=(binary:: durability:: standalone::)
 
+# The process tests that belong to .ci/extended, because they compute for a long time.
+# shellcheck disable=SC2034
+slow_process_tests=(a_script_that_fails_on_every_guess two_redis_servers_agree)
+
 # Every command selects the whole workspace, so that all of them share one build of the dependencies.
 cargo_test() { cargo test --locked --workspace --no-fail-fast "$@"; }
 

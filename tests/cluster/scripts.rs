@@ -238,6 +238,8 @@ fn script_can_use_many_undeclared_keys_and_scan_tables() {
     assert_eq!(client.call("DBSIZE"), "3889");
 }
 
+/// Each run of the script finds one more key, so the runs make nine million calls together. On a busy
+/// machine, that takes longer than the usual timeout.
 #[test]
 fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
@@ -245,7 +247,8 @@ fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
     client.mset_all(&(1..=4200).map(|n| format!("k{n}")).collect::<Vec<_>>(), "2").unwrap();
     let sum =
         "local sum = 0 for n = 1, 4200 do sum = sum + redis.call('get', 'k' .. n) end return sum";
-    assert_eq!(eval(&mut client, sum, &[], &[]), "8400");
+    client.send(&["EVAL", sum, "0"]);
+    assert_eq!(client.next(10 * TIMEOUT).as_deref(), Some("8400"));
 }
 
 /// Starts an endless function that locks `key` until `FUNCTION KILL`, and returns its client.
