@@ -628,6 +628,11 @@ impl PubSub {
         }
         subscriptions.cut(node, false);
         let Some(peer) = self.router.peer(node) else { return };
+        // A node can serve before it has any link, so its first probes may have reached no peer. Its threads
+        // wait for the full sync, and this reply ahead of it shows them whether their map is out of date.
+        if self.own.worker == 0 {
+            (0..workers).for_each(|worker| self.answer_probe(WorkerId { node, worker }, 0));
+        }
         let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();
