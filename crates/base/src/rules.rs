@@ -188,6 +188,8 @@ rules! {
     SubscriptionsAreResent,
     /// A node that has just started serving holds pub/sub commands until its peers' subscriptions arrive.
     NewNodesAwaitSubscriptions,
+    /// A catch-up waits for each thread of a peer, because one thread's reply can overtake another's updates.
+    EveryThreadAnswersAProbe,
     /// A thread that may have missed subscriptions holds keyspace events until it has fetched them.
     EventsWaitForTheCatchUp,
     /// A node that is cut off stops trusting its copy of the users, which may lack a revocation.

@@ -9,15 +9,18 @@
 //!   a link to node 3, or even knows that node 4 has joined.
 //!
 //! In both cases the thread runs a *catch-up*, and holds its messages until that ends. It sends a probe
-//! to every peer. Each thread of the peer replies on its own connection, behind the updates that it has
-//! sent there. One reply for the whole node could overtake them.
+//! to every peer, including a peer whose link comes up during the catch-up. Each thread of the peer replies
+//! on its own connection, behind the updates that it has sent there. One reply for the whole node could
+//! overtake them. A reply also has the revision of the peer's cluster map, from which node 2 learns that its
+//! own list of members is out of date.
 //!
 //! Catch-ups are numbered. A message waits only for the stalls that preceded it, so a thread that stalls
 //! all the time still publishes.
 
 use quorate_base::ids::NodeId;
 use quorate_base::rules::{Rule, enabled};
-use std::collections::BTreeMap;
+use quorate_store::events::KeyEvent;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A thread that has not run for this many ms may have missed subscription updates. This is shorter than
 /// the time for which senders wait for its acknowledgement.
@@ -29,6 +32,9 @@ const LINK_WAIT_MS: u64 = 500;
 
 /// The longest duration of a catch-up, in ms.
 const CATCH_UP_MS_MAX: u64 = 3_000;
+
+/// The most bytes of keyspace events that wait for a catch-up.
+const HELD_BYTES_MAX: usize = 4 << 20;
 
 /// One worker thread's catch-ups. All times are monotonic, in ms.
 #[derive(Debug)]
@@ -59,6 +65,12 @@ struct LinkedNode {
     is_suspected: bool,
 }
 
+impl LinkedNode {
+    fn expect_replies(&mut self) {
+        self.unanswered = if enabled(Rule::EveryThreadAnswersAProbe) { self.workers } else { 1 };
+    }
+}
+
 impl CatchUps {
     /// Returns the state of a thread of the node `own` that starts at `now`.
     pub fn new(own: NodeId, now: u64) -> CatchUps {
@@ -82,12 +94,15 @@ impl CatchUps {
         }
     }
 
-    /// Records a new link to a node, each of whose `workers` threads sends a full sync.
-    pub fn on_link_up(&mut self, node: NodeId, workers: u16) {
-        self.peers.insert(
-            node,
-            LinkedNode { workers, unsynced: workers, unanswered: 0, is_suspected: false },
-        );
+    /// Records a new link to a node, each of whose `workers` threads sends a full sync. Returns the number of
+    /// the running catch-up's probe, which the caller must send to that node.
+    #[must_use]
+    pub fn on_link_up(&mut self, node: NodeId, workers: u16) -> Option<u64> {
+        let peer = LinkedNode { workers, unsynced: workers, unanswered: 0, is_suspected: false };
+        self.peers.insert(node, peer);
+        let (number, _) = self.running?;
+        self.peers.entry(node).and_modify(LinkedNode::expect_replies);
+        Some(number)
     }
 
     /// Records that the link to a node has broken.
@@ -151,7 +166,7 @@ impl CatchUps {
             return None;
         }
         self.running = Some((self.required, now + CATCH_UP_MS_MAX));
-        self.peers.values_mut().for_each(|peer| peer.unanswered = peer.workers);
+        self.peers.values_mut().for_each(LinkedNode::expect_replies);
         Some(self.required)
     }
 
@@ -166,9 +181,45 @@ impl CatchUps {
     }
 }
 
+/// The keyspace events that wait for catch-ups, oldest first.
+///
+/// A `PUBLISH` waits in its client's connection. An event cannot, because its write has already happened.
+#[derive(Debug, Default)]
+pub struct HeldEvents {
+    /// Each event, with the number of its catch-up.
+    events: VecDeque<(u64, KeyEvent)>,
+    bytes: usize,
+}
+
+impl HeldEvents {
+    /// Holds an event until the catch-up `number` has ended.
+    pub fn push(&mut self, number: u64, event: KeyEvent) {
+        self.bytes += held_bytes(&event);
+        self.events.push_back((number, event));
+    }
+
+    /// Removes the oldest event if its catch-up is not after `completed`, or if more than 4 MiB are held. In
+    /// the second case the event reaches only the subscribers that are known so far.
+    pub fn pop_due(&mut self, completed: u64) -> Option<KeyEvent> {
+        let is_full = self.bytes > HELD_BYTES_MAX;
+        let (_, event) = self.events.pop_front_if(|(number, _)| is_full || *number <= completed)?;
+        self.bytes -= held_bytes(&event);
+        if self.events.is_empty() {
+            self.events.shrink_to_fit();
+        }
+        Some(event)
+    }
+}
+
+fn held_bytes(event: &KeyEvent) -> usize {
+    size_of::<(u64, KeyEvent)>() + event.key.as_ref().map_or(0, |key| key.len())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_base::ids::TableIndex;
+    use quorate_store::events::EventCode;
 
     const OWN: NodeId = NodeId(2);
     const PEER: NodeId = NodeId(1);
@@ -176,7 +227,7 @@ mod tests {
     /// Returns a thread whose peer has two threads, and has sent its subscriptions.
     fn linked() -> CatchUps {
         let mut catch_ups = CatchUps::new(OWN, 0);
-        catch_ups.on_link_up(PEER, 2);
+        assert_eq!(catch_ups.on_link_up(PEER, 2), None);
         (0..2).for_each(|_| catch_ups.on_full_sync(PEER));
         catch_ups
     }
@@ -227,10 +278,43 @@ mod tests {
         }
     }
 
+    /// The node's map lists only `PEER`. Only the reply to a probe shows that another node has joined.
+    #[test]
+    fn node_that_serves_before_its_first_link_probes_that_link() {
+        let mut catch_ups = CatchUps::new(OWN, 0);
+        catch_ups.on_serving(0);
+        assert_eq!(advance(&mut catch_ups, 0, &[PEER]), (Some(1), 0));
+        catch_ups.on_reply(OWN, 1, 0);
+        assert_eq!(catch_ups.on_link_up(PEER, 2), Some(1));
+        (0..2).for_each(|_| catch_ups.on_full_sync(PEER));
+        assert_eq!(advance(&mut catch_ups, 10, &[PEER]), (None, 0));
+        (0..2).for_each(|_| catch_ups.on_reply(PEER, 1, 2));
+        assert_eq!(advance(&mut catch_ups, 20, &[PEER]), (None, 0));
+        assert_eq!(catch_ups.advance(30, || (2, [PEER].into_iter())), None);
+        assert_eq!(catch_ups.completed(), 1);
+    }
+
+    #[test]
+    fn held_events_leave_in_order_after_their_catch_up_or_above_the_limit() {
+        let (mut held, table) = (HeldEvents::default(), TableIndex::default());
+        for (number, letter) in [1, 1, 1, 2, 2].into_iter().zip(b'a'..) {
+            let key = Some(vec![letter; 1 << 20].into());
+            held.push(
+                number,
+                KeyEvent { table, key, event: EventCode(1), repeats: false, txn: None },
+            );
+        }
+        let mut due = |completed| {
+            let events = std::iter::from_fn(|| held.pop_due(completed));
+            events.map(|event| char::from(event.key.unwrap()[0])).collect::<String>()
+        };
+        assert_eq!([due(0), due(0), due(1), due(2)], ["ab", "", "c", "de"]);
+    }
+
     #[test]
     fn new_node_waits_three_seconds_for_the_full_sync_of_a_linked_peer() {
         let mut catch_ups = CatchUps::new(OWN, 0);
-        catch_ups.on_link_up(PEER, 2);
+        assert_eq!(catch_ups.on_link_up(PEER, 2), None);
         catch_ups.on_serving(0);
         assert_eq!(advance(&mut catch_ups, 0, &[PEER]), (Some(1), 0));
         reply_all(&mut catch_ups, 1, 1);

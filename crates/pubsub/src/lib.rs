@@ -58,7 +58,7 @@ pub mod updates;
 mod window;
 
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
-pub use self::catch_up::CatchUps;
+pub use self::catch_up::{CatchUps, HeldEvents};
 pub use self::gathering::{BroadcastKeys, Gatherer};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};

@@ -24,14 +24,14 @@ use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
-    CatchUps, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow,
+    CatchUps, HeldEvents, MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow,
     SubscriptionTable, TopicKind, WorkerId, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -44,10 +44,6 @@ const MESSAGE_FRAME_BYTES: usize = 96;
 
 /// The size in bytes at which a new publish batch is started.
 const PUBLISH_BATCH_BYTES: usize = 1 << 20;
-
-/// The most bytes of keyspace events that wait for a catch-up. Beyond that, the oldest go to the subscribers
-/// that are known so far.
-const HELD_EVENT_BYTES_MAX: usize = 4 << 20;
 
 /// A worker thread's pub/sub state.
 #[derive(Debug)]
@@ -71,9 +67,7 @@ pub struct PubSub {
     /// messages.
     waiting: RefCell<Vec<Waker>>,
     catch_ups: RefCell<CatchUps>,
-    /// The keyspace events that wait, each with the number of its catch-up, and their size in bytes.
-    held_events: RefCell<VecDeque<(u64, KeyEvent)>>,
-    held_bytes: Cell<usize>,
+    held_events: RefCell<HeldEvents>,
     counts: Cell<MessageCounts>,
     events: Cell<EventClasses>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
@@ -92,11 +86,6 @@ fn gap() -> PublishBatch {
         payload: ALL_KEYS,
     });
     gap
-}
-
-/// Returns the memory in bytes of a keyspace event that waits for a catch-up.
-fn held_bytes(event: &KeyEvent) -> usize {
-    size_of::<(u64, KeyEvent)>() + event.key.as_ref().map_or(0, |key| key.len())
 }
 
 impl PubSub {
@@ -130,7 +119,6 @@ impl PubSub {
             waiting: RefCell::default(),
             catch_ups: RefCell::new(CatchUps::new(own.node, (setup.clock)().mono)),
             held_events: RefCell::default(),
-            held_bytes: Cell::default(),
             counts: Cell::default(),
             events: Cell::default(),
             needs_sync: Cell::default(),
@@ -477,23 +465,15 @@ impl PubSub {
             }
             return;
         };
-        self.held_events.borrow_mut().extend(events.iter().map(|event| (number, event.clone())));
-        self.held_bytes.update(|bytes| bytes + events.iter().map(held_bytes).sum::<usize>());
+        events.iter().for_each(|event| self.held_events.borrow_mut().push(number, event.clone()));
         self.release_events(0);
     }
 
     /// Publishes the events that have waited for the catch-ups up to `completed`, or exceed the limit.
     fn release_events(&self, completed: u64) {
         let mut held = self.held_events.borrow_mut();
-        let is_due = |(number, _): &mut (u64, KeyEvent)| {
-            *number <= completed || self.held_bytes.get() > HELD_EVENT_BYTES_MAX
-        };
-        while let Some((_, event)) = held.pop_front_if(is_due) {
-            self.held_bytes.update(|bytes| bytes - held_bytes(&event));
+        while let Some(event) = held.pop_due(completed) {
             self.publish_event(&event);
-        }
-        if held.is_empty() {
-            held.shrink_to_fit();
         }
     }
 
@@ -618,7 +598,7 @@ impl PubSub {
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
     pub(super) fn on_node_up(&self, &Hello { node, incarnation, workers, .. }: &Hello) {
-        self.catch_ups.borrow_mut().on_link_up(node, workers);
+        let probe = self.catch_ups.borrow_mut().on_link_up(node, workers);
         let mut windows = self.windows.borrow_mut();
         let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
@@ -628,11 +608,6 @@ impl PubSub {
         }
         subscriptions.cut(node, false);
         let Some(peer) = self.router.peer(node) else { return };
-        // A node can serve before it has any link, so its first probes may have reached no peer. Its threads
-        // wait for the full sync, and this reply ahead of it shows them whether their map is out of date.
-        if self.own.worker == 0 {
-            (0..workers).for_each(|worker| self.answer_probe(WorkerId { node, worker }, 0));
-        }
         let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();
@@ -650,6 +625,9 @@ impl PubSub {
                 subscriber_counts,
             };
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update)));
+        }
+        if let Some(number) = probe {
+            peer.do_send(SendPacket(Packet::SubscriptionProbe { worker, number }));
         }
     }
 

@@ -191,6 +191,23 @@ fn paused_node_holds_keyspace_events_until_it_has_caught_up() {
     });
 }
 
+/// Each thread of node 3 has a subscriber. The second thread answers node 2's probe while the update of the
+/// first is still on its way.
+#[test]
+fn paused_node_waits_for_the_subscriptions_of_every_thread() {
+    Setup::new().class(IN_MEMORY).detects(Rule::EveryThreadAnswersAProbe).run(|cluster| {
+        let mut publishers = [2, 2].map(|id| cluster.connect(id));
+        assert!(publishers.iter_mut().all(|publisher| publisher.call("PING") == "PONG"));
+        cluster.pause(2);
+        cluster.stall(3, 2, LinkKind::DataOf(0));
+        let _subscribers = [3, 3].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
+        publishers.iter_mut().for_each(|publisher| publisher.send("PUBLISH news hello"));
+        cluster.resume(2);
+        cluster.after(ms(100), Cluster::heal);
+        assert_eq!(publishers.map(|mut publisher| publisher.reply()), ["2"; 2]);
+    });
+}
+
 /// Node 2 runs and answers pings, so it has no reason to catch up before it publishes.
 #[test]
 fn subscription_is_not_confirmed_while_a_responsive_node_lacks_it() {

@@ -14,6 +14,8 @@ use quorate_wire::Packet;
 pub enum LinkKind {
     /// The connections between the worker threads.
     Data,
+    /// The one of them with this index. With equal thread counts, it connects the threads of that index.
+    DataOf(u16),
     /// The link's connection that the node with the smaller id dials.
     Snapshot,
     /// The link's connection that the other node dials.
@@ -140,7 +142,8 @@ impl Cluster {
             };
             let mut greeting = network::with(|network| network.greeting(accepted.other()).to_vec());
             let found = match frame::first(&mut greeting).ok()?? {
-                Packet::Attach(_) => LinkKind::Data,
+                Packet::Attach(_) if kind == LinkKind::Data => LinkKind::Data,
+                Packet::Attach(attach) => LinkKind::DataOf(attach.index),
                 _ if is_dialled_by_smaller => LinkKind::Snapshot,
                 _ => LinkKind::Control,
             };
