@@ -329,6 +329,14 @@ impl Schema {
         &self.tables[table.index()].1
     }
 
+    /// Replaces all eviction policies and memory budgets with the values in `other`.
+    pub fn copy_limits(&mut self, other: &Schema) {
+        self.eviction = other.eviction;
+        for ((_, ours), (_, theirs)) in self.tables.iter_mut().zip(&other.tables) {
+            (ours.eviction, ours.memory) = (theirs.eviction, theirs.memory);
+        }
+    }
+
     /// Returns a table's class and options.
     pub fn definition(&self, table: TableIndex) -> (Class, TableOptions) {
         let class = self.class(self.class_of_table(table)).unwrap_or(Class::IN_MEMORY);

@@ -26,7 +26,7 @@
 //! | Settings | Rule | Checked with |
 //! | --- | --- | --- |
 //! | Partitions, table classes, election timeout | Equal on all nodes | [`Config::shared_settings`] |
-//! | Nodes, replica counts of strong tables | Equal until the cluster is formed | [`Config::founding_settings`] |
+//! | Nodes, replica counts of strong tables, eviction policies, budgets | Equal until the cluster is formed | [`Config::founding_settings`] |
 //! | Partitions, grouping of tables | Fixed while data exists | [`Config::layout`] |
 //! | Data directory, limits, logging, worker threads, bind address | May differ per node | |
 //!
@@ -358,11 +358,7 @@ impl Config {
             settings.push((field.to_owned(), value.to_string()));
         };
         add("partitions", &self.partitions);
-        add("defaults.eviction", &self.schema.eviction.name());
-        for Table { index, class, conflict, read, write, eviction, memory, .. } in &self.tables {
-            let eviction = eviction.map_or("default", |policy| policy.name());
-            add(&format!("eviction of table {index}"), &eviction);
-            add(&format!("memory of table {index}"), memory);
+        for Table { index, class, conflict, read, write, .. } in &self.tables {
             add(&format!("mode of table {index}"), &class.mode.name());
             add(&format!("durability of table {index}"), &class.durability.name());
             if class.is_eventual() {
@@ -376,7 +372,24 @@ impl Config {
         add("partition of users and scripts", &self.catalog());
         let timeout = self.replication.election_timeout.as_millis();
         add("replication.election_timeout", &format!("{timeout}ms"));
+        // A cluster without a log has no map from which a node could take these settings.
+        if !self.classes().iter().any(|class| class.is_logged()) {
+            settings.extend(self.memory_settings());
+        }
         settings
+    }
+
+    /// Returns the eviction policies and budgets, in the form of [`Config::shared_settings`].
+    fn memory_settings(&self) -> impl Iterator<Item = (String, String)> {
+        let of_tables = self.tables.iter().flat_map(|Table { index, eviction, memory, .. }| {
+            let eviction = eviction.map_or("default", |policy| policy.name());
+            [
+                (format!("eviction of table {index}"), eviction.to_owned()),
+                (format!("memory of table {index}"), memory.to_string()),
+            ]
+        });
+        let default = ("defaults.eviction".to_owned(), self.schema.eviction.name().to_owned());
+        std::iter::once(default).chain(of_tables)
     }
 
     /// Returns the further settings that the nodes of a new cluster must agree on, in the form of
@@ -397,6 +410,7 @@ impl Config {
         for Table { index, class, .. } in self.tables.iter().filter(|one| one.class.uses_raft()) {
             settings.push((format!("replicas of table {index}"), class.replicas.to_string()));
         }
+        settings.extend(self.memory_settings());
         settings
     }
 

@@ -240,8 +240,8 @@ pub async fn start(
 
 /// Warns if the configuration file describes the cluster differently from the map.
 fn log_overrides(file: &Config, map: &ClusterMap) {
-    let has_tables =
-        file.tables().iter().all(|one| one.definition() == map.schema.definition(one.index));
+    let has_tables = file.schema().eviction == map.schema.eviction
+        && file.tables().iter().all(|one| one.definition() == map.schema.definition(one.index));
     let has_nodes = file.nodes().iter().map(|node| &node.id).eq(map.members.keys());
     if !has_nodes || !has_tables {
         let field = if has_nodes { "tables" } else { "nodes" };

@@ -156,20 +156,43 @@ fn lower_budget_never_meets_the_earlier_eviction_policy() {
 }
 
 #[test]
-fn node_with_another_eviction_policy_is_refused_or_takes_that_of_the_map() {
-    few_partitions().run(|cluster| {
+fn node_with_another_eviction_policy_takes_that_of_the_map() {
+    few_partitions().with("tables: [{ index: 2, memory: 1MiB }]").run(|cluster| {
         cluster.machine(4);
         let yaml = file(cluster, &[1, 2, 3, 4], "defaults: { eviction: allkeys-lru }");
         cluster.set_yaml_of(4, &yaml);
-        cluster.launch_joining(4, 1);
-        assert!(cluster.wait_for_exit(4).contains("defaults.eviction"));
-
-        edit_file(cluster, "tables: [{ index: 2, memory: 1MiB }]");
-        cluster.admin("apply");
+        edit_file(cluster, "defaults: { eviction: allkeys-lru }");
+        cluster.kill(2);
+        cluster.start(2);
+        cluster.lose_disk(3);
+        cluster.start(3);
         cluster.launch_joining(4, 1);
         cluster.wait_ready(4);
-        assert!(cluster.call(4, "CONFIG GET maxmemory-policy").contains("noeviction"));
-        assert!(cluster.call(4, "CONFIG GET maxmemory.2").contains("1048576"));
+        // Node 2 has restarted, node 3 has a new disk, and node 4 has joined.
+        for id in 1..=4 {
+            assert!(cluster.call(id, "CONFIG GET maxmemory-policy").contains("noeviction"), "{id}");
+            assert!(cluster.call(id, "CONFIG GET maxmemory.2").contains("1048576"), "{id}");
+        }
+        assert!(cluster.log(2).contains("has other tables than the cluster map"));
+    });
+}
+
+#[test]
+fn single_node_takes_its_eviction_policy_from_its_file_and_passes_it_on() {
+    few_partitions().nodes(1).run(|cluster| {
+        cluster.stop(1);
+        cluster.set_yaml(&file(cluster, &[1], "defaults: { eviction: allkeys-lru }"));
+        cluster.start(1);
+        cluster.machine(2);
+        cluster.set_yaml_of(2, &file(cluster, &[1, 2], "defaults: { replicas: 1 }"));
+        cluster.launch_joining(2, 1);
+        cluster.wait_ready(2);
+        for id in 1..=2 {
+            assert!(
+                cluster.call(id, "CONFIG GET maxmemory-policy").contains("allkeys-lru"),
+                "{id}"
+            );
+        }
     });
 }
 

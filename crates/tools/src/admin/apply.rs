@@ -190,8 +190,7 @@ fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, Stri
     let mut maps = statuses.filter(|status| status["formed"] == true).filter_map(map_of);
     let differs = |map: &ClusterMap| {
         let mut tables = config.tables().iter();
-        map.schema.eviction != config.schema().eviction
-            || tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
+        tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
     };
     Ok(maps.find(|map| map.revision == latest.revision && differs(map)).unwrap_or(latest))
 }
