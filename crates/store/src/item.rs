@@ -306,14 +306,14 @@ impl Item {
         }
     }
 
-    /// Returns the memory usage in bytes that an item with this key, value and expiry would have.
-    pub fn bytes_for(key: &[u8], value: Value<'_>, expires: Option<Millis>) -> usize {
+    /// Returns the memory usage in bytes of an item with a key of `key` bytes, this value and this expiry.
+    pub fn bytes_for(key: usize, value: Value<'_>, expires: Option<Millis>) -> usize {
         let (inline, outside) = match value {
             Value::Encoded(_, content) => (content.len(), 0),
             Value::Large(large) => (POINTER, large.bytes()),
         };
         let (volatile, encoding) = (expires.is_some(), value.encoding());
-        Shape { key: key.len(), value: inline, volatile, encoding }.bytes() + outside
+        Shape { key, value: inline, volatile, encoding }.bytes() + outside
     }
 
     /// Creates an item whose value is `len` zero bytes, for editing in place.

@@ -367,6 +367,50 @@ fn restore_does_not_underestimate_the_memory_of_a_backup() {
     }
 }
 
+/// An eventual table stores a version with each value, and ignores the eviction policy.
+#[test]
+fn restore_does_not_underestimate_the_memory_of_an_eventual_table() {
+    setup().nodes(1).run(|cluster| {
+        let (_dir, path) = backup_path();
+        let sets: Vec<_> = (0..5_000).map(|n| format!("SET {n:05} x")).collect();
+        assert_eq!(cluster.connect_to_table(1, 1).pipeline(&sets), vec!["OK"; 5_000]);
+        cluster.admin(&format!("backup {path}"));
+        start_afresh(
+            cluster,
+            &[1],
+            "partitions: 6\ntables: [{ index: 1, mode: eventual, replicas: 1 }]",
+        );
+        cluster.admin(&format!("restore {path}"));
+        let used: usize = cluster.connect(1).info("used_memory").parse().unwrap();
+        let limit = format!("CONFIG SET maxmemory {} maxmemory-policy allkeys-lru", used / 20 * 19);
+        assert_eq!(cluster.call(1, &limit), "OK");
+        cluster.admin_fails(&format!("restore {path} --force"), "nothing was changed");
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 0"), "OK");
+    });
+}
+
+/// The backup has a file for each replica. Each node has written a third of the 3 MB while it was cut off, so no
+/// file has all keys.
+#[test]
+fn restore_checks_the_memory_of_merged_eventual_replicas() {
+    let table = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 1 }]";
+    Setup::new().with("partitions: 1").with(table).run(|cluster| {
+        let (_dir, path) = backup_path();
+        let writers = [1, 2, 3].map(|id| (id, cluster.connect_to_table(id, 1)));
+        [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(one, other)| cluster.cut(one, other));
+        cluster.advance(seconds(5));
+        for (id, mut writer) in writers {
+            let sets: Vec<_> = (0..100).map(|n| format!("SET {id}:{n} {n:010000}")).collect();
+            assert_eq!(writer.pipeline(&sets), vec!["OK"; 100]);
+        }
+        cluster.heal();
+        cluster.admin(&format!("backup {path}"));
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 3000kb"), "OK");
+        cluster.admin_fails(&format!("restore {path} --force"), "but maxmemory allows");
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 0"), "OK");
+    });
+}
+
 /// `FLUSHALL` frees memory in the background, so the cluster is still full when the first key arrives.
 #[test]
 fn restore_into_a_full_cluster_waits_for_the_deleted_keys_to_be_freed() {

@@ -23,6 +23,10 @@ use serde_json::Value as Json;
 /// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are in use.
 const CELL_BYTES_MAX: usize = 20;
 
+/// The bytes that an eventual table adds to a plain value: a version vector with one entry, the value's dot, its
+/// timestamp and its expiry.
+const VERSION_BYTES_MAX: usize = 40;
+
 /// The margin for errors of the estimate, in percent.
 const MARGIN_PERCENT: u64 = 10;
 
@@ -36,8 +40,9 @@ pub(super) struct SpaceNeeded {
 /// The size of one replica of a table.
 #[derive(Debug, Default)]
 struct TableSpace {
-    /// The estimated memory of each slot in bytes. It is empty if the table has no keys.
-    slots: Vec<u64>,
+    /// The estimated memory of each slot in bytes, in a strong table and in an eventual one. It is empty if the
+    /// table has no keys.
+    slots: Vec<[u64; 2]>,
     /// The bytes of the largest record from an eventual table, and of the largest other value.
     largest_record: usize,
     largest_value: usize,
@@ -47,18 +52,21 @@ impl TableSpace {
     /// Returns the bytes that a node would hold. Without a map, all `nodes` get an equal share.
     fn on_node(
         &self,
-        table: TableIndex,
+        (table, is_eventual): (TableIndex, bool),
         node: NodeId,
         map: Option<&ClusterMap>,
         nodes: u64,
     ) -> u64 {
-        let Some(map) = map else { return with_margin(self.slots.iter().sum::<u64>() / nodes) };
+        let bytes = |slot: &[u64; 2]| slot[usize::from(is_eventual)];
+        let Some(map) = map else {
+            return with_margin(self.slots.iter().map(bytes).sum::<u64>() / nodes);
+        };
         let ranges = SlotRanges::new(map.schema.partitions());
         let partitions = map.schema.ids_of(map.schema.class_of_table(table));
         let is_held = |id| map.schema.copies_of(id).any(|copy| map.placement.holds(copy, node));
         let held = (0..).zip(partitions).filter(|(_, id)| is_held(*id));
         let held = held.flat_map(|(index, _)| ranges.slots_of(PartitionId(index)));
-        with_margin(held.filter_map(|slot| self.slots.get(usize::from(slot))).sum())
+        with_margin(held.filter_map(|slot| self.slots.get(usize::from(slot))).map(bytes).sum())
     }
 
     /// Checks that an eventual table accepts the largest value, on nodes with `available` bytes of memory.
@@ -73,13 +81,16 @@ impl SpaceNeeded {
     /// Adds an item of the backup.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
         if let Some(table) = self.tables.get_mut(item.table.index()) {
-            let bytes = Item::bytes_for(item.key, item.value, item.expires) + CELL_BYTES_MAX;
-            table.slots.resize(SLOTS.into(), 0);
-            table.slots[usize::from(slot_of(item.key).0)] += bytes as u64;
-            let largest = match item.value.encoding() {
-                Encoding::Siblings | Encoding::Pieces => &mut table.largest_record,
-                _ => &mut table.largest_value,
+            let (largest, version_bytes) = match item.value.encoding() {
+                Encoding::Siblings | Encoding::Pieces => (&mut table.largest_record, 0),
+                _ => (&mut table.largest_value, VERSION_BYTES_MAX),
             };
+            table.slots.resize(SLOTS.into(), [0; 2]);
+            let slot = &mut table.slots[usize::from(slot_of(item.key).0)];
+            for (total, added) in slot.iter_mut().zip([0, version_bytes]) {
+                let bytes = Item::bytes_for(item.key.len() + added, item.value, item.expires);
+                *total += (bytes + CELL_BYTES_MAX) as u64;
+            }
             *largest = item.value.bytes().max(*largest);
         }
         if item.key.len() > self.longest_key.len() {
@@ -126,7 +137,7 @@ impl SpaceNeeded {
                 {
                     self.tables[table.index()].check_records(replicas as usize, available)?;
                 }
-                tables.push((table, class["durability"] != "none"));
+                tables.push((table, class["mode"] == "eventual", class["durability"] != "none"));
             }
         }
         let (map, nodes) = (cluster.map(), cluster.nodes.len() as u64);
@@ -137,16 +148,17 @@ impl SpaceNeeded {
                 _ => total,
             };
             let (mut in_memory, mut on_disk) = (0, 0);
-            for &(table, is_durable) in &tables {
+            for &(table, is_eventual, is_durable) in &tables {
                 let space = &self.tables[table.index()];
-                let mut bytes = space.on_node(table, NodeId(node.id), map.as_ref(), nodes);
+                let mut bytes =
+                    space.on_node((table, is_eventual), NodeId(node.id), map.as_ref(), nodes);
                 let policy = setting(&format!("maxmemory-policy.{table}"))
                     .filter(|policy| *policy != "default")
                     .or(setting("maxmemory-policy"));
                 let name = format!("maxmemory.{table}");
                 let budget = limit(setting(&name), total.unwrap_or(0));
-                // The `volatile-` policies cannot evict keys without an expiry.
-                if policy.is_some_and(|policy| policy.starts_with("allkeys")) {
+                // The `volatile-` policies cannot evict keys without an expiry, and eventual tables never evict.
+                if !is_eventual && policy.is_some_and(|policy| policy.starts_with("allkeys")) {
                     bytes = bytes.min(budget.or(memory).unwrap_or(u64::MAX));
                 } else {
                     check_fits(bytes, &name, budget)?;

@@ -19,9 +19,10 @@ use clap::Args;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
+use quorate_store::eventual::context::Context;
 use quorate_store::pages::PagedItem;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
@@ -56,6 +57,10 @@ pub(super) struct OptionalParts {
 pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
+    /// The files of strong partitions.
+    plain: Vec<PathBuf>,
+    /// For each eventual partition, the file and the watermark of each of its replicas.
+    copies: Vec<Vec<(PathBuf, Context)>>,
     needed: TablesNeeded,
     space: SpaceNeeded,
     libraries: usize,
@@ -71,14 +76,13 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let users = manifest.users.as_deref().map(users::decode).transpose()?.unwrap_or_default().len();
     let progress = Progress::new("verifying", Unit::Bytes, Some(manifest.bytes));
     let (mut needed, mut space) = (TablesNeeded::default(), SpaceNeeded::default());
-    let mut groups = BTreeSet::new();
+    let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
     for image in &manifest.images {
         let path = dir.join(&image.file);
-        // The backup has a file for each replica of an eventual partition.
-        let is_first = ImageFile::watermark(&path)?.is_none_or(|mark| groups.insert(mark.group));
+        let mark = ImageFile::watermark(&path)?;
         let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &progress, &mut |item| {
             needed.note(&item);
-            if is_first {
+            if mark.is_none() {
                 space.note(&item);
             }
         })?;
@@ -86,8 +90,17 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
         if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
             return Err(format!("{} is damaged: checksum mismatch", path.display()));
         }
+        match mark {
+            Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
+            None => plain.push(path),
+        }
     }
-    Ok(Verified { dir, manifest, needed, space, libraries, users })
+    // Each replica may lack keys that the others have, so only the merged replicas show the size.
+    let copies: Vec<_> = copies.into_values().collect();
+    for group in &copies {
+        read_replicas(group)?.for_each(|item| space.note(&item));
+    }
+    Ok(Verified { dir, manifest, plain, copies, needed, space, libraries, users })
 }
 
 impl Verified<'_> {
@@ -111,7 +124,7 @@ impl Verified<'_> {
         parts: OptionalParts,
         timeout: Duration,
     ) -> Result<(), String> {
-        let Manifest { keys, cluster: name, images, .. } = &self.manifest;
+        let Verified { plain, copies, manifest: Manifest { keys, cluster: name, .. }, .. } = self;
         let done = match held {
             ExistingKeys::Resume(done) if done > *keys => {
                 return Err(format!("--from {done}: the backup has {keys} keys"));
@@ -124,13 +137,6 @@ impl Verified<'_> {
         }
         let tables = ClusterTables::of(cluster);
         self.needed.check(&tables)?;
-        let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-        for path in images.iter().map(|image| self.dir.join(&image.file)) {
-            match ImageFile::watermark(&path)? {
-                Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
-                None => plain.push(path),
-            }
-        }
         let mut client = RetryingClient::new(cluster, timeout);
         if held == ExistingKeys::Delete && count_keys(&mut client, 0..TABLES)? > 0 {
             let restored = parts.settings.then(|| self.manifest.settings.clone());
@@ -164,7 +170,7 @@ impl Verified<'_> {
             Ok(())
         });
         let put = put.and_then(|()| {
-            for group in copies.values() {
+            for group in copies {
                 let merged = read_replicas(group)?;
                 merged.for_each(|item| writer.put(&item));
                 writer.pass(merged.redundant());
