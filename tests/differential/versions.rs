@@ -22,7 +22,7 @@ fn every_command_and_setting_is_supported_or_names_an_alternative() {
         assert!(names.len() > 300);
         names.retain(|name| {
             let args: ArgvBuf = name.split('|').collect();
-            spec::find(args.argv()).is_none() && unsupported::error(args.argv()).is_none()
+            spec::find(args.argv()).is_none() && unsupported::error(args.argv(), false).is_none()
         });
         assert!(names.is_empty(), "unknown commands of {program}: {names:?}");
 

@@ -76,7 +76,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch") },
     Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_FENCES, fence::list, LIST_FENCES),
         doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "info", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(info)),
         doc: doc("3.0.0", "Returns the cluster's status.", "") },

@@ -14,6 +14,7 @@ use super::command::client::Client;
 use super::command::{ADMIN, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE};
 use super::pubsub::is_allowed_while_subscribed;
 use super::spec::full_name;
+use super::unsupported::NO_CLUSTER_MODE;
 use quorate_base::ids::NodeId;
 use quorate_cluster::barrier::Readiness;
 
@@ -43,7 +44,7 @@ impl Rejection {
                  RESET are allowed in this context",
                 full_name(spec)
             ),
-            Rejection::NoClusterMode => "ERR This instance has cluster support disabled".into(),
+            Rejection::NoClusterMode => NO_CLUSTER_MODE.into(),
             Rejection::ReadOnly => "READONLY You can't write against a cluster that follows \
                  another server: run `admin cutover`, or CONFIG RESET quorate-read-only"
                 .into(),

@@ -7,11 +7,16 @@ use super::reply::Reply;
 use super::{spec, unsupported};
 
 /// Returns the spec of a request's command or subcommand. If the name is unknown or the arity is
-/// wrong, writes the error and returns `None`.
+/// wrong, writes the error and returns `None`. `is_cluster_mode` is whether the client is on the cluster
+/// port.
 #[inline(always)]
-pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
+pub fn resolve(
+    argv: Argv<'_>,
+    is_cluster_mode: bool,
+    reply: &mut Reply<'_>,
+) -> Option<&'static Spec> {
     let Some(spec) = spec::lookup(argv.name()) else {
-        unknown_command(argv, reply);
+        unknown_command(argv, is_cluster_mode, reply);
         return None;
     };
     if !spec.accepts_arity(argv.len()) {
@@ -32,7 +37,7 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     let name = argv.get(1);
     let named = |sub: &&Spec| sub.name.as_bytes().eq_ignore_ascii_case(name);
     let Some(sub) = subcommands.iter().find(named) else {
-        unknown_subcommand(spec.name, argv, reply);
+        unknown_subcommand(spec.name, argv, is_cluster_mode, reply);
         return None;
     };
     if !sub.accepts_arity(argv.len()) {
@@ -55,8 +60,8 @@ pub fn is_http(argv: Argv<'_>) -> bool {
     [&b"post"[..], b"host:"].iter().any(|name| argv.name().eq_ignore_ascii_case(name))
 }
 
-pub(super) fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
-    if let Some(error) = unsupported::error(argv) {
+pub(super) fn unknown_command(argv: Argv<'_>, is_cluster_mode: bool, reply: &mut Reply<'_>) {
+    if let Some(error) = unsupported::error(argv, is_cluster_mode) {
         return reply.error(&error);
     }
     let mut text = b"ERR unknown command '".to_vec();
@@ -75,8 +80,13 @@ pub(super) fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     reply.error_bytes(&text);
 }
 
-fn unknown_subcommand(container: &str, argv: Argv<'_>, reply: &mut Reply<'_>) {
-    if let Some(error) = unsupported::error(argv) {
+fn unknown_subcommand(
+    container: &str,
+    argv: Argv<'_>,
+    is_cluster_mode: bool,
+    reply: &mut Reply<'_>,
+) {
+    if let Some(error) = unsupported::error(argv, is_cluster_mode) {
         return reply.error(&error);
     }
     let mut text = b"ERR unknown subcommand '".to_vec();

@@ -160,8 +160,8 @@ impl SentinelConnection {
         } else if is(&"sentinel") {
             return view.answer(client, replicas, argv, reply);
         } else if !SHARED.iter().any(is) {
-            unknown_command(argv, reply);
-        } else if let Some(spec) = resolve(argv, reply) {
+            unknown_command(argv, false, reply);
+        } else if let Some(spec) = resolve(argv, false, reply) {
             client.last = Some(spec);
             match spec.run {
                 _ if is(&"client") && !CLIENT.contains(&spec.name) => {
@@ -192,7 +192,7 @@ impl SentinelConnection {
                         return SentinelAction::Close;
                     }
                 }
-                _ => unknown_command(argv, reply),
+                _ => unknown_command(argv, false, reply),
             }
         }
         SentinelAction::Continue

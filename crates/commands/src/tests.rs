@@ -57,7 +57,7 @@ impl Cluster {
         let argv = argv_buf.argv();
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, self.client.resp3);
-        let Some(spec) = resolve(argv, &mut reply) else { return (out, "refused".into()) };
+        let Some(spec) = resolve(argv, true, &mut reply) else { return (out, "refused".into()) };
         let place = RoutingContext {
             key_bytes_max: super::call::KEY_BYTES_MAX,
             slot_map: &self.slot_map,
@@ -856,7 +856,8 @@ fn reference() -> String {
         page += &format!("\n## Commands not in Redis 7.4\n\n{}\n", more.join(", "));
     }
     page += "\n## Alternatives to unsupported commands\n\nThe error reply of each of these commands \
-             names its alternative.\n\n| Commands | Alternative |\n| --- | --- |\n";
+             names its alternative. Outside the cluster port, `ASKING` and the `CLUSTER` subcommands \
+             fail as in a Redis without cluster support.\n\n| Commands | Alternative |\n| --- | --- |\n";
     for (names, alternative) in super::unsupported::UNSUPPORTED {
         let is_lacking = |name: &str| !ours.contains_key(&name.to_lowercase());
         assert!(names.split(", ").all(is_lacking), "one of {names} is supported");
@@ -906,7 +907,7 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
             for command in commands {
                 let line = command.replace('#', &number.to_string());
                 let argv_buf: ArgvBuf = line.split(' ').collect();
-                let spec = resolve(argv_buf.argv(), &mut Reply::new(&mut Vec::new(), false));
+                let spec = resolve(argv_buf.argv(), true, &mut Reply::new(&mut Vec::new(), false));
                 queue.push(spec.unwrap(), argv_buf.argv(), usize::MAX).unwrap();
             }
         }

@@ -13,6 +13,7 @@ pub(crate) const NO_REPLICAS: &str = "replication is set per table by `replicas`
 pub(crate) const NO_DEFRAG: &str =
     "memory is not defragmented: restart one node at a time to compact it";
 pub(crate) const IN_FILE: &str = "change cluster.yaml, and restart";
+pub(crate) const NO_CLUSTER_MODE: &str = "ERR This instance has cluster support disabled";
 const MEMBERSHIP: &str = "nodes and slots are set by `nodes` and `partitions` in cluster.yaml";
 
 /// Comma-separated command names, and what to do instead.
@@ -137,9 +138,9 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Returns the error for a command of Redis or Valkey that Quorate lacks, or `None` if the name is
-/// unknown to them too.
+/// unknown to them too. `is_cluster_mode` is whether the client is on the cluster port.
 #[cold]
-pub fn error(argv: Argv<'_>) -> Option<String> {
+pub fn error(argv: Argv<'_>, is_cluster_mode: bool) -> Option<String> {
     let is_requested = |name: &&str| {
         let mut args = name.split(' ').enumerate();
         args.all(|(at, arg)| argv.get(at).eq_ignore_ascii_case(arg.as_bytes()))
@@ -151,6 +152,9 @@ pub fn error(argv: Argv<'_>) -> Option<String> {
         let alternative = advice(MODULES, argv.name())?;
         Some((argv.name().to_ascii_uppercase().escape_ascii().to_string(), alternative))
     })?;
+    if !is_cluster_mode && (name == "ASKING" || name.starts_with("CLUSTER ")) {
+        return Some(NO_CLUSTER_MODE.to_owned());
+    }
     // Libraries recognise a missing feature by the start of Redis's error.
     let kind = if name.contains(' ') { "subcommand" } else { "command" };
     Some(format!("ERR unknown {kind} '{name}', which Quorate does not support: {alternative}"))

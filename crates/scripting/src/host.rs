@@ -186,7 +186,8 @@ impl<'a> ScriptHost<'a> {
     fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
         let spec = spec::find(argv).ok_or_else(|| {
             let unknown = || "ERR Unknown Redis command called from script".to_owned();
-            quorate_commands::unsupported::error(argv).unwrap_or_else(unknown)
+            quorate_commands::unsupported::error(argv, self.call.port != Port::Client)
+                .unwrap_or_else(unknown)
         })?;
         if !spec.accepts_arity(argv.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());

@@ -148,7 +148,9 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
     };
     let args: ArgvBuf = args.into_iter().collect();
     let (mut out, mut share) = (Vec::new(), None);
-    if let Some(spec) = quorate_commands::resolve(args.argv(), &mut Reply::new(&mut out, false)) {
+    if let Some(spec) =
+        quorate_commands::resolve(args.argv(), false, &mut Reply::new(&mut out, false))
+    {
         if !wait_for_pause(spec, &worker, &mut reply).await {
             return;
         }

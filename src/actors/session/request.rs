@@ -169,7 +169,8 @@ fn request(
     gathered: &mut Gathered,
 ) -> Option<Next> {
     let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
-    let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
+    let Some(spec) = quorate_commands::resolve(argv, state.client.is_cluster_mode, &mut reply)
+    else {
         return reject_unresolved(argv, state, worker, gathered);
     };
     match authorise(spec, argv, state, worker, &mut reply) {

@@ -22,9 +22,18 @@ fn client_port_answers_like_a_redis_without_cluster_support() {
         let subcommands =
             ["INFO", "SLOTS", "SHARDS", "NODES", "MYID", "KEYSLOT a", "COUNTKEYSINSLOT 1"];
         let lines = subcommands.map(|subcommand| format!("CLUSTER {subcommand}"));
-        for line in lines.iter().map(String::as_str).chain(["READONLY", "READWRITE"]) {
+        let others = [
+            "READONLY",
+            "READWRITE",
+            "ASKING",
+            "CLUSTER HELP",
+            "CLUSTER MYSHARDID",
+            "CLUSTER LINKS",
+        ];
+        for line in lines.iter().map(String::as_str).chain(others) {
             assert_eq!(cluster.call(1, line), "-ERR This instance has cluster support disabled");
         }
+        assert!(cluster_client(cluster, 1).call("CLUSTER LINKS").contains("use CLUSTER SHARDS"));
         let script = ["EVAL", "return redis.call('CLUSTER', 'INFO')", "0"];
         assert!(cluster.connect(1).call_words(&script).contains("cluster support disabled"));
         assert!(cluster_client(cluster, 1).call_words(&script).contains("cluster_state:ok"));

@@ -103,7 +103,8 @@ impl World {
     /// Executes a single-partition command immediately, as an unrelated client would.
     fn execute_command(&mut self, args: &[&str]) -> Vec<u8> {
         let argv: ArgvBuf = args.iter().map(|arg| arg.as_bytes()).collect();
-        let spec = crate::resolve(argv.argv(), &mut Reply::new(&mut Vec::new(), false)).unwrap();
+        let spec =
+            crate::resolve(argv.argv(), false, &mut Reply::new(&mut Vec::new(), false)).unwrap();
         let routing = routing(&self.slot_map, self.hasher);
         let Plan::One(head) = plan(spec, argv.argv(), &routing) else { panic!("{args:?}") };
         let mut batch = Batch::new();
