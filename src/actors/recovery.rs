@@ -330,7 +330,7 @@ fn load_map(
     placement: Option<&str>,
     version: u32,
 ) -> Result<(ClusterMap, bool)> {
-    let Some(map) = maps::read(config, node)? else {
+    let Some(mut map) = maps::read(config, node)? else {
         return Ok((
             maps::first(config, stored_placement(config, node, placement)?, version),
             false,
@@ -342,6 +342,11 @@ fn load_map(
              or start it with `quorate node` and the cluster's file",
             map.members.len()
         )));
+    }
+    // A single node has nobody to disagree with. Restarting `quorate server` with another
+    // `--maxmemory-policy` therefore has the effect that it has in Redis.
+    if map.members.len() == 1 && !map.defines_tables {
+        map.schema.copy_limits(config.schema());
     }
     if let Some(map) =
         map.with_configured(config.schema()).filter(|map| map.members.contains_key(&node))

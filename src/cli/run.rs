@@ -191,6 +191,12 @@ fn read_setting_variables(config: &mut Config) -> Result<()> {
     for (variable, is_used) in config.variables.iter_mut().filter(|(_, is_used)| !*is_used) {
         let name = variable.trim_start_matches("QUORATE_").to_ascii_lowercase().replace('_', "-");
         let value = std::env::var(&*variable).unwrap_or_default();
+        // A leader with a policy or budget of its own would delete keys from all replicas.
+        if name.starts_with("maxmemory-policy") || name.starts_with("maxmemory.") {
+            return Err(Error::Config(format!(
+                "{variable} would apply to one node only: set `eviction` and `memory` in cluster.yaml"
+            )));
+        }
         if let Some(checked) = Settings::default().check(&name, &value) {
             checked.map_err(|reason| Error::Config(format!("{variable}={value}: {reason}")))?;
             config.settings.push((name, value));

@@ -227,16 +227,13 @@ impl ClusterMap {
     /// Returns `None` if that schema does not fit the map's partitions.
     ///
     /// The eviction policies and budgets always come from the map: a leader with a policy of its own would
-    /// delete keys from all replicas. Only a single node takes them from its file, so that restarting
-    /// `quorate server` with another `--maxmemory-policy` has the effect that it has in Redis.
+    /// delete keys from all replicas.
     pub fn with_configured(mut self, schema: &Schema) -> Option<ClusterMap> {
         if self.defines_tables {
             return (self.schema.partitions() == schema.partitions()).then_some(self);
         }
         let stored = std::mem::replace(&mut self.schema, schema.clone());
-        if self.members.len() > 1 {
-            self.schema.copy_limits(&stored);
-        }
+        self.schema.copy_limits(&stored);
         self.schema.set_replicas(|range| self.classes.get(range).map_or(1, |one| one.replicas));
         self.fits_schema().then_some(self)
     }

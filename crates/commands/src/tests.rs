@@ -856,7 +856,7 @@ fn reference() -> String {
         page += &format!("\n## Commands not in Redis 7.4\n\n{}\n", more.join(", "));
     }
     page += "\n## Alternatives to unsupported commands\n\nThe error reply of each of these commands \
-             names its alternative. Outside the cluster port, `ASKING` and the `CLUSTER` subcommands \
+             names its alternative. Outside the cluster port, `ASKING` and these `CLUSTER` subcommands \
              fail as in a Redis without cluster support.\n\n| Commands | Alternative |\n| --- | --- |\n";
     for (names, alternative) in super::unsupported::UNSUPPORTED {
         let is_lacking = |name: &str| !ours.contains_key(&name.to_lowercase());

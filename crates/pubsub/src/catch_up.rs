@@ -110,6 +110,12 @@ impl CatchUps {
         self.peers.remove(&node);
     }
 
+    /// Returns whether [`CatchUps::on_link_up`] has reported a node. Probing a node earlier would make it
+    /// reply twice.
+    pub fn is_linked(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
     /// Sets whether a linked node has stopped responding. No catch-up waits for such a node.
     pub fn suspect(&mut self, node: NodeId, is_suspected: bool) {
         self.peers.entry(node).and_modify(|peer| peer.is_suspected = is_suspected);
@@ -130,7 +136,7 @@ impl CatchUps {
         }
     }
 
-    /// Ends and starts catch-ups. Returns the number of a probe that the caller must send to all peers,
+    /// Ends and starts catch-ups. Returns the number of a probe that the caller must send to all linked peers,
     /// and to its own mailbox. `map` returns the revision and the other members of this node's cluster map.
     ///
     /// A gap of more than 200 ms between two calls counts as a stall, so the thread must also call this on

@@ -390,7 +390,7 @@ impl PubSub {
         let map = || (self.router.map().revision, self.router.other_nodes());
         if let Some(number) = catch_ups.advance((self.clock)().mono, map) {
             let WorkerId { node, worker } = self.own;
-            for (_, peer) in self.router.peers() {
+            for (_, peer) in self.router.peers().iter().filter(|(id, _)| catch_ups.is_linked(*id)) {
                 peer.do_send(SendPacket(Packet::SubscriptionProbe { worker, number }));
             }
             self.bucket.do_send(PubSubAck::ProbeReply { node, number, map_revision: 0 });
