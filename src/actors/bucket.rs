@@ -56,8 +56,8 @@ use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
-use quorate_partition::QUEUED_MAX_MS;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
+use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
 use quorate_pubsub::updates::UpdateRecipient;
 use quorate_wire::Packet;
 use serde_bytes::ByteBuf;
@@ -209,18 +209,35 @@ impl Bucket {
     fn update_keyspace_events(&mut self) {
         let needs_events =
             self.worker.as_ref().is_some_and(|worker| worker.pubsub.needs_key_events());
-        self.core.set_events_enabled(needs_events);
+        self.core.maintenance.set_events_enabled(&mut self.core.partitions, needs_events);
+    }
+
+    /// Wakes this thread's blocked clients while the entries are still open, so that a push and the pop that it
+    /// enables share one entry. A message would end the wait for further requests before the client has run.
+    fn wake_own_clients(&mut self) {
+        let Some(worker) = self.worker.as_ref().filter(|worker| worker.blocked.waiting() > 0)
+        else {
+            return;
+        };
+        self.core.wake_clients(self.now(), &mut self.out);
+        self.out.effects.retain(|effect| match effect {
+            PartitionEffect::Wake(waiter) if worker.blocked.is_own(waiter) => {
+                worker.blocked.wake(waiter);
+                false
+            }
+            _ => true,
+        });
     }
 
     /// Flushes the partitions and dispatches their effects. Runs once each time the mailbox is
     /// drained, so requests that arrive together are logged, sent and answered together.
     fn flush(&mut self) {
         let now = self.now();
-        if self.core.has_caches() {
+        if self.core.memory.has_caches() {
             // The settings share the lease of the users.
             let is_current =
                 self.worker.as_ref().is_some_and(|worker| worker.logins.are_users_confirmed());
-            self.core.suspend_eviction(!is_current);
+            self.core.memory.suspend_eviction(!is_current);
         }
         self.core.flush(now, &mut self.out);
         let Some(worker) = &self.worker else { return };
@@ -322,15 +339,17 @@ impl Actor for Bucket {
                 worker.tick();
             }
         });
-        let needs_ticks = |bucket: &Bucket| bucket.core.needs_raft_ticks();
+        let needs_ticks = |bucket: &Bucket| bucket.core.partitions.needs_raft_ticks();
         run_interval_while(ctx, RAFT_TICK, needs_ticks, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
         });
         let mut linger = Linger::default();
         run_when_drained(ctx, move |bucket, _, task| {
-            if !linger.waits(bucket.core.has_open_entry(), task) {
+            if linger.waits(bucket.core.partitions.has_open_entry(), task) {
+                bucket.wake_own_clients();
+            } else {
                 bucket.flush();
-                if bucket.core.is_evicting() {
+                if bucket.core.memory.is_evicting() {
                     task.waker().wake_by_ref();
                 }
             }
@@ -505,7 +524,11 @@ impl Handler<ResolveReplicas> for Bucket {
 
     fn handle(&mut self, ResolveReplicas(resolved): ResolveReplicas, _: &mut Context<Self>) {
         for (partition, setup) in resolved {
-            if let Err(reason) = self.core.resolve_unverified(partition, setup.as_ref()) {
+            if let Err(reason) = self.core.participation.resolve_unverified(
+                &mut self.core.partitions,
+                partition,
+                setup.as_ref(),
+            ) {
                 self.out.fatal = Some(reason);
             }
         }
@@ -539,12 +562,12 @@ impl Handler<Granted> for Bucket {
     fn handle(&mut self, granted: Granted, _: &mut Context<Self>) {
         let now = self.now();
         let Granted { partition, ticket } = granted;
-        let parked = self.core.batch_of(ticket);
+        let parked = self.core.parking.batch_of(ticket);
         let deadline =
             parked.and_then(|one| self.parked.get(one.place as usize)?.as_ref()?.deadline());
         // Another node may have abandoned its request during the wait for the lock.
         match self.is_past(deadline) {
-            true => self.core.withdraw(ticket, &mut self.out),
+            true => self.core.parking.withdraw(&mut self.core.partitions, ticket, &mut self.out),
             false if !enabled(Rule::GrantsResumeRequests) => {}
             false => self.core.granted(partition, ticket, now, &mut self.out),
         }
@@ -556,7 +579,7 @@ impl Handler<Wire> for Bucket {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
-        self.own = replication::own(self.core.has_eventual_replicas(), ctx);
+        self.own = replication::own(self.core.eventual.has_replicas(), ctx);
         self.worker = Some(WorkerState::new(wire.router, wire.index, self.setup.clone()));
         self.log = wire.log;
         self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
@@ -567,7 +590,7 @@ impl Handler<SetSettings> for Bucket {
     type Result = ();
 
     fn handle(&mut self, SetSettings(settings, limits): SetSettings, _: &mut Context<Self>) {
-        self.core.set_thresholds(settings.collections());
+        self.core.maintenance.set_thresholds(&mut self.core.partitions, settings.collections());
         self.set_memory_limits(&settings);
         if let Some(worker) = &self.worker {
             worker.configure(settings, limits);
@@ -622,7 +645,7 @@ impl Handler<NodeDown> for Bucket {
         let now = self.now();
         self.core.node_down(down.node, down.ended, now, &mut self.out);
         if down.dead || !enabled(Rule::LostLinksKeepLeases) {
-            self.core.leader_died(down.node, now);
+            self.core.leaders.leader_died(&mut self.core.partitions, down.node, now);
         }
         if let Some(worker) = &self.worker {
             // The link to a removed node closes after the map has arrived.
@@ -728,7 +751,9 @@ impl Handler<BucketQuery> for Bucket {
         ctx: &mut Context<Self>,
     ) -> MessageResult<BucketQuery> {
         match query {
-            WorkerRequest::SetActiveExpiry(active) => self.core.expire_actively(active),
+            WorkerRequest::SetActiveExpiry(active) => {
+                self.core.maintenance.expires_actively = active
+            }
             WorkerRequest::SetLeader(partition, node) => {
                 return MessageResult(WorkerResponse::Count(
                     self.core.prefer(partition, node).into(),

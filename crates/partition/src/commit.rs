@@ -99,7 +99,7 @@ impl Leader {
             cx.local.lamport = cx.local.lamport.max(age.time);
             match cx.local.replica.txn_status(txn) {
                 // The log of a move was closed before the intent's marker was written.
-                Some(TxnStatus::Committed) if cx.local.pipeline.is_none() => {
+                Some(TxnStatus::Committed) if !cx.local.kind.has_log() => {
                     let decision = Decision::Commit;
                     leader.on_decide(Decide { txn, decision, primary, deciding: false }, cx);
                 }
@@ -258,9 +258,9 @@ impl Leader {
         message: T,
         cx: &mut CommitContext<'_, M>,
     ) {
-        let fence = cx.local.pipeline.as_ref().map_or(0, |pipeline| pipeline.proposed());
+        let fence = cx.local.kind.pipeline().map_or(0, |pipeline| pipeline.proposed());
         let deferred = defer(message, fence);
-        match cx.local.pipeline.as_ref().is_some_and(|pipeline| !pipeline.has_resolved(fence)) {
+        match cx.local.kind.pipeline().is_some_and(|pipeline| !pipeline.has_resolved(fence)) {
             true if enabled(Rule::GrantsWaitForProposed) => self.deferred.push(deferred),
             _ => self.proceed(deferred, cx),
         }
@@ -285,7 +285,7 @@ impl Leader {
 
     fn run_deferred<M: StateMachine>(&mut self, cx: &mut CommitContext<'_, M>) {
         for deferred in std::mem::take(&mut self.deferred) {
-            let ready = cx.local.pipeline.as_mut().is_none_or(|pipeline| match &deferred {
+            let ready = cx.local.kind.pipeline_mut().is_none_or(|pipeline| match &deferred {
                 Deferred::Grant(_, fence) | Deferred::Prepare(_, fence) => {
                     pipeline.has_resolved(*fence)
                 }
@@ -314,7 +314,7 @@ impl Leader {
 
     /// Releases a transaction's locks and cancels its queued request, if any.
     fn release<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
-        if cx.local.is_leader_only
+        if cx.local.kind.is_leader_only()
             && let Some(held) = self.locks.held().get(&txn).filter(|held| held.is_inherited)
         {
             cx.local.discard_inherited_writes(&held.lock_requests);

@@ -1,6 +1,7 @@
 //! What a Bucket knows about the other nodes.
 
-use quorate_base::ids::{Incarnation, NodeId, PartitionId};
+use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, PartitionId, ReplicaId};
+use quorate_cluster::placement::Assignment;
 use quorate_cluster::topology::Topology;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 pub struct Liveness {
     /// The replicas and leader of each partition, shared by the whole node.
     pub topology: Arc<Topology>,
+    pub(crate) announcements: Announcements,
     /// The latest known incarnation of each node.
     pub incarnations: BTreeMap<NodeId, Incarnation>,
     /// Nodes that are currently unreachable.
@@ -25,6 +27,7 @@ impl Liveness {
     pub fn new(topology: Arc<Topology>) -> Liveness {
         Liveness {
             topology,
+            announcements: Announcements::default(),
             incarnations: BTreeMap::new(),
             unreachable: BTreeSet::new(),
             suspected: BTreeSet::new(),
@@ -97,5 +100,35 @@ impl Liveness {
             true => self.incarnations.get(&home).is_some_and(|last| self.has_exited(home, *last)),
             false => self.has_exited(home, primary_incarnation),
         }
+    }
+}
+
+/// The latest replica that each other node has announced for each partition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Announcements(BTreeMap<(PartitionId, NodeId), AnnouncedReplica>);
+
+impl Announcements {
+    pub(crate) fn record(&mut self, node: NodeId, replica: AnnouncedReplica) {
+        let known = self.0.entry((replica.partition, node)).or_insert(replica);
+        if replica.generation > known.generation {
+            *known = replica;
+        }
+    }
+
+    /// Returns whether a replica may still exist, because its node has announced no later one.
+    pub(crate) fn is_current(&self, partition: PartitionId, id: ReplicaId) -> bool {
+        self.0.get(&(partition, id.node())).is_none_or(|known| id.generation() >= known.generation)
+    }
+
+    /// Returns the replica that a node has announced for its place in `assignment`.
+    pub(crate) fn of(
+        &self,
+        partition: PartitionId,
+        assignment: &Assignment,
+        node: NodeId,
+    ) -> Option<ReplicaId> {
+        let known = self.0.get(&(partition, node))?;
+        (assignment.since(node) == Some(known.since))
+            .then(|| ReplicaId::new(node, known.generation))
     }
 }

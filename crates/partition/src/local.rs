@@ -23,7 +23,10 @@
 //! locks keep other requests off their keys until then. So do all writes to eventual tables, which a
 //! replica sends to its peers as soon as they are in its tables.
 
+mod kind;
 mod leader_only;
+
+pub(crate) use self::kind::Kind;
 
 use crate::clock::HybridClock;
 use crate::estimates::oversized;
@@ -55,15 +58,12 @@ pub(crate) struct LocalReplica<M> {
     /// The latest leader term known to this node.
     pub(crate) term: Term,
     pub(crate) replica: Replica<M>,
-    /// The proposal pipeline and raft group. `None` for an unreplicated in-memory partition.
-    pub(crate) pipeline: Option<Box<ProposalPipeline>>,
+    pub(crate) kind: Kind,
     /// The hybrid clock. It is not replicated, but followers track it in case they become leader.
     pub(crate) clock: HybridClock,
     /// The Lamport clock. Incoming requests advance it, and grants and votes report it to the
     /// Coordinator.
     pub(crate) lamport: u64,
-    /// Whether the keys exist only in the leader's memory. See [`leader_only`].
-    pub(crate) is_leader_only: bool,
 }
 
 impl<M: StateMachine> LocalReplica<M> {
@@ -72,7 +72,7 @@ impl<M: StateMachine> LocalReplica<M> {
         node: NodeId,
         incarnation: Incarnation,
         replica: Replica<M>,
-        pipeline: Option<Box<ProposalPipeline>>,
+        kind: Kind,
     ) -> LocalReplica<M> {
         LocalReplica {
             id,
@@ -81,11 +81,21 @@ impl<M: StateMachine> LocalReplica<M> {
             // An in-memory partition has one leader for the node's whole incarnation.
             term: Term(incarnation.0),
             replica,
-            pipeline,
+            kind,
             clock: HybridClock::default(),
             lamport: 0,
-            is_leader_only: false,
         }
+    }
+
+    /// Gives a partition with a log the kind that its tables need.
+    pub(crate) fn set_kind(&mut self, is_leader_only: bool) {
+        self.kind = match std::mem::replace(&mut self.kind, Kind::InMemory) {
+            Kind::Replicated(log) if is_leader_only => Kind::LeaderOnly(log),
+            Kind::Replicated(log) if self.replica.tables().eventual().is_some() => {
+                Kind::Eventual(log)
+            }
+            kind => kind,
+        };
     }
 
     /// Runs an operation whose keys are free.
@@ -106,24 +116,32 @@ impl<M: StateMachine> LocalReplica<M> {
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
         let timestamp = self.timestamp(now);
-        let Some(pipeline) = &self.pipeline else {
-            match reads {
-                true => self.replica.read(op, timestamp, reply),
-                false => self.replica.run(op, timestamp, reply),
-            }
-            self.remove_expired(locks, timestamp);
-            return ExecuteStatus::Done;
+        let is_in_order = |log: &ProposalPipeline| {
+            !log.holds_batch_of(waiter) && (may_overtake || log.backlog() == 0)
         };
-        let is_in_order =
-            !pipeline.holds_batch_of(waiter) && (may_overtake || pipeline.backlog() == 0);
-        if !self.executes_ahead() {
-            let may_read = reads && is_in_order && self.has_lease(now);
-            return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
-        }
-        if self.is_leader_only && !reads && is_in_order && self.may_skip_log(op, now) {
-            self.replica.run(op, timestamp, reply);
-            return ExecuteStatus::Done;
-        }
+        let is_in_order = match &self.kind {
+            Kind::InMemory => {
+                match reads {
+                    true => self.replica.read(op, timestamp, reply),
+                    false => self.replica.run(op, timestamp, reply),
+                }
+                self.remove_expired(locks, timestamp);
+                return ExecuteStatus::Done;
+            }
+            Kind::Eventual(log) => {
+                let may_read = reads && is_in_order(log) && self.has_lease(now);
+                return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
+            }
+            Kind::Replicated(log) => is_in_order(log),
+            Kind::LeaderOnly(log) => {
+                let is_in_order = is_in_order(log);
+                if !reads && is_in_order && self.may_skip_log(op, now) {
+                    self.replica.run(op, timestamp, reply);
+                    return ExecuteStatus::Done;
+                }
+                is_in_order
+            }
+        };
         let (first_event, start) = (self.event_count(), reply.len());
         let is_logged = match reads {
             true => {
@@ -170,29 +188,23 @@ impl<M: StateMachine> LocalReplica<M> {
         {
             return status;
         }
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = self.kind.pipeline_mut() {
             pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
         }
         ExecuteStatus::Proposed
     }
 
-    /// Returns whether the leader executes writes before their entry commits.
-    #[inline]
-    pub(crate) fn executes_ahead(&self) -> bool {
-        self.pipeline.is_some() && self.replica.tables().eventual().is_none()
-    }
-
     /// Returns whether no other node can have become leader.
     #[inline]
     pub(crate) fn has_lease(&mut self, now: Now) -> bool {
-        self.pipeline.as_mut().is_none_or(|pipeline| pipeline.has_lease(now))
+        self.kind.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now))
     }
 
     /// Executes a write on unlocked keys, and logs it unless it has changed nothing. Returns whether it
     /// has logged the write.
     #[inline]
     pub(crate) fn write(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) -> bool {
-        if self.pipeline.is_none() {
+        if !self.kind.has_log() {
             self.replica.run(op, timestamp, reply);
             return false;
         }
@@ -201,7 +213,7 @@ impl<M: StateMachine> LocalReplica<M> {
         // A command on the whole partition can have effects outside the keys, such as starting a digest.
         let has_effect =
             self.replica.tables().undo.changes() != before || M::scope(op.head.code) != Scope::Keys;
-        if let Some(pipeline) = self.pipeline.as_mut().filter(|_| has_effect) {
+        if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
             pipeline.log(op, timestamp);
             self.hold_events(first_event);
         }
@@ -212,14 +224,14 @@ impl<M: StateMachine> LocalReplica<M> {
     /// after the commit.
     pub(crate) fn commit_alone(&mut self, prepare: Box<Prepare>, now: Now) {
         let (txn, timestamp, first_event) = (prepare.txn, self.timestamp(now), self.event_count());
-        let Some(pipeline) = &mut self.pipeline else { return };
+        let Some(pipeline) = self.kind.pipeline_mut() else { return };
         if prepare.synced {
             pipeline.sync();
         }
         pipeline.log_transaction(&prepare, timestamp);
         let replies = self.tentatively(|replica| replica.run_alone(*prepare, timestamp));
         self.hold_events(first_event);
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = self.kind.pipeline_mut() {
             pipeline.hold(Completion::Executed(txn, Box::new(replies)));
         }
     }
@@ -255,7 +267,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// led when it computed the reply.
     #[inline]
     pub(crate) fn hold_reply(&mut self, waiter: OpWaiter, now: Now) {
-        let Some(pipeline) = &mut self.pipeline else { return };
+        let Some(pipeline) = self.kind.pipeline_mut() else { return };
         let has_entry =
             pipeline.has_open_entry() || pipeline.has_entries() && pipeline.has_lease(now);
         if !has_entry {
@@ -275,7 +287,7 @@ impl<M: StateMachine> LocalReplica<M> {
     pub(crate) fn hold_events(&mut self, first: Option<usize>) {
         if let Some(first) = first.filter(|_| enabled(Rule::EventsWaitForTheCommit))
             && let Some(events) = self.replica.tables_mut().observers.events_mut()
-            && let Some(pipeline) = &mut self.pipeline
+            && let Some(pipeline) = self.kind.pipeline_mut()
         {
             events.hold(first, pipeline.held_events());
         }
@@ -297,7 +309,7 @@ impl<M: StateMachine> LocalReplica<M> {
     #[cold]
     fn submit_expiries(&mut self, locks: &Locks, timestamp: Millis) {
         let expired = self.replica.expired().unwrap_or_default();
-        self.pipeline.iter_mut().for_each(|pipeline| pipeline.set_time(timestamp));
+        self.kind.pipeline_mut().into_iter().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
             if !locks.is_locked(table, &key) {
@@ -341,7 +353,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let first_event = self.event_count();
         // The caller has checked the locks. They cover all intents that a follower has at this position.
         match mutation {
-            _ if !self.executes_ahead() || self.replica.tables().expiry.is_held() => {}
+            _ if !self.kind.executes_ahead() || self.replica.tables().expiry.is_held() => {}
             Mutation::Expire(table, key) => {
                 self.tentatively(|replica| replica.tables_mut().expire(table, key, timestamp));
             }
@@ -350,7 +362,7 @@ impl<M: StateMachine> LocalReplica<M> {
             }),
             _ => {}
         }
-        let Some(pipeline) = &mut self.pipeline else {
+        let Some(pipeline) = self.kind.pipeline_mut() else {
             return Some((completion, self.replica.apply(mutation, timestamp, &mut Vec::new())));
         };
         // Some transactions must survive a power failure. An unknown one is assumed to.
@@ -388,7 +400,7 @@ impl<M: StateMachine> LocalReplica<M> {
     pub(crate) fn evict(&mut self, table: TableIndex, key: &[u8], only_expiring: bool, now: Now) {
         let (mutation, timestamp) =
             (Mutation::Evict { table, key, only_expiring }, self.timestamp(now));
-        if self.is_leader_only && self.is_absent_from_log(table, key) {
+        if self.kind.is_leader_only() && self.is_absent_from_log(table, key) {
             self.replica.apply(mutation, timestamp, &mut Vec::new());
         } else {
             self.submit(mutation, Completion::Nothing, timestamp);
@@ -398,12 +410,12 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Logs a node's new incarnation, so that transactions of its earlier incarnations can no
     /// longer prepare.
     pub(crate) fn record_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
-        let is_follower = self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.leads());
+        let is_follower = self.kind.pipeline().is_some_and(|pipeline| !pipeline.leads());
         if is_follower || self.replica.incarnation_of(node) >= Some(incarnation) {
             return;
         }
         let mutation = Mutation::Began(node, incarnation);
-        match &mut self.pipeline {
+        match self.kind.pipeline_mut() {
             Some(pipeline) => pipeline.propose(mutation, Completion::Nothing),
             None => {
                 let timestamp = self.replica.last_timestamp();
@@ -415,7 +427,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether the backlog of unapplied proposals is long enough to pause background
     /// removals.
     pub(crate) fn has_long_backlog(&self) -> bool {
-        self.pipeline.as_ref().is_some_and(|pipeline| pipeline.backlog() > BACKLOG_MAX)
+        self.kind.pipeline().is_some_and(|pipeline| pipeline.backlog() > BACKLOG_MAX)
     }
 
     /// Logs a warning if the partition clock is about to jump far ahead. Either the partition had
@@ -435,7 +447,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether a new leader can start issuing timestamps. It can if its own clock is
     /// initialised, if a voter has reported the time, or if no voter knows the time.
     pub(crate) fn try_init_clock(&mut self, now: Now) -> bool {
-        let Some(pipeline) = &self.pipeline else { return true };
+        let Some(pipeline) = self.kind.pipeline() else { return true };
         let nothing_timestamped = self.replica.last_timestamp() == Millis(0);
         if self.clock.known().is_some()
             || nothing_timestamped
@@ -457,7 +469,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// table. Proposes that id if the log does not name it yet.
     pub(crate) fn try_claim_writer(&mut self) -> bool {
         let Some(copy) = self.replica.tables().eventual() else { return true };
-        if let Some(pipeline) = &mut self.pipeline
+        if let Some(pipeline) = self.kind.pipeline_mut()
             && copy.progress.logged_writer() != Some(copy.own)
         {
             pipeline.propose_writer(copy.own);
@@ -468,14 +480,14 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether this replica follows a leader that has logged this node's current
     /// incarnation. That leader's timestamps from then on are recent.
     fn follows_recent_log(&self) -> bool {
-        self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.leads())
+        self.kind.pipeline().is_some_and(|pipeline| !pipeline.leads())
             && self.replica.incarnation_of(self.node) >= Some(self.incarnation)
     }
 
     /// Sets a follower's clock from entries that have just arrived. By the time that an entry is
     /// applied, its timestamp is as old as the slowest disk of the quorum makes it.
     pub(crate) fn received(&mut self, entries: &[LoggedEntry], mono: u64) {
-        let Some(pipeline) = self.pipeline.as_ref().filter(|_| self.follows_recent_log()) else {
+        let Some(pipeline) = self.kind.pipeline().filter(|_| self.follows_recent_log()) else {
             return;
         };
         // A new leader sends entries without a timestamp, and possibly old entries. Following those
@@ -491,7 +503,9 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Reports to raft that `entries` are applied, and starts a follower's clock if it has no reading
     /// yet.
     pub(crate) fn applied(&mut self, entries: &[Committed], mono: u64) {
-        let (Some(pipeline), Some(last)) = (&mut self.pipeline, entries.last()) else { return };
+        let (Some(pipeline), Some(last)) = (self.kind.pipeline_mut(), entries.last()) else {
+            return;
+        };
         pipeline.group_mut().applied(last.index);
         // An entry of an earlier term has waited for an election, so its timestamp is old. Without a
         // reading, this replica requests one if it becomes leader.

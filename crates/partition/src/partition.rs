@@ -9,7 +9,7 @@ use crate::backups::BackupTimer;
 use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader, SentReplies};
 use crate::effect::PartitionEffect;
 use crate::liveness::Liveness;
-use crate::local::LocalReplica;
+use crate::local::{Kind, LocalReplica};
 use crate::locks::{Locks, WaitingRequest};
 use crate::op::{ExecuteStatus, OpWaiter};
 use crate::proposals::ProposalPipeline;
@@ -62,7 +62,7 @@ impl<M: StateMachine> Partition<M> {
         let mut replica = Replica::new(id, hasher);
         replica.reset_watches(incarnation);
         replica.linger(LINGER);
-        let local = LocalReplica::new(id, node, incarnation, replica, None);
+        let local = LocalReplica::new(id, node, incarnation, replica, Kind::InMemory);
         Partition::from_parts(local, Some(Leader::new(id)))
     }
 
@@ -75,8 +75,8 @@ impl<M: StateMachine> Partition<M> {
         replica: Replica<M>,
         group: Group,
     ) -> Partition<M> {
-        let pipeline = Some(Box::new(ProposalPipeline::new(group)));
-        Partition::from_parts(LocalReplica::new(id, node, incarnation, replica, pipeline), None)
+        let kind = Kind::Replicated(Box::new(ProposalPipeline::new(group)));
+        Partition::from_parts(LocalReplica::new(id, node, incarnation, replica, kind), None)
     }
 
     fn from_parts(local: LocalReplica<M>, leader: Option<Leader>) -> Partition<M> {
@@ -105,7 +105,7 @@ impl<M: StateMachine> Partition<M> {
     /// requests in its initial incarnation.
     pub(crate) fn bump_incarnation(&mut self, incarnation: Incarnation) {
         self.local.incarnation = incarnation;
-        if self.local.pipeline.is_none() {
+        if !self.local.kind.has_log() {
             self.local.term = Term(incarnation.0);
             self.local.replica.reset_watches(incarnation);
         }
@@ -133,12 +133,12 @@ impl<M: StateMachine> Partition<M> {
 
     /// Returns the proposal pipeline and its raft group, or `None` for an in-memory partition.
     pub fn pipeline(&self) -> Option<&ProposalPipeline> {
-        self.local.pipeline.as_deref()
+        self.local.kind.pipeline()
     }
 
     /// Returns the proposal pipeline mutably, or `None` for an in-memory partition.
     pub(crate) fn pipeline_mut(&mut self) -> Option<&mut ProposalPipeline> {
-        self.local.pipeline.as_deref_mut()
+        self.local.kind.pipeline_mut()
     }
 
     /// Returns whether a client is downloading a backup of the partition.

@@ -203,7 +203,7 @@ impl<M: StateMachine> Snapshots<M> {
     ) -> bool {
         // Even with a small log limit, snapshots must not write more bytes than the log does.
         let snapshot_bytes = self.bytes;
-        local.pipeline.is_some()
+        local.kind.has_log()
             && (self.since >= after.max(snapshot_bytes).max(1)
                 || self.log_is_mostly_obsolete(local, mono, scarce))
             && self.not_before <= mono
@@ -220,7 +220,7 @@ impl<M: StateMachine> Snapshots<M> {
 
     /// Requests a snapshot, unless one is already requested or in progress.
     pub(crate) fn request(&mut self, local: &LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
-        if local.pipeline.is_some() && !self.requested && self.in_progress.is_none() {
+        if local.kind.has_log() && !self.requested && self.in_progress.is_none() {
             self.requested = true;
             requests.push(ToSnapshotStore::Due);
         }
@@ -267,7 +267,7 @@ impl<M: StateMachine> Snapshots<M> {
                 self.not_before = now.mono + RETRY_AFTER_MS;
             }
             FromSnapshotStore::Sent { to, arrived } => {
-                if let Some(pipeline) = &mut local.pipeline {
+                if let Some(pipeline) = local.kind.pipeline_mut() {
                     pipeline.group_mut().report_snapshot(to, arrived);
                 }
             }
@@ -278,7 +278,7 @@ impl<M: StateMachine> Snapshots<M> {
 
     fn begin(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
         self.requested = false;
-        let meta = local.pipeline.as_ref().and_then(|pipeline| pipeline.group().snapshot_meta());
+        let meta = local.kind.pipeline().and_then(|pipeline| pipeline.group().snapshot_meta());
         let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         local.replica.begin_snapshot(&mut piece);
@@ -310,7 +310,7 @@ impl<M: StateMachine> Snapshots<M> {
         (self.bytes, self.completed_at) = (bytes, mono);
         self.since = self.since.saturating_sub(since);
         let index = meta.index;
-        local.pipeline.as_mut()?.group_mut().compact(index, bytes);
+        local.kind.pipeline_mut()?.group_mut().compact(index, bytes);
         offer(local, meta);
         Some(index)
     }
@@ -324,7 +324,7 @@ impl<M: StateMachine> Snapshots<M> {
         now: Now,
     ) {
         let id = local.id;
-        let Some(pipeline) = &mut local.pipeline else { return };
+        let Some(pipeline) = local.kind.pipeline_mut() else { return };
         match pipeline.group_mut().step(&arrived.message, now) {
             Ok(()) => self.arrived = Some(arrived),
             Err(reason) => log::warn!(target: "raft", "partition {id}: {reason}"),
@@ -357,7 +357,7 @@ impl<M: StateMachine> Snapshots<M> {
         }
         (self.since, self.bytes) = (0, bytes);
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
-        let Some(pipeline) = &mut local.pipeline else { return Ok(()) };
+        let Some(pipeline) = local.kind.pipeline_mut() else { return Ok(()) };
         let token = token(&meta);
         pipeline.group_mut().offer_snapshot(meta, token);
         Ok(())
@@ -373,7 +373,7 @@ impl<M: StateMachine> Snapshots<M> {
 /// Offers a snapshot to followers, unless the membership has changed since it was taken. A new
 /// member would reject such a snapshot on every attempt.
 fn offer<M>(local: &mut LocalReplica<M>, meta: SnapshotMeta) {
-    if let Some(pipeline) = &mut local.pipeline
+    if let Some(pipeline) = local.kind.pipeline_mut()
         && meta.members == *pipeline.group().members()
     {
         let token = token(&meta);

@@ -41,7 +41,7 @@ impl SimReplica {
         let mut conflicts = [None; TABLES];
         conflicts[0] = Some(Conflict::Siblings);
         let shared = VirtualPartition { id: PartitionId(REPLICAS as u16), copies: all, conflicts };
-        bucket.set_eventual(vec![shared]);
+        bucket.eventual.set_partitions(vec![shared]);
         bucket.place(quorate_partition::Partition::new(
             own,
             node,
@@ -168,8 +168,17 @@ impl EventualWorld {
     fn maintain(&mut self, at: usize) {
         let now = self.clock();
         let bucket = &mut self.replicas[at].bucket;
-        let mut all = bucket.collect_garbage(now);
-        all.extend(bucket.replication_messages(now));
+        let mut all = bucket.eventual.collect_garbage(
+            &mut bucket.partitions,
+            &bucket.liveness,
+            bucket.memory.budget(),
+            now,
+        );
+        all.extend(bucket.eventual.replication_messages(
+            &mut bucket.partitions,
+            bucket.memory.budget(),
+            now,
+        ));
         for message in all {
             let (mut batch, to) = (Batch::new(), (message.to, message.envelope));
             messages::push_all(
@@ -181,7 +190,8 @@ impl EventualWorld {
             );
             self.request(at, message.to.index(), Waiter::Message(message.number), batch);
         }
-        for (round, request) in self.replicas[at].bucket.repair_requests(now) {
+        let Bucket { eventual, partitions, memory, .. } = &mut self.replicas[at].bucket;
+        for (round, request) in eventual.repair_requests(partitions, memory.budget(), now) {
             let to = round.between.1;
             match request {
                 RepairRequest::Leaves(digest) => {
@@ -222,15 +232,20 @@ impl EventualWorld {
         match waiter {
             Waiter::Message(number) => {
                 let outcome = replies.map(|(replies, count)| messages::outcome(replies, 0..*count));
-                bucket.on_replication_reply(
+                bucket.eventual.on_replication_reply(
+                    &bucket.partitions,
                     (id(from), id(to)),
                     number,
                     outcome.unwrap_or(ReplicationReply::Failed),
                     now,
                 );
             }
-            Waiter::Leaves(round) => bucket.on_leaves(round, string, now),
-            Waiter::Keys(round, node) => bucket.on_keys(round, node, string, now),
+            Waiter::Leaves(round) => {
+                bucket.eventual.on_leaves(&bucket.partitions, round, string, now)
+            }
+            Waiter::Keys(round, node) => {
+                bucket.eventual.on_keys(&bucket.partitions, round, node, string, now)
+            }
         }
     }
 

@@ -27,11 +27,12 @@ pub fn configure_core(
     config: &Config,
 ) {
     let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
-    core.set_leader_only(map.placement.partitions().filter(is_leader_only));
-    core.set_eventual(map.schema.virtual_partitions());
+    core.partitions.set_leader_only(map.placement.partitions().filter(is_leader_only));
+    core.eventual.set_partitions(map.schema.virtual_partitions());
     let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
-    core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
-    core.snapshot_after(per_partition_limit(map, own, config.replication.snapshot_after));
+    core.eventual.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
+    core.maintenance.snapshot_after =
+        per_partition_limit(map, own, config.replication.snapshot_after);
 }
 
 impl Handler<SetMap> for Bucket {
@@ -51,7 +52,7 @@ impl Handler<SetMap> for Bucket {
                 worker.on_node_down(*node, true, true);
             }
         }
-        let known = &self.core.liveness().incarnations;
+        let known = &self.core.liveness.incarnations;
         for node in map.members.keys().filter(|node| **node != own && !known.contains_key(node)) {
             worker.on_node_added(*node);
         }
@@ -85,7 +86,7 @@ impl Handler<PlaceReplica> for Bucket {
             None => self.core.place(Partition::new(id, node, incarnation, hasher)),
         }
         self.core.campaign_if_founder(id);
-        self.own = replication::own(self.core.has_eventual_replicas(), ctx);
+        self.own = replication::own(self.core.eventual.has_replicas(), ctx);
     }
 }
 

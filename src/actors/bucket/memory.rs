@@ -29,14 +29,14 @@ impl Bucket {
             let (bytes, policy) = settings.table_memory(table);
             *limit = TableLimit { bytes, policy };
         }
-        self.core.set_memory_limits(limits);
+        self.core.memory.set_limits(&mut self.core.partitions, limits);
         self.measure_memory();
     }
 
     /// Updates this Bucket's contribution to the node's total.
     pub(super) fn measure_memory(&mut self) {
-        self.core.set_memory_ceiling(self.setup.memory.ceiling());
-        let usage = self.core.measure_memory();
+        self.core.memory.set_ceiling(self.setup.memory.ceiling());
+        let usage = self.core.memory.measure(&mut self.core.partitions);
         self.setup.memory.update(&self.memory.published, &usage);
         self.memory.published = usage;
         self.read_other_usage();
@@ -48,7 +48,7 @@ impl Bucket {
         let Some(worker) = self.worker.as_ref().filter(|worker| worker.routes.is_own(0)) else {
             return;
         };
-        let rooms = self.core.cache_rooms();
+        let rooms = self.core.memory.cache_rooms(&self.core.partitions);
         let links = if rooms.is_empty() { Vec::new() } else { worker.router.links() };
         for (_, peer) in links {
             // The next tick replaces a report that does not fit in the mailbox.
@@ -60,7 +60,7 @@ impl Bucket {
     /// current time.
     #[inline]
     pub(super) fn refresh_budget(&mut self) -> Now {
-        if self.core.budget().needs_measurement() {
+        if self.core.memory.budget().needs_measurement() {
             self.measure_memory();
         } else if self.setup.memory.version() != self.memory.version {
             self.read_other_usage();
@@ -71,7 +71,7 @@ impl Bucket {
         };
         let (scope, short_of_disk) = (alarm.scope(self.epoch + now.mono), alarm.disk_alarm());
         if scope.is_some() || !short_of_disk.is_empty() {
-            self.core.forbid_growth(scope, short_of_disk);
+            self.core.memory.forbid_growth(scope, short_of_disk);
             // The next call must restore the budget if the alarm has ended.
             self.memory.version = u64::MAX;
         }
@@ -80,9 +80,9 @@ impl Bucket {
 
     fn read_other_usage(&mut self) {
         self.memory.version = self.setup.memory.version();
-        self.core.set_other_usage(self.setup.memory.without(&self.memory.published));
+        self.core.memory.set_other_usage(self.setup.memory.without(&self.memory.published));
         let mut full = TableSet::default();
-        let is_full = |table: &TableIndex| self.core.budget().is_full(*table);
+        let is_full = |table: &TableIndex| self.core.memory.budget().is_full(*table);
         TableIndex::all().filter(is_full).for_each(|table| full.insert(table));
         if let Some(worker) = &self.worker {
             worker.full_tables.set(full);
@@ -92,7 +92,7 @@ impl Bucket {
     /// Returns memory left over from a burst to the OS when the Bucket is idle. At the memory
     /// limit, does so periodically even while the Bucket is busy.
     pub(super) fn release_memory(&mut self, mono: u64) {
-        let scarce = self.core.is_full() || self.setup.memory.ceiling().is_some();
+        let scarce = self.core.memory.is_full() || self.setup.memory.ceiling().is_some();
         if self.memory.idle.is_due(mono, scarce) {
             let counts = self.core.counts();
             let work = counts.operations + counts.expired + counts.evicted;
@@ -108,6 +108,6 @@ impl Handler<RemoteCacheRooms> for Bucket {
 
     fn handle(&mut self, RemoteCacheRooms(node, rooms): RemoteCacheRooms, _: &mut Context<Self>) {
         let now = self.now();
-        rooms.into_iter().for_each(|room| self.core.on_cache_room(node, room, now));
+        rooms.into_iter().for_each(|room| self.core.memory.on_cache_room(node, room, now));
     }
 }

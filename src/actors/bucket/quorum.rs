@@ -133,7 +133,11 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return Some((batch, replies, requester));
         };
-        let fitting = match self.core.quorum_prefix(&batch, replies.bytes_max()) {
+        let fitting = match self.core.eventual.quorum_prefix(
+            &self.core.partitions,
+            &batch,
+            replies.bytes_max(),
+        ) {
             Ok(fitting) => fitting,
             Err(bytes) => {
                 replies.set_needed(bytes);
@@ -141,7 +145,13 @@ impl Bucket {
                 return None;
             }
         };
-        let requests = self.core.quorum_requests(&batch, fitting, &replies, QuorumPhase::Before);
+        let requests = self.core.eventual.quorum_requests(
+            &self.core.partitions,
+            &batch,
+            fitting,
+            &replies,
+            QuorumPhase::Before,
+        );
         if requests.is_empty() {
             return QuorumPlan { fitting, ..QuorumPlan::default() }
                 .apply(batch, replies, requester);
@@ -198,7 +208,13 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return requester.reply(batch, replies);
         };
-        let requests = self.core.quorum_requests(&batch, batch.len(), &replies, QuorumPhase::After);
+        let requests = self.core.eventual.quorum_requests(
+            &self.core.partitions,
+            &batch,
+            batch.len(),
+            &replies,
+            QuorumPhase::After,
+        );
         if requests.is_empty() {
             return requester.reply(batch, replies);
         }
@@ -336,7 +352,12 @@ impl Handler<Readdress> for Bucket {
     type Result = Option<(ReplicationEnvelope, Vec<u8>)>;
 
     fn handle(&mut self, rejected: Readdress, _: &mut Context<Self>) -> Self::Result {
-        self.core.readdress(rejected.between, rejected.address, (rejected.table, &rejected.key))
+        self.core.eventual.readdress(
+            &self.core.partitions,
+            rejected.between,
+            rejected.address,
+            (rejected.table, &rejected.key),
+        )
     }
 }
 

@@ -7,6 +7,7 @@ use actix::{Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::PartitionId;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::eventual::messages;
+use quorate_partition::bucket as core;
 use quorate_partition::bucket::anti_entropy::{RepairId, RepairRequest};
 use quorate_partition::bucket::replication::ReplicaMessage;
 use quorate_store::eventual::progress::ReplicationReply;
@@ -41,7 +42,9 @@ impl Bucket {
     /// Sends local writes to the other replicas.
     pub(super) fn replicate_writes(&mut self, router: &Arc<Router>) {
         if self.own.is_some() {
-            let messages = self.core.replication_messages(self.now());
+            let now = self.now();
+            let core::Bucket { eventual, partitions, memory, .. } = &mut self.core;
+            let messages = eventual.replication_messages(partitions, memory.budget(), now);
             self.send_to_replicas(messages, router);
         }
     }
@@ -52,9 +55,18 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else { return };
         let (own, router) = (own.clone(), worker.router.clone());
         let now = self.refresh_budget();
-        let messages = self.core.collect_garbage(now);
+        let messages = self.core.eventual.collect_garbage(
+            &mut self.core.partitions,
+            &self.core.liveness,
+            self.core.memory.budget(),
+            now,
+        );
         self.send_to_replicas(messages, &router);
-        for (id, request) in self.core.repair_requests(now) {
+        for (id, request) in self.core.eventual.repair_requests(
+            &self.core.partitions,
+            self.core.memory.budget(),
+            now,
+        ) {
             actix_rt::spawn(repair(own.clone(), router.clone(), id, request));
         }
     }
@@ -178,8 +190,10 @@ impl Handler<RepairReply> for Bucket {
     fn handle(&mut self, RepairReply { id, node, reply }: RepairReply, _: &mut Context<Self>) {
         let now = self.now();
         match node {
-            None => self.core.on_leaves(id, reply.as_deref(), now),
-            Some(node) => self.core.on_keys(id, node, reply.as_deref(), now),
+            None => self.core.eventual.on_leaves(&self.core.partitions, id, reply.as_deref(), now),
+            Some(node) => {
+                self.core.eventual.on_keys(&self.core.partitions, id, node, reply.as_deref(), now)
+            }
         }
     }
 }
@@ -189,7 +203,13 @@ impl Handler<ReplicationResult> for Bucket {
 
     fn handle(&mut self, result: ReplicationResult, _: &mut Context<Self>) {
         let now = self.now();
-        self.core.on_replication_reply(result.between, result.number, result.reply, now);
+        self.core.eventual.on_replication_reply(
+            &self.core.partitions,
+            result.between,
+            result.number,
+            result.reply,
+            now,
+        );
     }
 }
 

@@ -30,21 +30,26 @@ impl Bucket {
     fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaReport> {
         let report = |one: ReplicationStatus| PeerReplicaReport {
             partition: one.copy.0,
-            node: self.core.preferred(one.copy).map(|node| node.0),
+            node: self.core.leaders.preferred(one.copy).map(|node| node.0),
             queued_keys: one.queued_keys,
             lag_ms: one.lag_ms,
             anti_entropy_age_ms: one.anti_entropy_age_ms,
             keys_compared: one.keys_compared,
             repairs: one.repairs,
         };
-        self.core.replication_status(partition, self.now()).into_iter().map(report).collect()
+        self.core
+            .eventual
+            .replication_status(&self.core.partitions, partition, self.now())
+            .into_iter()
+            .map(report)
+            .collect()
     }
 }
 
 impl Bucket {
     /// Logs the holds that were added or removed since the last call.
     pub(super) fn log_holds(&mut self) {
-        if self.core.is_dormant() {
+        if self.core.partitions.is_dormant() {
             return;
         }
         let tables = self.core.partitions().map(|partition| partition.replica().tables());
@@ -161,11 +166,11 @@ impl Handler<Observe> for Bucket {
         // Each worker thread has its own single-threaded runtime.
         report.busy = tokio::runtime::Handle::current().metrics().worker_total_busy_duration(0);
         report.is_loading = !self.worker.as_ref().is_some_and(|worker| worker.node.serves());
-        report.met = self.core.liveness().incarnations.keys().copied().collect();
-        report.unreachable = self.core.liveness().unreachable.clone();
-        report.suspected = self.core.liveness().suspected.clone();
+        report.met = self.core.liveness.incarnations.keys().copied().collect();
+        report.unreachable = self.core.liveness.unreachable.clone();
+        report.suspected = self.core.liveness.suspected.clone();
         report.leader_changes = self.leader_history.latest().collect();
-        report.bytes = self.core.eviction_bytes();
+        report.bytes = self.core.memory.eviction_bytes();
         report.tables = vec![(0, 0); TABLES];
         let now = self.now().wall;
         for partition in self.core.partitions() {
@@ -173,9 +178,10 @@ impl Handler<Observe> for Bucket {
             report.bytes += replica.tables().bytes();
             report.watched += replica.tables().observers.watches.len();
             report.unresolved += replica.intents().len() + replica.outcomes().len();
-            let preferred = self.core.preferred(partition.id()).map(|node| node.0);
+            let preferred = self.core.leaders.preferred(partition.id()).map(|node| node.0);
             let mut own = PartitionReport::of(partition, preferred);
-            own.rebuilding |= self.core.awaits_refill(partition.id());
+            own.rebuilding |=
+                self.core.eventual.awaits_refill(&self.core.partitions, partition.id());
             own.peer_replicas = self.peer_replicas_of(partition.id());
             report.partitions.push(own);
             for table in TableIndex::all() {

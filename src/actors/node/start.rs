@@ -419,7 +419,8 @@ impl StartupContext {
         let cores =
             numbers.map(|number| self.core(number, (&logged, &in_memory), persisted, topology));
         let cores: Vec<_> = cores.collect::<Result<_>>()?;
-        let mut unverified: BTreeSet<_> = cores.iter().flat_map(core::Bucket::unverified).collect();
+        let mut unverified: BTreeSet<_> =
+            cores.iter().flat_map(|core| core.participation.unverified()).collect();
         // The node may have crashed before it created a replica.
         let is_missing = |id: &PartitionId| self.config.class_of(*id).is_logged() && !is_held(*id);
         unverified.extend(persisted.map.placement.held_by(self.id).filter(is_missing));
@@ -442,28 +443,28 @@ impl StartupContext {
         let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
         let mut core =
             core::Bucket::new(id, incarnation, topology.clone(), &[], hasher, first_ticket, wait);
-        core.set_slot_map(self.slot_maps[number].clone());
+        core.memory.set_slot_map(self.slot_maps[number].clone());
         bucket::configure_core(&mut core, id, &persisted.map, config);
-        core.set_writers(
+        core.eventual.set_writers(
             persisted.directory().map(Directory::writers).cloned().unwrap_or_default(),
         );
         for partition in in_memory.keys().copied().filter(is_here) {
             core.place(Partition::new(partition, id, incarnation, hasher));
         }
-        core.set_thresholds(self.setup.settings.collections());
+        core.maintenance.set_thresholds(&mut core.partitions, self.setup.settings.collections());
         for replica in logged.iter().filter(|replica| is_here(&replica.id)) {
             let Some(recovered) = &mut persisted.recovered else { continue };
             recovered.place(&mut core, config, replica, id, hasher)?;
             if replica.may_have_lost_writes {
-                core.mark_unverified(replica.id);
+                core.participation.mark_unverified(replica.id);
             }
         }
         // With a new disk, the groups stay paused until the cluster is formed, because the disk may
         // replace a lost one. A node without peers need not wait.
         if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
-            core.pause_raft();
+            core.participation.pause();
         }
-        core.backup_bytes_max(config.limits.backup / config.threads.max(1));
+        core.maintenance.backup_bytes_max = config.limits.backup / config.threads.max(1);
         Ok(core)
     }
 

@@ -42,7 +42,7 @@ impl BlockedClients {
     }
 
     /// Returns the number of blocked clients.
-    pub(super) fn waiting(&self) -> u64 {
+    pub fn waiting(&self) -> u64 {
         self.waiting.get()
     }
 
@@ -64,6 +64,11 @@ impl BlockedClients {
         let (leader, term) = (self.router.leader(partition), self.router.topology.term(partition));
         let link = self.links.borrow().get(&leader).copied().unwrap_or(0);
         LeaderTenure { leader, term, link }
+    }
+
+    /// Returns whether a waiter is a client of this thread.
+    pub fn is_own(&self, waiter: &Waiter) -> bool {
+        (waiter.node, waiter.worker) == (self.router.node, self.worker)
     }
 
     /// Delivers a leader's wake-up to a blocked client.

@@ -99,7 +99,7 @@ pub(super) fn exceeds_copy_limit<M: StateMachine>(
         _ => return None,
     };
     // Within one node, an unlogged value moves without being encoded.
-    let is_encoded = local.pipeline.is_some() || txn.node != local.node;
+    let is_encoded = local.kind.has_log() || txn.node != local.node;
     (is_encoded && bytes > budget.copy_bytes_max).then_some(txn)
 }
 

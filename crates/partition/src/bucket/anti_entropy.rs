@@ -12,7 +12,9 @@
 //! Any failure abandons the round. Rounds must complete under constant writes too, because
 //! tombstones are collected only below the watermark.
 
-use super::Bucket;
+use super::EventualReplicas;
+use super::PartitionSet;
+use super::memory::MemoryBudget;
 use super::replication::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
@@ -82,41 +84,50 @@ pub struct RepairId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairRequest {
     /// Requests the hash tree leaves, unless they have this digest. The reply goes to
-    /// [`Bucket::on_leaves`].
+    /// [`EventualReplicas::on_leaves`].
     Leaves([u8; 8]),
     /// Requests the keys and their digests below each of these hash tree nodes. Each reply goes to
-    /// [`Bucket::on_keys`].
+    /// [`EventualReplicas::on_keys`].
     Keys(Vec<u64>),
 }
 
-impl<M: StateMachine> Bucket<M> {
+impl EventualReplicas {
     /// Returns whether a partition is a replica of an eventual table that the other replicas have not
     /// all repaired since it was empty. One repair is not enough, because its sender may be empty too.
-    pub fn awaits_refill(&self, id: PartitionId) -> bool {
-        let peers = self.replicas.others.get(&id).map_or(0, |others| others.len());
-        let copy = self.partition(id).and_then(|one| one.replica().tables().eventual());
+    pub fn awaits_refill<M: StateMachine>(
+        &self,
+        partitions: &PartitionSet<M>,
+        id: PartitionId,
+    ) -> bool {
+        let peers = self.others.get(&id).map_or(0, |others| others.len());
+        let copy = partitions.get(id).and_then(|one| one.replica().tables().eventual());
         copy.is_some_and(|copy| !copy.progress.has_round_of_each(peers))
     }
 
     /// Starts the rounds that are due, and returns the next requests of all rounds.
-    pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
-        let is_short = self.is_short_of_memory();
+    pub fn repair_requests<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        budget: &MemoryBudget,
+        now: Now,
+    ) -> Vec<(RepairId, RepairRequest)> {
+        let is_short = self.is_short_of_memory(partitions, budget);
         let mut requests = Vec::new();
-        for (from, others) in &self.replicas.others {
-            let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
+        for (from, others) in &self.others {
+            let Some(partition) = partitions.get(*from) else { continue };
             let tables = partition.replica().tables();
             let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
                 continue;
             };
             // The other copies keep the tombstones of this copy's writes until its next round, and
             // they may be short of memory when this node is not.
-            let collected_at = self.replicas.collectors.get(from).and_then(|one| one.collected_at);
+            let collected_at = self.collectors.get(from).and_then(|one| one.collected_at);
             let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
-            let is_urgent = is_short || deletes && self.budget.node_room().is_some();
+            let is_urgent = is_short || deletes && budget.node_room().is_some();
             let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);
-                let queue = self.replicas.queues.entry(between).or_default();
+                let queue = self.queues.entry(between).or_default();
                 queue.round.take_if(|round| {
                     round.is_waiting() && now.mono >= round.active_at + REPLY_TIMEOUT_MS
                 });
@@ -171,38 +182,51 @@ impl<M: StateMachine> Bucket<M> {
     /// Handles the reply to [`RepairRequest::Leaves`]: records the remote replica's address and
     /// clock, and finds the hash tree nodes that differ. `None` means that the request failed,
     /// which abandons the round.
-    pub fn on_leaves(&mut self, id: RepairId, reply: Option<&[u8]>, now: Now) {
+    pub fn on_leaves<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        id: RepairId,
+        reply: Option<&[u8]>,
+        now: Now,
+    ) {
         let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
         let Some(mut reply) = reply else { return };
         let Some(address) = ReplicaAddress::read(&mut reply) else { return };
         let Some(timestamp) = take_u64(&mut reply) else { return };
-        let Some(nodes) = self.differing_nodes(id.between.0, reply) else { return };
-        if !self.learn_address(id.between, address) {
+        let Some(nodes) = differing_nodes(partitions, id.between.0, reply) else { return };
+        if !self.learn_address(partitions, id.between, address) {
             return;
         }
         // These writers existed before the request was sent, so the receiver is their successor.
         let writers = round.summary.watermark.writers();
         let replaced =
             writers.filter(|one| one.node() == address.writer.node() && *one != address.writer);
-        self.replicas.collectors.entry(id.between.0).or_default().retire(replaced);
+        self.collectors.entry(id.between.0).or_default().retire(replaced);
         (round.receiver, round.nodes, round.active_at) = (Some(address), nodes, now.mono);
-        let queue = self.replicas.queues.entry(id.between).or_default();
+        let queue = self.queues.entry(id.between).or_default();
         (queue.compared, queue.timestamp) = (Some(now.mono), Millis(timestamp));
         queue.round = Some(round);
     }
 
     /// Handles the reply for one node of [`RepairRequest::Keys`], and queues the local keys that
     /// differ for repair. `None` means that the request failed, which abandons the round.
-    pub fn on_keys(&mut self, id: RepairId, node: u64, reply: Option<&[u8]>, now: Now) {
+    pub fn on_keys<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        id: RepairId,
+        node: u64,
+        reply: Option<&[u8]>,
+        now: Now,
+    ) {
         let Some(mut round) = self.take_round(id, |round| round.requested.contains(&node)) else {
             return;
         };
         let Some((compared, repairs)) =
-            reply.and_then(|keys| self.differing_keys(id.between, node, keys))
+            reply.and_then(|keys| differing_keys(partitions, id.between, node, keys))
         else {
             return;
         };
-        let queue = self.replicas.queues.entry(id.between).or_default();
+        let queue = self.queues.entry(id.between).or_default();
         queue.keys_compared += compared;
         queue.repairs += repairs.len() as u64;
         round.requested.remove(&node);
@@ -218,63 +242,67 @@ impl<M: StateMachine> Bucket<M> {
         id: RepairId,
         expects: impl Fn(&RepairRound) -> bool,
     ) -> Option<RepairRound> {
-        let queue = self.replicas.queues.get_mut(&id.between)?;
+        let queue = self.queues.get_mut(&id.between)?;
         queue.round.take_if(|round| round.number == id.number && expects(round))
     }
+}
 
-    /// Returns the hash tree nodes below which the local replica differs from the leaves in
-    /// `reply`.
-    fn differing_nodes(&self, from: PartitionId, mut reply: &[u8]) -> Option<Vec<u64>> {
-        if reply.is_empty() {
-            return Some(Vec::new());
+/// Returns the hash tree nodes below which the local replica differs from the leaves in
+/// `reply`.
+fn differing_nodes<M: StateMachine>(
+    partitions: &PartitionSet<M>,
+    from: PartitionId,
+    mut reply: &[u8],
+) -> Option<Vec<u64>> {
+    if reply.is_empty() {
+        return Some(Vec::new());
+    }
+    let tables = partitions.get(from)?.replica().tables();
+    let mut leaves = Vec::new();
+    for (leaf, ours) in tables.eventual()?.leaves().iter().enumerate() {
+        if take_u64(&mut reply)? != *ours {
+            leaves.push(leaf as u64);
         }
-        let tables = self.partition(from)?.replica().tables();
-        let mut leaves = Vec::new();
-        for (leaf, ours) in tables.eventual()?.leaves().iter().enumerate() {
-            if take_u64(&mut reply)? != *ours {
-                leaves.push(leaf as u64);
+    }
+    let keys = take_u64(&mut reply)?.max(tables.eventual_len() as u64);
+    let above = |depth| {
+        let nodes = leaves.iter().map(move |leaf| TreeNode::above(*leaf, depth).number());
+        let mut nodes: Vec<u64> = nodes.collect();
+        nodes.dedup();
+        nodes
+    };
+    // A request scans a whole segment, which has many leaves. If few of them differ, requesting
+    // only their keys is cheaper.
+    let nodes = above((keys / NODE_KEYS).max(1).ilog2().clamp(1, LEAF_BITS));
+    Some(if leaves.len() < LEAVES_TOGETHER * nodes.len() { above(LEAF_BITS) } else { nodes })
+}
+
+/// Returns the number of local keys below `node`, and those whose digests differ from `reply`.
+fn differing_keys<M: StateMachine>(
+    partitions: &PartitionSet<M>,
+    (from, _): ReplicaPair,
+    node: u64,
+    mut reply: &[u8],
+) -> Option<(u64, Vec<OwnedKey>)> {
+    let node = TreeNode::numbered(node)?;
+    let mut theirs: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
+    while let Some((table, rest)) = reply.split_first() {
+        reply = rest;
+        let key = take_bytes(&mut reply)?;
+        theirs.insert((*table, key), take_u64(&mut reply)?);
+    }
+    let tables = partitions.get(from)?.replica().tables();
+    let copy = tables.eventual()?;
+    let (mut compared, mut differing) = (0, Vec::new());
+    for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
+        tables.keyspace.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
+            let hash = tables.hasher().hash(item.key());
+            let digest = copy.digest((table, hash), item.value().content());
+            compared += 1;
+            if digest != theirs.get(&(table.index() as u8, item.key())).copied().unwrap_or(0) {
+                differing.push((table, item.key().to_vec()));
             }
-        }
-        let keys = take_u64(&mut reply)?.max(tables.eventual_len() as u64);
-        let above = |depth| {
-            let nodes = leaves.iter().map(move |leaf| TreeNode::above(*leaf, depth).number());
-            let mut nodes: Vec<u64> = nodes.collect();
-            nodes.dedup();
-            nodes
-        };
-        // A request scans a whole segment, which has many leaves. If few of them differ, requesting
-        // only their keys is cheaper.
-        let nodes = above((keys / NODE_KEYS).max(1).ilog2().clamp(1, LEAF_BITS));
-        Some(if leaves.len() < LEAVES_TOGETHER * nodes.len() { above(LEAF_BITS) } else { nodes })
+        });
     }
-
-    /// Returns the number of local keys below `node`, and those whose digests differ from `reply`.
-    fn differing_keys(
-        &self,
-        (from, _): ReplicaPair,
-        node: u64,
-        mut reply: &[u8],
-    ) -> Option<(u64, Vec<OwnedKey>)> {
-        let node = TreeNode::numbered(node)?;
-        let mut theirs: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
-        while let Some((table, rest)) = reply.split_first() {
-            reply = rest;
-            let key = take_bytes(&mut reply)?;
-            theirs.insert((*table, key), take_u64(&mut reply)?);
-        }
-        let tables = self.partition(from)?.replica().tables();
-        let copy = tables.eventual()?;
-        let (mut compared, mut differing) = (0, Vec::new());
-        for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-            tables.keyspace.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
-                let hash = tables.hasher().hash(item.key());
-                let digest = copy.digest((table, hash), item.value().content());
-                compared += 1;
-                if digest != theirs.get(&(table.index() as u8, item.key())).copied().unwrap_or(0) {
-                    differing.push((table, item.key().to_vec()));
-                }
-            });
-        }
-        Some((compared, differing))
-    }
+    Some((compared, differing))
 }

@@ -4,16 +4,18 @@
 //! A round of eviction runs at the start of every flush, so the removals share their log entry with
 //! the writes that arrived together with them.
 
-use super::Bucket;
+use super::PartitionSet;
 use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
 use quorate_base::eviction::{AlarmScope, EvictionOrder, EvictionPolicy};
 use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
+use quorate_cluster::topology::Topology;
 use quorate_store::eviction::{CacheRoom, PartitionPool, VictimSelector};
 use quorate_store::tables::{TableUsage, Tables, TrackedTables};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The number of steps after which a round ends, provided that the pool is no larger than after the
 /// previous round. This takes about a millisecond. A round also ends after twice as many steps
@@ -31,14 +33,19 @@ const SUSPENDED_EXCESS_PART: usize = 8;
 /// The time in ms for which another node's report of its room is valid.
 const REPORT_MS: u64 = 1_000;
 
-/// A Bucket's memory limits and eviction state.
-#[derive(Debug, Default)]
-pub(super) struct Evictor {
+/// A Bucket's memory limits, its usage, and the budget and evictions that follow from them.
+#[derive(Debug)]
+pub struct Evictor {
+    topology: Arc<Topology>,
+    /// The number of bytes by which each table may grow.
+    pub(super) budget: MemoryBudget,
     limits: MemoryLimits,
     /// The usage of the node's other Buckets, at their last measurement.
     others: MemoryUsage,
     /// This Bucket's usage. A round updates the tables that evict, and a tick updates everything.
     own: MemoryUsage,
+    /// The part of that usage in dormant partitions, which is measured only when their set changes.
+    dormant: MemoryUsage,
     /// The tables that have a policy.
     tracked: TrackedTables,
     caches: Vec<Cache>,
@@ -108,6 +115,33 @@ impl Cache {
 }
 
 impl Evictor {
+    /// Creates the state of a Bucket without limits.
+    pub(super) fn new(topology: Arc<Topology>) -> Evictor {
+        let (limits, others, own, dormant, tracked, unapplied) = Default::default();
+        Evictor {
+            topology,
+            budget: MemoryBudget::of(usize::MAX),
+            limits,
+            others,
+            own,
+            dormant,
+            tracked,
+            caches: Vec::new(),
+            led: Vec::new(),
+            slot_map: None,
+            is_behind: false,
+            is_suspended: false,
+            unapplied,
+            key: Vec::new(),
+        }
+    }
+
+    /// Returns whether the node's memory is exhausted. Operations that need memory are then
+    /// rejected in all tables.
+    pub fn is_full(&self) -> bool {
+        self.budget.node_room() == Some(0)
+    }
+
     pub(super) fn tracked(&self) -> TrackedTables {
         self.tracked
     }
@@ -129,57 +163,39 @@ impl Evictor {
         node += &self.own;
         node
     }
-}
 
-struct Pool<'a, M> {
-    partitions: &'a [Option<Partition<M>>],
-    led: &'a [PartitionId],
-}
-
-impl<M: StateMachine> PartitionPool for Pool<'_, M> {
-    #[inline]
-    fn tables(&self, id: PartitionId) -> Option<&Tables> {
-        let partition = self.partitions.get(id.index())?.as_ref()?;
-        partition.is_led_here().then(|| partition.replica().tables())
-    }
-
-    fn after(&self, id: PartitionId) -> PartitionId {
-        let next = self.led.partition_point(|led| *led <= id);
-        self.led.get(next).or(self.led.first()).copied().unwrap_or(id)
-    }
-}
-
-impl<M: StateMachine> Bucket<M> {
     /// Sets the mapping from tables to partitions, which determines this Bucket's share of a
     /// table's memory.
     pub fn set_slot_map(&mut self, slot_map: SlotMap) {
-        self.evictor.slot_map = Some(slot_map);
+        self.slot_map = Some(slot_map);
     }
 
     /// Sets the memory limits and eviction policies. Eventual tables never evict, because a removal
-    /// there needs a tombstone. The limits apply from the next [`Bucket::measure_memory`].
-    pub fn set_memory_limits(&mut self, mut limits: MemoryLimits) {
-        let evictor = &mut self.evictor;
-        limits.ceiling = evictor.limits.ceiling;
-        let is_eventual =
-            |table| evictor.slot_map.as_ref().is_some_and(|map| map.is_eventual(table));
+    /// there needs a tombstone. The limits apply from the next [`Evictor::measure`].
+    pub fn set_limits<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        mut limits: MemoryLimits,
+    ) {
+        limits.ceiling = self.limits.ceiling;
+        let is_eventual = |table| self.slot_map.as_ref().is_some_and(|map| map.is_eventual(table));
         for table in TableIndex::all().filter(|table| is_eventual(*table)) {
             limits.tables[table.index()].policy = EvictionPolicy::NoEviction;
         }
         let policy = |table: TableIndex| limits.tables[table.index()].policy;
-        if std::mem::replace(&mut evictor.limits, limits) != limits {
+        if std::mem::replace(&mut self.limits, limits) != limits {
             // The other nodes receive the same change, so their reports are outdated.
-            evictor.caches.iter_mut().for_each(|cache| cache.reports.clear());
+            self.caches.iter_mut().for_each(|cache| cache.reports.clear());
         }
-        evictor.caches.retain(|cache| cache.selector.policy() == policy(cache.table));
-        (evictor.tracked, evictor.is_behind) = (TrackedTables::default(), false);
+        self.caches.retain(|cache| cache.selector.policy() == policy(cache.table));
+        (self.tracked, self.is_behind) = (TrackedTables::default(), false);
         for table in TableIndex::all().filter(|table| policy(*table).order().is_some()) {
-            evictor.tracked.all.insert(table);
+            self.tracked.all.insert(table);
             if policy(table).order() == Some(EvictionOrder::Lrm) {
-                evictor.tracked.ignoring_reads.insert(table);
+                self.tracked.ignoring_reads.insert(table);
             }
-            if evictor.caches.iter().all(|cache| cache.table != table) {
-                evictor.caches.push(Cache {
+            if self.caches.iter().all(|cache| cache.table != table) {
+                self.caches.push(Cache {
                     table,
                     selector: VictimSelector::new(table, policy(table)),
                     pool: TableUsage::default(),
@@ -190,44 +206,46 @@ impl<M: StateMachine> Bucket<M> {
                 });
             }
         }
-        for partition in self.partitions.iter_mut().flatten() {
-            partition.local.replica.tables_mut().accesses.track(evictor.tracked);
+        for partition in partitions.iter_mut() {
+            partition.local.replica.tables_mut().accesses.track(self.tracked);
         }
-        self.active.insert_all();
+        partitions.activate_all();
     }
 
-    /// Sets the ceiling on the node's table bytes, which [`Bucket::set_memory_limits`] keeps.
-    pub fn set_memory_ceiling(&mut self, ceiling: Option<usize>) {
-        self.evictor.limits.ceiling = ceiling;
+    /// Sets the ceiling on the node's table bytes, which [`Evictor::set_limits`] keeps.
+    pub fn set_ceiling(&mut self, ceiling: Option<usize>) {
+        self.limits.ceiling = ceiling;
     }
 
     /// Measures this Bucket's memory usage and updates the budget. Call it on every tick, and pass
     /// the result to the node's other Buckets.
-    pub fn measure_memory(&mut self) -> MemoryUsage {
-        let mut own = self.active.dormant_usage.unwrap_or_else(|| self.usage_of(false));
-        self.active.dormant_usage = Some(own);
-        own += &self.usage_of(true);
-        for at in 0..self.evictor.caches.len() {
-            let held = self.partitions_held(self.evictor.caches[at].table);
-            let cache = &mut self.evictor.caches[at];
+    pub fn measure<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>) -> MemoryUsage {
+        if partitions.take_activity_change() {
+            self.dormant = self.usage_of(partitions, false);
+        }
+        let mut own = self.dormant;
+        own += &self.usage_of(partitions, true);
+        for at in 0..self.caches.len() {
+            let held = self.partitions_held(partitions, self.caches[at].table);
+            let cache = &mut self.caches[at];
             (cache.held, cache.is_stuck) = (held, false);
             own.total += cache.selector.bytes();
             own.tables[cache.table.index()] += cache.selector_usage();
         }
-        self.evictor.own = own;
-        self.release_reservations();
+        self.own = own;
+        self.release_reservations(partitions);
         self.update_budget();
         own
     }
 
     /// Returns the total memory usage of either the active or the dormant partitions.
-    fn usage_of(&self, active: bool) -> MemoryUsage {
+    fn usage_of<M: StateMachine>(&self, partitions: &PartitionSet<M>, active: bool) -> MemoryUsage {
         let mut usage = MemoryUsage::default();
-        let selected = self.partitions().filter(|one| self.active.contains(one.id()) == active);
+        let selected = partitions.iter().filter(|one| partitions.is_active(one.id()) == active);
         for tables in selected.map(|partition| partition.replica().tables()) {
             usage.total += tables.bytes();
             usage.garbage += tables.garbage_bytes();
-            for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {
+            for (table, limit) in TableIndex::all().zip(&self.limits.tables) {
                 usage.tables[table.index()] +=
                     tables.usage(table, limit.policy).unwrap_or_default();
             }
@@ -237,17 +255,15 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Sets the total usage of the node's other Buckets, and updates the budget.
     pub fn set_other_usage(&mut self, others: MemoryUsage) {
-        self.evictor.others = others;
+        self.others = others;
         self.update_budget();
     }
 
     fn update_budget(&mut self) {
-        let (Evictor { limits, is_suspended, tracked, .. }, node) =
-            (&self.evictor, self.evictor.node_usage());
-        let reserved = self.budget.reserved;
+        let (limits, node, reserved) = (&self.limits, self.node_usage(), self.budget.reserved);
         self.budget = limits.budget(&node);
         self.budget.reserved = reserved;
-        for table in tracked.all.iter().filter(|_| *is_suspended) {
+        for table in self.tracked.all.iter().filter(|_| self.is_suspended) {
             let bytes = node.tables[table.index()].bytes;
             let limits = MemoryLimits { ceiling: None, ..*limits };
             if bytes - bytes / SUSPENDED_EXCESS_PART > limits.allowance(table, &node) {
@@ -258,19 +274,19 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Returns the memory usage of the eviction history in bytes. It counts towards the limits.
     pub fn eviction_bytes(&self) -> usize {
-        self.evictor.caches.iter().map(|cache| cache.selector.bytes()).sum()
+        self.caches.iter().map(|cache| cache.selector.bytes()).sum()
     }
 
     /// Returns whether any table has an eviction policy.
     #[inline]
     pub fn has_caches(&self) -> bool {
-        !self.evictor.tracked.all.is_empty()
+        !self.tracked.all.is_empty()
     }
 
     /// Suspends or resumes eviction. A node that may have missed a change to `noeviction` must not
     /// evict. Its caches then reject writes once they are well over their limits.
     pub fn suspend_eviction(&mut self, is_suspended: bool) {
-        self.evictor.is_suspended = is_suspended;
+        self.is_suspended = is_suspended;
     }
 
     /// Returns the number of bytes by which each table may grow.
@@ -279,10 +295,10 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Releases the reservations of the operations that have been applied.
-    fn release_reservations(&mut self) {
-        let (bytes, mut fences) = std::mem::take(&mut self.evictor.unapplied);
+    fn release_reservations<M: StateMachine>(&mut self, partitions: &PartitionSet<M>) {
+        let (bytes, mut fences) = std::mem::take(&mut self.unapplied);
         fences.retain(|(id, proposed)| {
-            let pipeline = self.partition(*id).and_then(Partition::pipeline);
+            let pipeline = partitions.get(*id).and_then(Partition::pipeline);
             // The numbers restart with each leadership.
             pipeline.is_some_and(|pipeline| {
                 pipeline.leads()
@@ -291,18 +307,18 @@ impl<M: StateMachine> Bucket<M> {
             })
         });
         if !fences.is_empty() {
-            self.evictor.unapplied = (bytes, fences);
+            self.unapplied = (bytes, fences);
             return;
         }
         self.budget.release(bytes);
         let bytes = self.budget.reserved;
-        fences.extend(self.partitions().filter_map(|partition| {
+        fences.extend(partitions.iter().filter_map(|partition| {
             let pipeline = partition.pipeline().filter(|pipeline| pipeline.backlog() > 0)?;
             Some((partition.id(), pipeline.proposed()))
         }));
         match bytes.is_none() || fences.is_empty() {
             true => self.budget.release(bytes),
-            false => self.evictor.unapplied = (bytes, fences),
+            false => self.unapplied = (bytes, fences),
         }
     }
 
@@ -311,7 +327,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn forbid_growth(&mut self, scope: Option<AlarmScope>, short_of_disk: TableSet) {
         for table in TableIndex::stored() {
             let lacks_memory = scope.is_some_and(|scope| {
-                scope == AlarmScope::AllTables || self.evictor.tracked.all.contains(table)
+                scope == AlarmScope::AllTables || self.tracked.all.contains(table)
             });
             if lacks_memory || short_of_disk.contains(table) {
                 self.budget.raise_alarm(table, !lacks_memory);
@@ -322,16 +338,20 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns whether the last flush left keys to evict, so that another one should follow soon.
     #[inline]
     pub fn is_evicting(&self) -> bool {
-        self.evictor.is_behind
+        self.is_behind
     }
 
     /// Returns the number of the table's partitions whose keys are on this node.
-    fn partitions_held(&self, table: TableIndex) -> usize {
-        let (Some(slot_map), Some(own)) = (&self.evictor.slot_map, self.partitions().next()) else {
-            return self.partitions().count();
+    fn partitions_held<M: StateMachine>(
+        &self,
+        partitions: &PartitionSet<M>,
+        table: TableIndex,
+    ) -> usize {
+        let (Some(slot_map), Some(own)) = (&self.slot_map, partitions.iter().next()) else {
+            return partitions.iter().count();
         };
-        let topology = &self.liveness.topology;
-        let is_held = |id: &PartitionId| match self.leader_only.contains(id) {
+        let topology = &self.topology;
+        let is_held = |id: &PartitionId| match partitions.is_leader_only(*id) {
             true => topology.leader(*id) == Some(own.node()),
             false => topology.placement().replicas(*id).contains(&own.node()),
         };
@@ -339,17 +359,16 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Returns this node's room in each replicated table that evicts, for the other nodes.
-    pub fn cache_rooms(&self) -> Vec<CacheRoom> {
-        let Evictor { caches, limits, slot_map, .. } = &self.evictor;
+    pub fn cache_rooms<M: StateMachine>(&self, partitions: &PartitionSet<M>) -> Vec<CacheRoom> {
+        let Evictor { caches, limits, slot_map, .. } = self;
         let is_replicated = |cache: &&Cache| {
             // The first partition may be the catalog, which can have more replicas than its class.
             let last = slot_map
                 .as_ref()
                 .map_or(PartitionId(0), |map| map.partitions_of(cache.table).last());
-            self.liveness.topology.placement().is_replicated(last)
-                && !self.leader_only.contains(&last)
+            self.topology.placement().is_replicated(last) && !partitions.is_leader_only(last)
         };
-        let node = self.evictor.node_usage();
+        let node = self.node_usage();
         let caches = caches.iter().filter(|cache| node.tables[cache.table.index()].bytes > 0);
         caches
             .filter(is_replicated)
@@ -360,11 +379,10 @@ impl<M: StateMachine> Bucket<M> {
     /// Records another node's room in a table. It limits this Bucket's pool if that node replicates
     /// part of the pool.
     pub fn on_cache_room(&mut self, node: NodeId, room: CacheRoom, now: Now) {
-        let placement = self.liveness.topology.placement();
-        let follows =
-            self.evictor.pool_of(room.table).any(|id| placement.replicas(id).contains(&node));
-        let led = self.evictor.pool_of(room.table).count();
-        let cache = self.evictor.caches.iter_mut().find(|cache| cache.table == room.table);
+        let placement = self.topology.placement();
+        let follows = self.pool_of(room.table).any(|id| placement.replicas(id).contains(&node));
+        let led = self.pool_of(room.table).count();
+        let cache = self.caches.iter_mut().find(|cache| cache.table == room.table);
         if let Some(cache) = cache.filter(|_| follows) {
             let report =
                 Report { allowed: cache.allowed(room, led), led, expires: now.mono + REPORT_MS };
@@ -374,35 +392,35 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Runs one round of eviction.
     #[inline(never)]
-    pub(super) fn evict(&mut self, now: Now) {
-        self.measure_caches();
-        let mut caches = std::mem::take(&mut self.evictor.caches);
-        let node = self.evictor.node_usage();
-        self.evictor.is_behind = false;
+    pub(super) fn evict<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>, now: Now) {
+        self.measure_caches(partitions);
+        let mut caches = std::mem::take(&mut self.caches);
+        let node = self.node_usage();
+        self.is_behind = false;
         for cache in caches.iter_mut().filter(|cache| cache.pool.keys > 0 || cache.previous > 0) {
-            let led = self.evictor.pool_of(cache.table).count();
+            let led = self.pool_of(cache.table).count();
             // A report no longer fits a pool that has gained or lost partitions.
             cache.reports.retain(|_, report| now.mono < report.expires && report.led == led);
-            let own = self.evictor.limits.room(cache.table, &node, cache.held.max(led));
+            let own = self.limits.room(cache.table, &node, cache.held.max(led));
             let allowed = cache.reports.values().map(|report| report.allowed);
             let allowed = allowed.chain(own.map(|room| cache.allowed(room, led))).min();
             let evictable_keys = cache.evictable_keys();
             cache.selector.set_keys(cache.pool.keys, evictable_keys);
             if let Some(allowed) = allowed.filter(|allowed| cache.pool.bytes > *allowed)
-                && !self.evictor.is_suspended
+                && !self.is_suspended
                 && (!cache.is_stuck || cache.pool.bytes > cache.previous)
             {
-                self.shrink(cache, allowed, now);
+                self.shrink(partitions, cache, allowed, now);
             }
             cache.selector.trim();
             cache.previous = if cache.pool.keys > 0 { cache.pool.bytes } else { 0 };
         }
-        self.evictor.caches = caches;
+        self.caches = caches;
     }
 
     /// Measures the tables that evict, and reports their new keys to the selectors.
-    fn measure_caches(&mut self) {
-        let Evictor { own, caches, led, .. } = &mut self.evictor;
+    fn measure_caches<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>) {
+        let Evictor { own, caches, led, .. } = self;
         let mut positions = [0; TABLES];
         for (position, cache) in caches.iter_mut().enumerate() {
             positions[cache.table.index()] = position;
@@ -411,7 +429,7 @@ impl<M: StateMachine> Bucket<M> {
             (cache.pool, *usage) = Default::default();
         }
         led.clear();
-        for partition in self.partitions.iter_mut().flatten() {
+        for partition in partitions.iter_mut() {
             let (id, leads) = (partition.id(), partition.is_led_here());
             led.extend(leads.then_some(id));
             let tables = partition.local.replica.tables_mut();
@@ -440,10 +458,16 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Evicts keys until the pool has at most `allowed` bytes, or the round's work is used up.
-    fn shrink(&mut self, cache: &mut Cache, allowed: usize, now: Now) {
-        let mut key = std::mem::take(&mut self.evictor.key);
+    fn shrink<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        cache: &mut Cache,
+        allowed: usize,
+        now: Now,
+    ) {
+        let mut key = std::mem::take(&mut self.key);
         // While the log is behind, only new data is compensated, so that the backlog stays bounded.
-        let is_paused = self.partitions().any(|partition| partition.local.has_long_backlog());
+        let is_paused = partitions.iter().any(|partition| partition.local.has_long_backlog());
         let (mut steps, mut last_victim) = (if is_paused { STEPS } else { 0 }, 0);
         let (aged, mut met_lock) = (cache.selector.aged(), false);
         while cache.pool.bytes > allowed && cache.pool.evictable > 0 {
@@ -451,13 +475,13 @@ impl<M: StateMachine> Bucket<M> {
                 break;
             }
             steps += 1;
-            let pool = Pool { partitions: &self.partitions, led: &self.evictor.led };
+            let pool = Pool { partitions, led: &self.led };
             if let Some((id, item)) = cache.selector.step(&pool) {
                 let bytes = item.bytes();
                 key.clear();
                 key.extend_from_slice(item.key());
                 let only_expiring = cache.selector.policy().is_volatile();
-                let Some(partition) = self.partition_mut(id) else { continue };
+                let Some(partition) = partitions.touch(id) else { continue };
                 if partition.locks().is_some_and(|locks| !locks.is_locked(cache.table, &key)) {
                     partition.local.evict(cache.table, &key, only_expiring, now);
                     let freed = bytes.min(cache.pool.evictable);
@@ -474,8 +498,26 @@ impl<M: StateMachine> Bucket<M> {
         }
         let has_progressed = last_victim > 0 || cache.selector.aged() > aged && !met_lock;
         cache.is_stuck = !has_progressed && !is_paused;
-        self.evictor.is_behind |= has_progressed && !is_paused && cache.pool.bytes > allowed;
+        self.is_behind |= has_progressed && !is_paused && cache.pool.bytes > allowed;
         key.shrink_to(1 << 10);
-        self.evictor.key = key;
+        self.key = key;
+    }
+}
+
+struct Pool<'a, M> {
+    partitions: &'a PartitionSet<M>,
+    led: &'a [PartitionId],
+}
+
+impl<M: StateMachine> PartitionPool for Pool<'_, M> {
+    #[inline]
+    fn tables(&self, id: PartitionId) -> Option<&Tables> {
+        let partition = self.partitions.get(id)?;
+        partition.is_led_here().then(|| partition.replica().tables())
+    }
+
+    fn after(&self, id: PartitionId) -> PartitionId {
+        let next = self.led.partition_point(|led| *led <= id);
+        self.led.get(next).or(self.led.first()).copied().unwrap_or(id)
     }
 }

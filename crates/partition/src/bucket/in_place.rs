@@ -9,7 +9,8 @@
 //! The batch may also contain ordinary operations on that logged partition. They run between the scripts,
 //! so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.
 
-use super::{BatchRun, Bucket, Executed, Outbox};
+use super::batches::BatchRun;
+use super::{Bucket, Executed, Outbox};
 use crate::Partition;
 use crate::op::OpWaiter;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
@@ -20,6 +21,7 @@ use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyRef, Savepoint, Tables};
+use quorate_txn::protocol::Watched;
 
 /// Exclusive access to a Bucket while it runs a batch of scripts directly on its partitions,
 /// without locks or a Coordinator.
@@ -43,6 +45,8 @@ pub struct InPlace<'a, M> {
     /// The state of `home` before the running script, if the script has access to its tables: the position
     /// in the undo log, and the number of keyspace events.
     before: Option<(Savepoint, Option<usize>)>,
+    /// Whether the running script must work on copies, because a `WATCH` guards it.
+    is_watching: bool,
 }
 
 impl<M: StateMachine> Bucket<M> {
@@ -59,6 +63,7 @@ impl<M: StateMachine> Bucket<M> {
             is_ahead: false,
             timestamp: None,
             before: None,
+            is_watching: false,
         }
     }
 }
@@ -70,7 +75,8 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// repeats everything from the first unanswered request on, so no later one may take effect.
     pub fn execute(&mut self, op: &Op<'_>, replies: &mut Replies, out: &mut Outbox) -> bool {
         let is_ready = |home: &Partition<M>| {
-            home.local.executes_ahead() && home.locks().is_some_and(|locks| !locks.blocks::<M>(op))
+            home.local.kind.executes_ahead()
+                && home.locks().is_some_and(|locks| !locks.blocks::<M>(op))
         };
         if op.head.partition != self.home || !self.bucket.partition(self.home).is_some_and(is_ready)
         {
@@ -82,18 +88,33 @@ impl<M: StateMachine> InPlace<'_, M> {
         may_continue
     }
 
+    /// Returns whether a key of the batch's partition still has its watched version, or `None` if it cannot be opened.
+    ///
+    /// The transaction then runs on copies. An undone write would count as a change, so the transaction would
+    /// fail its own `WATCH` if it had to run again under locks.
+    pub fn is_unchanged(&mut self, watched: &Watched) -> Option<bool> {
+        self.is_watching = true;
+        let key = self.partition(self.home)?.replica().tables().key(watched.table, &watched.key);
+        let timestamp = self.open(self.home, key)?;
+        Some(
+            self.partition(self.home)?
+                .replica()
+                .is_unchanged(std::slice::from_ref(watched), timestamp),
+        )
+    }
+
     /// Completes the script at position `index` in the batch, and executes its effects unless they `have_run`.
     /// In a logged partition, holds the reply unless the script has only read committed data under a lease.
     pub fn commit(&mut self, index: usize, effects: &Batch, have_run: bool) {
         let (now, first_event) = (self.now, self.close_tables(have_run));
-        self.timestamp = None;
+        (self.timestamp, self.is_watching) = (None, false);
         self.partition(self.home).into_iter().for_each(|home| home.operations += 1);
         for op in effects.iter() {
             let Some(Partition { local, .. }) = self.bucket.partition_mut(op.head.partition) else {
                 continue;
             };
             let timestamp = local.timestamp(now);
-            match local.pipeline.as_mut().filter(|_| have_run) {
+            match local.kind.pipeline_mut().filter(|_| have_run) {
                 Some(pipeline) => pipeline.log(&op, timestamp),
                 None => self.is_ahead |= local.write(&op, timestamp, &mut Vec::new()),
             }
@@ -132,7 +153,7 @@ impl<M: StateMachine> InPlace<'_, M> {
     #[inline]
     pub fn reserve_memory(&mut self, effects: &Batch, bytes: usize) {
         if bytes > 0 && !effects.is_empty() {
-            self.bucket.budget.reserve(effects.head(0).table, bytes);
+            self.bucket.memory.budget.reserve(effects.head(0).table, bytes);
         }
     }
 
@@ -150,13 +171,13 @@ impl<M: StateMachine> InPlace<'_, M> {
     }
 
     fn partition(&mut self, id: PartitionId) -> Option<&mut Partition<M>> {
-        self.bucket.partitions.get_mut(id.index())?.as_mut()
+        self.bucket.partitions.get_mut(id)
     }
 }
 
 impl<M: StateMachine> KeySource for InPlace<'_, M> {
     fn open(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
-        let partition = self.bucket.partitions.get_mut(id.index())?.as_mut()?;
+        let partition = self.bucket.partitions.get_mut(id)?;
         let is_logged = partition.pipeline().is_some();
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
@@ -171,8 +192,8 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
     }
 
     fn tables(&mut self, id: PartitionId) -> Option<&mut Tables> {
-        let Partition { local, .. } = self.bucket.partitions.get_mut(id.index())?.as_mut()?;
-        if id != self.home || !local.executes_ahead() {
+        let Partition { local, .. } = self.bucket.partitions.get_mut(id)?;
+        if id != self.home || self.is_watching || !local.kind.executes_ahead() {
             return None;
         }
         if self.before.is_none() {
@@ -212,10 +233,10 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
     }
 
     fn memory_budget(&self, table: TableIndex) -> usize {
-        self.bucket.budget.room(table)
+        self.bucket.memory.budget.room(table)
     }
 
     fn memory_refusal(&self, table: TableIndex) -> Refusal {
-        self.bucket.budget.refusal(table)
+        self.bucket.memory.budget.refusal(table)
     }
 }

@@ -13,8 +13,9 @@
 //!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
 //!   as soon as their follower leases expire.
 
-use super::Bucket;
+use super::PartitionSet;
 use super::failback::Failback;
+use crate::{Liveness, Partition};
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::placement::Placement;
@@ -40,7 +41,7 @@ const ORDERED_CAMPAIGN_MS: u64 = 2_000;
 
 /// A Bucket's state for steering leadership towards particular nodes.
 #[derive(Debug)]
-pub(crate) struct LeaderBalancer {
+pub struct LeaderBalancer {
     placement: Arc<Placement>,
     /// Overrides of the placement's preferred leader, by partition.
     overrides: BTreeMap<PartitionId, NodeId>,
@@ -91,83 +92,103 @@ impl LeaderBalancer {
     }
 
     /// Returns the preferred leader of a partition.
-    fn preferred(&self, id: PartitionId) -> Option<NodeId> {
+    pub fn preferred(&self, id: PartitionId) -> Option<NodeId> {
         self.overrides.get(&id).copied().or_else(|| self.placement.preferred(id))
     }
-}
 
-impl<M: StateMachine> Bucket<M> {
     /// Starts transferring each locally led partition to the reachable replica with the least lag,
     /// before shutdown.
     ///
     /// Returns the number of partitions that are still led here and have an eligible successor.
     /// Call this repeatedly until it returns zero or the caller times out.
-    pub fn hand_over(&mut self) -> usize {
-        self.balancer.is_draining = true;
+    pub fn hand_over<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+    ) -> usize {
+        self.is_draining = true;
         let mut left = 0;
-        for index in 0..self.partitions.len() {
-            let id = PartitionId(index as u16);
-            let (liveness, announcements) = (&self.liveness, &self.announcements);
-            let Some(partition) = &mut self.partitions[index] else { continue };
+        for id in partitions.ids() {
+            let Some(partition) = partitions.get_mut(id) else { continue };
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let group = pipeline.group_mut();
             let reachable = |one: &Progress| {
                 let is_away = liveness.is_unavailable(one.id.node());
-                one.is_active && !is_away && announcements.is_current(id, one.id)
+                one.is_active && !is_away && liveness.announcements.is_current(id, one.id)
             };
             let Some(successor) = transferee(group, reachable) else { continue };
             left += 1;
             if !group.is_transferring() {
                 pipeline.transfer(successor.id);
             }
-            self.mark_dirty(id);
+            partitions.mark_dirty(id);
         }
         left
     }
 
     /// Makes `node` the partition's preferred leader until this process exits. If this node is the
     /// leader, it starts a transfer immediately. Returns whether a transfer began.
-    pub fn prefer(&mut self, id: PartitionId, node: NodeId) -> bool {
-        if self.balancer.placement.replicas(id).is_empty() {
+    pub fn prefer<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        id: PartitionId,
+        node: NodeId,
+    ) -> bool {
+        if self.placement.replicas(id).is_empty() {
             return false;
         }
-        self.balancer.overrides.insert(id, node);
-        self.balancer.failbacks.remove(&id);
-        let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return false };
+        self.overrides.insert(id, node);
+        self.failbacks.remove(&id);
+        let Some(partition) = partitions.get_mut(id) else { return false };
         let Some(pipeline) = partition.pipeline_mut() else { return false };
         let group = pipeline.group_mut();
         // Never transfer to a learner or to a replica of an obsolete generation.
-        let announcements = &self.announcements;
-        let begun =
-            transferee(group, |one| one.id.node() == node && announcements.is_current(id, one.id))
-                .is_some_and(|successor| pipeline.transfer(successor.id));
-        self.mark_dirty(id);
+        let begun = transferee(group, |one| {
+            one.id.node() == node && liveness.announcements.is_current(id, one.id)
+        })
+        .is_some_and(|successor| pipeline.transfer(successor.id));
+        partitions.mark_dirty(id);
         begun
     }
 
-    /// Returns the preferred leader of a partition.
-    pub fn preferred(&self, id: PartitionId) -> Option<NodeId> {
-        self.balancer.preferred(id)
+    /// Returns whether a partition is moving, or waits to return to its preferred leader.
+    pub(super) fn has_work_for<M: StateMachine>(
+        &self,
+        partition: &Partition<M>,
+        liveness: &Liveness,
+    ) -> bool {
+        let is_elsewhere = |node| node != partition.node() && liveness.is_available(node);
+        let assignment = self.placement.assignment(partition.id());
+        partition.is_led_here() && self.preferred(partition.id()).is_some_and(is_elsewhere)
+            || assignment.is_some_and(|assignment| assignment.moving.is_some())
     }
 
     /// Transfers leadership back to the preferred leaders, one partition at a time.
-    pub(super) fn transfer_to_preferred(&mut self, now: Now) {
-        self.note_links(now.mono);
-        let active = self.active.ids();
-        let mut pipelines = active.iter().filter_map(|id| self.partition(*id)?.pipeline());
-        let mut may_transfer = !self.balancer.is_draining
-            && !pipelines.any(|pipeline| pipeline.group().is_transferring());
+    pub(super) fn transfer_to_preferred<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        now: Now,
+    ) {
+        self.note_links(liveness, now.mono);
+        let active = partitions.active_ids();
+        let mut pipelines = active.iter().filter_map(|id| partitions.get(*id)?.pipeline());
+        let mut may_transfer =
+            !self.is_draining && !pipelines.any(|pipeline| pipeline.group().is_transferring());
         for id in active {
-            let Some(target) = self.failback_target(id, now.mono).filter(|_| may_transfer) else {
+            let Some(target) =
+                self.failback_target(partitions, liveness, id, now.mono).filter(|_| may_transfer)
+            else {
                 continue;
             };
-            let partition = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
-            if let Some(pipeline) = partition.and_then(super::Partition::pipeline_mut)
-                && let Some(failback) = self.balancer.failbacks.get_mut(&id)
+            let partition = partitions.get_mut(id);
+            if let Some(pipeline) = partition.and_then(Partition::pipeline_mut)
+                && let Some(failback) = self.failbacks.get_mut(&id)
                 && pipeline.transfer(target)
             {
                 failback.transfer_began(now.mono);
-                self.mark_dirty(id);
+                partitions.mark_dirty(id);
                 may_transfer = false;
             }
         }
@@ -175,33 +196,39 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Updates the partition's [`Failback`], which may append a probe entry. Returns the preferred
     /// leader's replica if this node leads the partition and a transfer is due.
-    fn failback_target(&mut self, id: PartitionId, mono: u64) -> Option<ReplicaId> {
-        let partition = self.partitions.get_mut(id.index())?.as_mut()?;
-        let preferred = self.balancer.preferred(id).filter(|node| *node != partition.node())?;
-        let incarnation = *self.liveness.incarnations.get(&preferred)?;
+    fn failback_target<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        id: PartitionId,
+        mono: u64,
+    ) -> Option<ReplicaId> {
+        let partition = partitions.get_mut(id)?;
+        let preferred = self.preferred(id).filter(|node| *node != partition.node())?;
+        let incarnation = *liveness.incarnations.get(&preferred)?;
         let is_backing_up = partition.is_backing_up();
         let pipeline = partition.pipeline_mut()?;
         let (leads, group) = (pipeline.leads(), pipeline.group_mut());
 
         let fresh = || Failback::new(preferred, incarnation);
-        let failback = self.balancer.failbacks.entry(id).or_insert_with(fresh);
+        let failback = self.failbacks.entry(id).or_insert_with(fresh);
         if !failback.describes(preferred, incarnation) {
             *failback = fresh();
         }
-        failback.observe_leader(group, !self.liveness.is_unavailable(preferred), mono);
+        failback.observe_leader(group, !liveness.is_unavailable(preferred), mono);
 
-        let linked = self.balancer.linked.get(&preferred);
+        let linked = self.linked.get(&preferred);
         let steady =
             linked.is_some_and(|(_, since)| since.saturating_add(FAILBACK_AFTER_MS) <= mono);
         let is_preferred = |one: &Progress| {
-            one.id.node() == preferred && self.announcements.is_current(id, one.id)
+            one.id.node() == preferred && liveness.announcements.is_current(id, one.id)
         };
         let Some(target) = transferee(group, is_preferred).filter(|_| leads && steady) else {
             failback.stop_probing();
             return None;
         };
         if failback.probe(group, target.matched, mono) {
-            self.mark_dirty(id);
+            partitions.mark_dirty(id);
             return None;
         }
         let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index();
@@ -211,9 +238,9 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Records since when each node has been connected, at the resolution of a tick.
-    fn note_links(&mut self, mono: u64) {
-        let (incarnations, liveness) = (&self.liveness.incarnations, &self.liveness);
-        let linked = &mut self.balancer.linked;
+    fn note_links(&mut self, liveness: &Liveness, mono: u64) {
+        let incarnations = &liveness.incarnations;
+        let linked = &mut self.linked;
         linked.retain(|node, (incarnation, _)| {
             !liveness.is_unavailable(*node) && incarnations.get(node) == Some(incarnation)
         });
@@ -227,64 +254,77 @@ impl<M: StateMachine> Bucket<M> {
     /// Handles the confirmed death of the process on `node`. Follower leases granted to it are
     /// void, so its partitions hold elections without waiting for a timeout. See
     /// [`Group::leader_is_dead`] for the required evidence.
-    pub fn leader_died(&mut self, node: NodeId, now: Now) {
-        for index in 0..self.partitions.len() {
-            let Some(partition) = &mut self.partitions[index] else { continue };
+    pub fn leader_died<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        node: NodeId,
+        now: Now,
+    ) {
+        for id in partitions.ids() {
+            let Some(partition) = partitions.get_mut(id) else { continue };
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             if pipeline.group_mut().leader_is_dead(node) {
-                self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
-                self.active.insert(PartitionId(index as u16));
+                self.leaderless.insert(id, (node, now.mono));
+                partitions.activate(id);
             }
         }
-        self.campaign_if_leaderless(now);
+        self.campaign_if_leaderless(partitions, now);
     }
 
     /// Handles an unresponsive node. Follower leases granted to it remain valid; once they expire,
     /// the replicas of its partitions campaign in a fixed order instead of at random times. This
     /// node steps down in any group whose quorum is unresponsive.
-    pub(super) fn leader_suspected(&mut self, node: NodeId, now: Now) {
-        for index in 0..self.partitions.len() {
-            let liveness = &self.liveness;
-            let Some(partition) = &mut self.partitions[index] else { continue };
+    pub(super) fn leader_suspected<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        node: NodeId,
+        now: Now,
+    ) {
+        for id in partitions.ids() {
+            let Some(partition) = partitions.get_mut(id) else { continue };
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let voters = &pipeline.group().members().voters;
             let near = voters.iter().filter(|voter| !liveness.is_unavailable(voter.node())).count();
             if near <= voters.len() / 2 && pipeline.group_mut().resign() {
-                self.mark_dirty(PartitionId(index as u16));
+                partitions.mark_dirty(id);
             } else if pipeline.group().leader().is_some_and(|leader| leader.node() == node) {
-                self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
+                self.leaderless.insert(id, (node, now.mono));
             }
         }
-        self.campaign_if_leaderless(now);
+        self.campaign_if_leaderless(partitions, now);
     }
 
     /// Cancels the pending elections for the partitions of a node that is responding again.
     pub(super) fn leader_trusted(&mut self, node: NodeId) {
-        self.balancer.leaderless.retain(|_, (leader, _)| *leader != node);
+        self.leaderless.retain(|_, (leader, _)| *leader != node);
     }
 
     /// Campaigns in each partition whose leader is dead or unresponsive, if this node is next in
     /// the campaign order.
-    pub(super) fn campaign_if_leaderless(&mut self, now: Now) {
-        let leaderless: Vec<_> =
-            self.balancer.leaderless.iter().map(|(id, one)| (*id, *one)).collect();
+    pub(super) fn campaign_if_leaderless<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        now: Now,
+    ) {
+        let leaderless: Vec<_> = self.leaderless.iter().map(|(id, one)| (*id, *one)).collect();
         for (id, (dead, since)) in leaderless {
             let passed = now.mono.saturating_sub(since);
-            let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { continue };
+            let Some(partition) = partitions.get_mut(id) else { continue };
             let node = partition.node();
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let group = pipeline.group_mut();
             let led = group.leader().is_some_and(|leader| leader.node() != dead);
             if led || passed > ORDERED_CAMPAIGN_MS {
-                self.balancer.leaderless.remove(&id);
+                self.leaderless.remove(&id);
                 continue;
             }
             let voters = group.members().voters.iter().map(|voter| voter.node());
             let left: Vec<NodeId> = voters.filter(|voter| *voter != dead).collect();
             let turn = id.index() + (passed / CAMPAIGN_SLOT_MS) as usize;
-            if !self.balancer.is_draining && left.get(turn % left.len().max(1)) == Some(&node) {
+            if !self.is_draining && left.get(turn % left.len().max(1)) == Some(&node) {
                 group.campaign();
-                self.mark_dirty(id);
+                partitions.mark_dirty(id);
             }
         }
     }

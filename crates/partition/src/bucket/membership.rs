@@ -18,54 +18,20 @@ use crate::Partition;
 use crate::liveness::Liveness;
 use crate::proposals::{Completion, ProposalPipeline};
 use crate::replica::Mutation;
-use quorate_base::ids::{
-    AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet,
-};
+use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::map::controller::{LeaderReport, PollReport, ReportDetails};
 use quorate_cluster::placement::{
     Assignment, Move, MovePhase, MoveResult, Placement, is_safe_switch,
 };
 use quorate_consensus::{Group, MemberChange, Members, Progress};
-use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// The latest replica that each other node has announced for each partition.
-#[derive(Debug, Default)]
-pub(super) struct Announcements(BTreeMap<(PartitionId, NodeId), AnnouncedReplica>);
-
-impl Announcements {
-    pub(super) fn record(&mut self, node: NodeId, replica: AnnouncedReplica) {
-        let known = self.0.entry((replica.partition, node)).or_insert(replica);
-        if replica.generation > known.generation {
-            *known = replica;
-        }
-    }
-
-    /// Returns whether a replica may still exist, because its node has announced no later one.
-    pub(super) fn is_current(&self, partition: PartitionId, id: ReplicaId) -> bool {
-        self.0.get(&(partition, id.node())).is_none_or(|known| id.generation() >= known.generation)
-    }
-
-    /// Returns the replica that a node has announced for its place in `assignment`.
-    fn of(
-        &self,
-        partition: PartitionId,
-        assignment: &Assignment,
-        node: NodeId,
-    ) -> Option<ReplicaId> {
-        let known = self.0.get(&(partition, node))?;
-        (assignment.since(node) == Some(known.since))
-            .then(|| ReplicaId::new(node, known.generation))
-    }
-}
 
 /// A leader's view of its group and of the intended members.
 struct Reconciler<'a> {
     id: PartitionId,
     group: &'a Group,
     assignment: &'a Assignment,
-    announcements: &'a Announcements,
     liveness: &'a Liveness,
 }
 
@@ -76,12 +42,12 @@ fn has_voter(members: &Members, node: NodeId) -> bool {
 
 impl Reconciler<'_> {
     fn announced(&self, node: NodeId) -> Option<ReplicaId> {
-        self.announcements.of(self.id, self.assignment, node)
+        self.liveness.announcements.of(self.id, self.assignment, node)
     }
 
     /// Returns whether a replica still exists, responds, and has nearly the whole log.
     fn is_healthy(&self, replica: ReplicaId) -> bool {
-        self.announcements.is_current(self.id, replica)
+        self.liveness.announcements.is_current(self.id, replica)
             && !self.liveness.is_unavailable(replica.node())
             && self.group.has_caught_up(replica)
     }
@@ -194,10 +160,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Proposes the next membership change in each active partition that this node leads. A leader
     /// that is being removed transfers its leadership instead.
     pub(super) fn change_members(&mut self) {
-        let placement = self.balancer.placement().clone();
-        for partition in self.active.select(&mut self.partitions) {
-            let (id, announcements, liveness) =
-                (partition.id(), &self.announcements, &self.liveness);
+        let placement = self.leaders.placement().clone();
+        for partition in self.partitions.active_mut() {
+            let (id, liveness) = (partition.id(), &self.liveness);
             // The snapshot for a new replica of an eventual table must name its writer.
             let copy = partition.replica().tables().eventual();
             let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
@@ -207,8 +172,7 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             };
             let group = pipeline.group();
-            let (own, reconciler) =
-                (group.id(), Reconciler { id, group, assignment, announcements, liveness });
+            let (own, reconciler) = (group.id(), Reconciler { id, group, assignment, liveness });
             if group.members().voters.contains(&own) {
                 match reconciler.next_change() {
                     Some(MemberChange::Switch { old, .. })
@@ -234,7 +198,7 @@ impl<M: StateMachine> Bucket<M> {
     /// of all leaders.
     pub fn report(&self, own: NodeId, are_tables_changing: bool, report: &mut PollReport) {
         let is_viable = |partition: &&Partition<M>| {
-            let assignment = self.balancer.placement().assignment(partition.id());
+            let assignment = self.leaders.placement().assignment(partition.id());
             let moving = assignment.filter(|assignment| assignment.moving.is_some());
             let Some((&[source], pipeline)) =
                 moving.map(|one| &one.replicas[..]).zip(partition.pipeline())
@@ -252,15 +216,13 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns the size of each partition that this node leads, and the result of its move.
     fn leader_reports(&self, are_tables_changing: bool) -> Vec<LeaderReport> {
         let report = |partition: &Partition<M>| {
-            let (id, announcements, liveness) =
-                (partition.id(), &self.announcements, &self.liveness);
+            let (id, liveness) = (partition.id(), &self.liveness);
             let result = || {
-                let assignment = self.balancer.placement().assignment(id)?;
+                let assignment = self.leaders.placement().assignment(id)?;
                 let (moving, group) = (assignment.moving.as_ref()?, partition.pipeline()?.group());
                 let is_leaving =
                     moving.phase == MovePhase::Copy && moving.from.contains(&partition.node());
-                let result =
-                    Reconciler { id, group, assignment, announcements, liveness }.result(moving)?;
+                let result = Reconciler { id, group, assignment, liveness }.result(moving)?;
                 (!is_leaving || !partition.is_backing_up()).then_some((moving.id, result))
             };
             LeaderReport {
@@ -283,7 +245,7 @@ impl<M: StateMachine> Bucket<M> {
         let led: Vec<_> = led.map(|one| (one.id(), one.operations())).collect();
         details.operations.extend(&led);
         for one in self.partitions().filter(|one| one.is_led_here()) {
-            let bytes = self.evictor.evictable_bytes(one.replica().tables());
+            let bytes = self.memory.evictable_bytes(one.replica().tables());
             details.evictable.push((one.id(), bytes as u64));
         }
         for (id, _) in led.into_iter().filter(|_| !closed.is_empty()) {
@@ -303,15 +265,13 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Adopts a new placement. It must have at least as many partitions as the previous one.
     pub fn set_placement(&mut self, placement: Arc<Placement>) {
-        self.partitions.resize_with(placement.len(), || None);
-        self.is_dirty.resize(placement.len(), false);
-        self.active.grow(placement.len());
+        self.partitions.grow(placement.len());
         for (id, assignment) in placement.iter() {
-            if self.balancer.placement().assignment(id) != Some(assignment) {
-                self.active.insert(id);
+            if self.leaders.placement().assignment(id) != Some(assignment) {
+                self.partitions.activate(id);
             }
         }
-        self.balancer.set_placement(placement);
+        self.leaders.set_placement(placement);
     }
 
     /// Deletes the local replicas of these partitions, and returns whether all are gone. A replica
@@ -333,12 +293,10 @@ impl<M: StateMachine> Bucket<M> {
                 is_done = false;
                 continue;
             }
-            removed.extend(self.partitions[id.index()].take());
-            self.active.insert(id);
-            self.suspects.remove(&id);
-            self.unverified.remove(&id);
-            self.balancer.forget(id);
-            self.replicas.forget(id);
+            removed.extend(self.partitions.remove(id));
+            self.participation.forget(id);
+            self.leaders.forget(id);
+            self.eventual.forget(id);
         }
         is_done
     }
@@ -353,7 +311,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Starts the first election of a new group, if the local replica is its only voter or its preferred
     /// leader. A replica that joins an existing group knows no voters, and does not campaign.
     pub fn campaign_if_founder(&mut self, id: PartitionId) {
-        let (is_running, preferred) = (self.paused_messages.is_none(), self.preferred(id));
+        let (is_running, preferred) = (!self.participation.is_paused(), self.leaders.preferred(id));
         let pipeline = self.partition_mut(id).and_then(Partition::pipeline_mut);
         if let Some(group) = pipeline.map(ProposalPipeline::group_mut).filter(|_| is_running)
             && (group.members().is_single_voter() || preferred == Some(group.id().node()))

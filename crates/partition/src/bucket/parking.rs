@@ -1,21 +1,27 @@
 //! Parked batches: storage for batches that wait for the log or a lock, and delivery of their
 //! missing replies.
 
-use super::{Bucket, Outbox};
+use super::{Outbox, PartitionSet};
+use crate::Partition;
 use crate::estimates::is_repeatable;
-use crate::op::{OpWaiter, Parked};
-use quorate_base::ids::PartitionId;
+use crate::op::{ExecuteStatus, OpOutcome, OpWaiter, Parked};
+use crate::partition::ReadyOutput;
+use crate::replica::REPLY_BYTES_RETAINED;
+use quorate_base::ids::{Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
-use quorate_txn::protocol::Ticket;
+use quorate_txn::protocol::{LockRequest, Ticket};
+use quorate_txn::timeout_clock::TimeoutClock;
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
 
 /// A batch that is waiting for some of its replies.
 #[derive(Debug)]
 pub(super) struct ParkedBatch {
-    pub(super) batch: Batch,
+    batch: Batch,
     /// The replies that were computed immediately, including the held ones. An operation that has not
     /// run has an empty reply here.
     replies: Replies,
@@ -23,7 +29,7 @@ pub(super) struct ParkedBatch {
     /// this buffer, and is empty until the first one arrives.
     late: Vec<u8>,
     places: Vec<(u32, u32)>,
-    pub(super) holes: usize,
+    holes: usize,
 }
 
 impl ParkedBatch {
@@ -48,14 +54,40 @@ const NO_LATE_REPLY: (u32, u32) = (u32::MAX, u32::MAX);
 /// the reply offsets from overflowing.
 const LATE_BYTES_MAX: usize = 1 << 31;
 
-/// A slab of parked batches with reusable slots.
-#[derive(Debug, Default)]
-pub(super) struct Parking {
+/// A Bucket's parked batches, and their operations that wait for a lock.
+#[derive(Debug)]
+pub struct Parking<M> {
+    /// A slab with reusable slots, each with its generation.
     places: Vec<(u32, Option<ParkedBatch>)>,
     free: Vec<u32>,
+    /// The operations that wait for a lock, each with its partition and its deadline on `timeout_clock`.
+    tickets: BTreeMap<Ticket, (OpWaiter, PartitionId, u64)>,
+    last_ticket: u64,
+    lock_wait_ms: u64,
+    pub(super) timeout_clock: TimeoutClock,
+    machine: PhantomData<M>,
 }
 
-impl Parking {
+impl<M: StateMachine> Parking<M> {
+    pub(super) fn new(first_ticket: u64, lock_wait_ms: u64) -> Parking<M> {
+        let (places, free, tickets, timeout_clock, machine) = Default::default();
+        Parking {
+            places,
+            free,
+            tickets,
+            last_ticket: first_ticket,
+            lock_wait_ms,
+            timeout_clock,
+            machine,
+        }
+    }
+
+    /// Returns a ticket that no other request of this node has.
+    pub(super) fn next_ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        Ticket(self.last_ticket)
+    }
+
     /// Returns the handle that the next parked batch will get.
     pub(super) fn next(&self) -> Parked {
         match self.free.last() {
@@ -72,12 +104,12 @@ impl Parking {
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, parked: Parked) -> Option<&mut ParkedBatch> {
+    fn get_mut(&mut self, parked: Parked) -> Option<&mut ParkedBatch> {
         let (generation, waiting) = self.places.get_mut(parked.place as usize)?;
         waiting.as_mut().filter(|_| *generation == parked.generation)
     }
 
-    pub(super) fn take(&mut self, parked: Parked) -> Option<ParkedBatch> {
+    fn take(&mut self, parked: Parked) -> Option<ParkedBatch> {
         let (generation, waiting) = self.places.get_mut(parked.place as usize)?;
         let taken = waiting.take_if(|_| *generation == parked.generation)?;
         *generation = generation.wrapping_add(1);
@@ -86,11 +118,107 @@ impl Parking {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.free.len() == self.places.len() && self.tickets.is_empty()
     }
-}
 
-impl<M: StateMachine> Bucket<M> {
+    /// Queues an operation at the lock manager. This must happen immediately, so that later
+    /// operations of the batch on the same keys queue behind it.
+    pub(super) fn wait_for_locks(
+        &mut self,
+        partition: &mut Partition<M>,
+        waiter: OpWaiter,
+        lock_requests: Vec<LockRequest>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        let ticket = self.next_ticket();
+        let until = self.timeout_clock.advance(now.mono).saturating_add(self.lock_wait_ms);
+        self.tickets.insert(ticket, (waiter, partition.id(), until));
+        partition.wait(ticket, lock_requests, &mut out.effects);
+    }
+
+    /// Resumes a request that the lock manager has granted: an operation of a batch, or a transaction.
+    pub(super) fn granted(
+        &mut self,
+        partition: &mut Partition<M>,
+        ticket: Ticket,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        let (waiter, mut reply) =
+            (self.tickets.remove(&ticket).map(|(waiter, ..)| waiter), Vec::new());
+        let Some((waiter, waiting)) = waiter.and_then(|one| Some((one, self.get_mut(one.parked)?)))
+        else {
+            return drop(partition.granted(ticket, None, now, &mut reply, &mut out.effects));
+        };
+        let op = waiting.batch.op(waiter.index as usize);
+        let status =
+            partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects);
+        if let Some(status @ (ExecuteStatus::Done | ExecuteStatus::Held)) = status {
+            // The outcome of a held reply closes a second hole.
+            waiting.holes += usize::from(status == ExecuteStatus::Held);
+            self.fill(waiter, &reply, out);
+        }
+    }
+
+    /// Rejects the operations that have waited too long for their locks.
+    pub(super) fn time_out(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        let waited = self.timeout_clock.advance(now.mono);
+        let late: Vec<_> = self.tickets.extract_if(.., |_, (.., until)| *until <= waited).collect();
+        for (ticket, (waiter, id, _)) in late {
+            if let Some(partition) = partitions.get_mut(id) {
+                partition.cancel(ticket, &mut out.effects);
+            }
+            self.refuse(waiter, &Refusal::Locked, out);
+        }
+    }
+
+    /// Delivers the outcomes of a partition's ready cycle, and removes them from `turn`. If the partition has lost
+    /// its leadership, its operations that wait for locks are redirected.
+    #[inline]
+    pub(super) fn deliver(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        id: PartitionId,
+        turn: &mut ReadyOutput,
+        out: &mut Outbox,
+    ) {
+        for (waiter, outcome) in turn.outcomes.drain(..) {
+            match outcome {
+                OpOutcome::Committed(count) => self.close(waiter.parked, count as usize, out),
+                OpOutcome::Replied(reply) => {
+                    self.fill(waiter, turn.replies.get(reply as usize), out)
+                }
+                OpOutcome::Skipped => self.skip_read(waiter, out),
+                OpOutcome::NotLeader => self.redirect_in_order(partitions, waiter, out),
+                OpOutcome::Unknown if self.may_write(waiter) => {
+                    self.refuse(waiter, &Refusal::Unknown(id), out)
+                }
+                OpOutcome::Unknown | OpOutcome::LeadershipLost => {
+                    self.refuse(waiter, &Refusal::LeadershipLost(id), out)
+                }
+            }
+        }
+        turn.replies.clear();
+        turn.replies.bytes.shrink_to(REPLY_BYTES_RETAINED);
+        if turn.leadership_change == Some(false) {
+            let here = self.tickets.extract_if(.., |_, (_, at, _)| *at == id);
+            let waiters: Vec<OpWaiter> = here.map(|(_, (waiter, ..))| waiter).collect();
+            waiters.into_iter().for_each(|waiter| self.redirect_in_order(partitions, waiter, out));
+        }
+    }
+
+    fn may_write(&mut self, waiter: OpWaiter) -> bool {
+        let head =
+            self.get_mut(waiter.parked).map(|waiting| waiting.batch.head(waiter.index as usize));
+        head.is_none_or(|head| M::access(head.code) == Access::Write)
+    }
+
     /// Returns the batch of the operation that waits for a lock with this ticket.
     pub fn batch_of(&self, ticket: Ticket) -> Option<Parked> {
         self.tickets.get(&ticket).map(|(waiter, ..)| waiter.parked)
@@ -98,17 +226,17 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Removes an operation from its lock queue and returns it unexecuted, so that it may be
     /// retried.
-    pub fn withdraw(&mut self, ticket: Ticket, out: &mut Outbox) {
+    pub fn withdraw(&mut self, partitions: &mut PartitionSet<M>, ticket: Ticket, out: &mut Outbox) {
         let Some((waiter, id, _)) = self.tickets.remove(&ticket) else { return };
-        if let Some(partition) = self.partition_mut(id) {
+        if let Some(partition) = partitions.touch(id) {
             partition.cancel(ticket, &mut out.effects);
         }
-        self.redirect_in_order(waiter, out);
+        self.redirect_in_order(partitions, waiter, out);
     }
 
     /// Delivers the reply of a waiting operation, in place of any held reply.
-    pub(super) fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
-        let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
+    fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
+        let Some(waiting) = self.get_mut(waiter.parked) else { return };
         // Only the last operation can be deferred without being overtaken.
         if reply.len() > waiting.replies.bytes_max()
             && waiter.index as usize + 1 == waiting.replies.len()
@@ -131,13 +259,13 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Counts `count` waiting operations as finished. After the last one, assembles the replies and
     /// completes the batch.
-    pub(super) fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
-        let Some(waiting) = self.parking.get_mut(parked) else { return };
+    fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
+        let Some(waiting) = self.get_mut(parked) else { return };
         waiting.holes -= count;
         if waiting.holes > 0 {
             return;
         }
-        let Some(waiting) = self.parking.take(parked) else { return };
+        let Some(waiting) = self.take(parked) else { return };
         let ParkedBatch { batch, mut replies, late, places, .. } = waiting;
         replies.not_leader.sort_unstable();
         replies.deferred.sort_unstable();
@@ -159,8 +287,13 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns a waiting operation unexecuted, to be retried at the leader. Later operations of its
     /// batch that wait for locks in the same partition are returned too, because they would
     /// otherwise overtake the retry.
-    pub(super) fn redirect_in_order(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
+    fn redirect_in_order(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        waiter: OpWaiter,
+        out: &mut Outbox,
+    ) {
+        let Some(waiting) = self.get_mut(waiter.parked) else { return };
         let partition = waiting.batch.head(waiter.index as usize).partition;
         // Avoid scanning all tickets in the common case of a single waiter. There can be many
         // tickets when leadership is lost.
@@ -179,7 +312,7 @@ impl<M: StateMachine> Bucket<M> {
         self.redirect_one(waiter, out);
         for (ticket, later) in late {
             self.tickets.remove(&ticket);
-            if let Some(Some(partition)) = self.partitions.get_mut(partition.index()) {
+            if let Some(partition) = partitions.get_mut(partition) {
                 partition.cancel(ticket, &mut out.effects);
             }
             self.redirect_one(later, out);
@@ -188,7 +321,7 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Returns one waiting operation unexecuted, to be retried at the leader.
     fn redirect_one(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
+        let Some(waiting) = self.get_mut(waiter.parked) else { return };
         if waiting.replace_reply(waiter.index, waiting.late.len()) {
             waiting.replies.not_leader.push(waiter.index);
         }
@@ -197,8 +330,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Marks a waiting read as skipped, so that the Session retries it. Fails the read instead if
     /// its batch later writes to the same partition.
-    pub(super) fn skip_read(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
+    fn skip_read(&mut self, waiter: OpWaiter, out: &mut Outbox) {
+        let Some(waiting) = self.get_mut(waiter.parked) else { return };
         let index = waiter.index as usize;
         let head = waiting.batch.head(index);
         // A retried read would see the client's later writes.
@@ -213,7 +346,7 @@ impl<M: StateMachine> Bucket<M> {
         self.close(waiter.parked, 1, out);
     }
 
-    pub(super) fn refuse(&mut self, waiter: OpWaiter, refusal: &Refusal, out: &mut Outbox) {
+    fn refuse(&mut self, waiter: OpWaiter, refusal: &Refusal, out: &mut Outbox) {
         let mut reply = Vec::new();
         M::refuse(refusal, &mut reply);
         self.fill(waiter, &reply, out);

@@ -4,7 +4,8 @@
 //! Before a read, the local replica fetches the key's records from a read quorum and merges them. A
 //! read therefore also repairs the local replica.
 
-use super::Bucket;
+use super::PartitionSet;
+use super::replication::{EventualReplicas, is_up_to_date};
 use crate::estimates::{GROWN_BYTES, ONE_REPLY_BYTES_MAX, value_bytes};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Quorum, StateMachine};
@@ -52,10 +53,10 @@ pub enum QuorumPhase {
     After,
 }
 
-impl<M: StateMachine> Bucket<M> {
+impl EventualReplicas {
     /// Sets the default read and write quorums of each table. An operation may override them.
     pub fn set_quorums(&mut self, quorums: [Quorum; TABLES]) {
-        self.replicas.quorums = quorums;
+        self.quorums = quorums;
     }
 
     /// Returns the number of operations at the start of a batch whose quorum requests fit in an
@@ -64,12 +65,17 @@ impl<M: StateMachine> Bucket<M> {
     ///
     /// # Errors
     /// Returns the bytes that the first operation needs, if it does not fit.
-    pub fn quorum_prefix(&self, batch: &Batch, allowance: usize) -> Result<usize, usize> {
+    pub fn quorum_prefix<M: StateMachine>(
+        &self,
+        partitions: &PartitionSet<M>,
+        batch: &Batch,
+        allowance: usize,
+    ) -> Result<usize, usize> {
         // The bytes that the batch's earlier writes may add to each key.
         let (mut grown, mut total) = (BTreeMap::<u64, usize>::new(), 0_usize);
         for (index, op) in batch.iter().enumerate() {
-            let Some((own, Quorum { read, write })) = self.quorum_of(&op) else { continue };
-            let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
+            let Some((own, Quorum { read, write })) = self.quorum_of::<M>(&op) else { continue };
+            let Some(tables) = partitions.get(own).map(|one| one.replica().tables()) else {
                 continue;
             };
             let more = grown.get(&op.head.hash).copied().unwrap_or(0);
@@ -78,7 +84,7 @@ impl<M: StateMachine> Bucket<M> {
             let mut bytes = if read > 1 { held() } else { 0 };
             if write > 1 && M::access(op.head.code) == Access::Write {
                 // The record is kept for retries, and copied into a request for each other replica.
-                let copies = self.replicas.others.get(&own).map_or(0, Vec::len) + 1;
+                let copies = self.others.get(&own).map_or(0, Vec::len) + 1;
                 let record =
                     M::eventual_value_bytes(&op, held(), tables).max(op.args.bytes().len());
                 bytes =
@@ -99,17 +105,18 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Returns the local replica and the quorums of a client's operation on an eventual table.
-    fn quorum_of(&self, op: &Op<'_>) -> Option<(PartitionId, Quorum)> {
+    fn quorum_of<M: StateMachine>(&self, op: &Op<'_>) -> Option<(PartitionId, Quorum)> {
         let own = self.local_replica_for(op.head.partition);
         // Requests between replicas use the replica's own partition ID, and need no quorum.
-        let usual = self.replicas.quorums[op.head.table.index()];
+        let usual = self.quorums[op.head.table.index()];
         (own != op.head.partition).then(|| (own, M::quorum(op, usual)))
     }
 
     /// Returns the quorum requests that the first `count` operations of a batch need before or after
     /// their execution. Usually there are none.
-    pub fn quorum_requests(
+    pub fn quorum_requests<M: StateMachine>(
         &self,
+        partitions: &PartitionSet<M>,
         batch: &Batch,
         count: usize,
         replies: &Replies,
@@ -117,29 +124,28 @@ impl<M: StateMachine> Bucket<M> {
     ) -> Vec<QuorumRequest> {
         let mut requests = Vec::new();
         for (index, op) in batch.iter().enumerate().take(count) {
-            let Some((own, Quorum { read, write })) = self.quorum_of(&op) else { continue };
+            let Some((own, Quorum { read, write })) = self.quorum_of::<M>(&op) else { continue };
             let replicas = match moment {
                 QuorumPhase::Before => read,
                 QuorumPhase::After if is_done(replies, index) => write,
                 QuorumPhase::After => continue,
             };
             let needed = usize::from(replicas).saturating_sub(1);
-            let Some(others) = self.replicas.others.get(&own).filter(|_| needed > 0) else {
+            let Some(others) = self.others.get(&own).filter(|_| needed > 0) else {
                 continue;
             };
-            let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
+            let Some(tables) = partitions.get(own).map(|one| one.replica().tables()) else {
                 continue;
             };
             let Some(address) = tables.eventual().map(|copy| copy.address()) else { continue };
-            let may_be_flushed = !self.is_up_to_date(own);
+            let may_be_flushed = !is_up_to_date(partitions, own);
             M::keys(&op, &mut |table, key| {
                 let record = match moment {
                     QuorumPhase::Before => tables.keyspace.content(tables.key(table, key)).to_vec(),
                     QuorumPhase::After => tables.record_to_send(table, key).into_owned(),
                 };
                 let held = HeldRecord { table, key: key.to_vec(), record };
-                let others =
-                    others.iter().map(|to| (*to, self.replicas.address((own, *to)))).collect();
+                let others = others.iter().map(|to| (*to, self.address((own, *to)))).collect();
                 requests.push(QuorumRequest {
                     index,
                     own,
@@ -159,16 +165,17 @@ impl<M: StateMachine> Bucket<M> {
     ///
     /// Returns the new envelope and the key's current record: a flush may have deleted the earlier
     /// record. Returns `None` while the local replica has a pending transaction.
-    pub fn readdress(
+    pub fn readdress<M: StateMachine>(
         &mut self,
+        partitions: &PartitionSet<M>,
         between: (PartitionId, PartitionId),
         address: ReplicaAddress,
         (table, key): (TableIndex, &[u8]),
     ) -> Option<(ReplicationEnvelope, Vec<u8>)> {
-        if !self.learn_address(between, address) {
+        if !self.learn_address(partitions, between, address) {
             return None;
         }
-        let tables = self.partition(between.0)?.replica().tables();
+        let tables = partitions.get(between.0)?.replica().tables();
         let envelope = ReplicationEnvelope { from: tables.eventual()?.replica, to: address };
         Some((envelope, tables.record_to_send(table, key).into_owned()))
     }

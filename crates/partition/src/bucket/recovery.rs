@@ -1,7 +1,6 @@
 //! Startup of a replicated partition whose log is replayed before its raft group runs.
 
 use super::Bucket;
-use crate::proposals::ProposalPipeline;
 use crate::replica::ApplyResults;
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
@@ -14,8 +13,8 @@ impl<M: StateMachine> Bucket<M> {
     /// # Errors
     /// Returns a description if an entry cannot be read.
     pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), String> {
-        let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return Ok(()) };
-        partition.local.replica.set_thresholds(self.thresholds);
+        let Some(partition) = self.partitions.get_mut(id) else { return Ok(()) };
+        partition.local.replica.set_thresholds(self.maintenance.thresholds);
         // No client or transaction waits for these entries, so they have no output.
         let mut results = ApplyResults::default();
         for entry in entries {
@@ -27,8 +26,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Gives a partition the raft group that continues after its replayed entries.
     pub fn finish_replay(&mut self, id: PartitionId, group: Group) {
-        if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            partition.local.pipeline = Some(Box::new(ProposalPipeline::new(group)));
+        if let Some(partition) = self.partitions.get_mut(id) {
+            partition.open_log(group);
         }
     }
 }

@@ -10,8 +10,9 @@
 //! pending transaction. A sender that knows a post-flush address has therefore applied the flush
 //! itself.
 
-use super::Bucket;
+use super::PartitionSet;
 use super::anti_entropy::RepairRound;
+use super::memory::MemoryBudget;
 use super::tombstones::TombstoneCollector;
 use crate::Partition;
 use quorate_base::class::Conflict;
@@ -216,9 +217,28 @@ pub struct ReplicationStatus {
     pub repairs: u64,
 }
 
+/// A message for a remote replica, or garbage collection work that a replica sends to itself.
+#[derive(Clone, Debug)]
+pub struct ReplicaMessage {
+    /// The local replica that sends the message.
+    pub from: PartitionId,
+    /// The receiving replica.
+    pub to: PartitionId,
+    /// The sequence number to pass to [`EventualReplicas::on_replication_reply`] with the reply.
+    pub number: u64,
+    /// The sender and the receiver's address.
+    pub envelope: ReplicationEnvelope,
+    /// The records to merge.
+    pub records: Vec<Arc<ReplicationDelta>>,
+    /// The keys to remove if they are garbage, each with the expiry horizon as 8 bytes.
+    pub collected: ReplicationDelta,
+    /// An encoded [`RoundSummary`], whose watermark and retired writers the receiver adopts.
+    pub summary: Option<Vec<u8>>,
+}
+
 /// The configuration and replication state of a Bucket's eventual replicas.
 #[derive(Debug, Default)]
-pub(super) struct EventualReplicas {
+pub struct EventualReplicas {
     /// The cluster's virtual partitions, by the partition of each of their replicas.
     virtuals: BTreeMap<PartitionId, Arc<VirtualPartition>>,
     /// The numbers of the writer IDs that local replicas use in place of their raft replica IDs.
@@ -283,68 +303,44 @@ impl EventualReplicas {
         self.queues.retain(|(from, _), _| *from != id);
         self.collectors.remove(&id);
     }
-}
 
-fn sibling_rule(conflict: Conflict) -> SiblingRule {
-    match conflict {
-        Conflict::Siblings => SiblingRule::All,
-        Conflict::Order => SiblingRule::Greatest,
-        Conflict::LastWrite => SiblingRule::Latest,
-        Conflict::Merge => SiblingRule::Merged,
-    }
-}
-
-/// A message for a remote replica, or garbage collection work that a replica sends to itself.
-#[derive(Clone, Debug)]
-pub struct ReplicaMessage {
-    /// The local replica that sends the message.
-    pub from: PartitionId,
-    /// The receiving replica.
-    pub to: PartitionId,
-    /// The sequence number to pass to [`Bucket::on_replication_reply`] with the reply.
-    pub number: u64,
-    /// The sender and the receiver's address.
-    pub envelope: ReplicationEnvelope,
-    /// The records to merge.
-    pub records: Vec<Arc<ReplicationDelta>>,
-    /// The keys to remove if they are garbage, each with the expiry horizon as 8 bytes.
-    pub collected: ReplicationDelta,
-    /// An encoded [`RoundSummary`], whose watermark and retired writers the receiver adopts.
-    pub summary: Option<Vec<u8>>,
-}
-
-impl<M: StateMachine> Bucket<M> {
     /// Sets the cluster's partitions of eventual tables, for the replicas that are placed afterwards.
-    pub fn set_eventual(&mut self, virtuals: Vec<VirtualPartition>) {
+    pub fn set_partitions(&mut self, virtuals: Vec<VirtualPartition>) {
         for shared in virtuals.into_iter().map(Arc::new) {
-            self.replicas.virtuals.extend(shared.copies.iter().map(|copy| (*copy, shared.clone())));
+            self.virtuals.extend(shared.copies.iter().map(|copy| (*copy, shared.clone())));
         }
     }
 
-    /// Sets the writer IDs that the data directory records. Call this before [`Bucket::place`].
+    /// Sets the writer IDs that the data directory records. Call this before [`super::Bucket::place`].
     pub fn set_writers(&mut self, writers: BTreeMap<PartitionId, u32>) {
-        self.replicas.writers = writers;
+        self.writers = writers;
     }
 
     /// Maps a virtual partition to the local replica that serves it. Other partition IDs are returned
     /// unchanged.
     #[inline]
     pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
-        self.replicas.served_by.get(requested.index()).copied().unwrap_or(requested)
+        self.served_by.get(requested.index()).copied().unwrap_or(requested)
     }
 
     /// Returns whether this Bucket has replicas of eventual tables.
-    pub fn has_eventual_replicas(&self) -> bool {
-        !self.replicas.others.is_empty()
+    #[inline]
+    pub fn has_replicas(&self) -> bool {
+        !self.others.is_empty()
     }
 
     /// Returns the replication messages that are due for remote replicas.
-    pub fn replication_messages(&mut self, now: Now) -> Vec<ReplicaMessage> {
+    pub fn replication_messages<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        budget: &MemoryBudget,
+        now: Now,
+    ) -> Vec<ReplicaMessage> {
         let mut messages = Vec::new();
-        let EventualReplicas { others, queues, collectors, last_sender, .. } = &mut self.replicas;
+        let EventualReplicas { others, queues, collectors, last_sender, .. } = self;
         // A record in flight is copied several times, so queued keys wait while this many bytes are
         // unacknowledged by their node.
-        let window = self.budget.copy_bytes_max / 8;
+        let window = budget.copy_bytes_max / 8;
         let mut unacked = BTreeMap::<Option<NodeId>, usize>::new();
         for queue in queues.values() {
             if let Some(UnackedMessage { bytes: bytes @ 1.., .. }) = &queue.sent {
@@ -354,7 +350,7 @@ impl<M: StateMachine> Bucket<M> {
         let last = last_sender.unwrap_or(PartitionId(0));
         for (from, others) in others.range((Excluded(last), Unbounded)).chain(others.range(..=last))
         {
-            let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
+            let Some(partition) = partitions.get_mut(*from) else { continue };
             let tables = partition.local.replica.tables_mut();
             let Some(copy) = tables.eventual.as_mut() else { continue };
             if copy.replica.node() != copy.own.node() {
@@ -431,8 +427,9 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Handles the reply to the replication message with this `number`. After a failure or a wrong
     /// address, the message's keys are queued for a retry. A stale reply is ignored.
-    pub fn on_replication_reply(
+    pub fn on_replication_reply<M: StateMachine>(
         &mut self,
+        partitions: &PartitionSet<M>,
         between: ReplicaPair,
         number: u64,
         reply: ReplicationReply,
@@ -440,14 +437,16 @@ impl<M: StateMachine> Bucket<M> {
     ) {
         let is_current =
             |queue: &HandoffQueue| queue.sent.as_ref().is_some_and(|sent| sent.number == number);
-        if !self.replicas.queues.get(&between).is_some_and(is_current) {
+        if !self.queues.get(&between).is_some_and(is_current) {
             return;
         }
         let has_learned = match reply {
-            ReplicationReply::Misaddressed(address) => self.learn_address(between, address),
+            ReplicationReply::Misaddressed(address) => {
+                self.learn_address(partitions, between, address)
+            }
             ReplicationReply::Applied | ReplicationReply::Failed => false,
         };
-        let queue = self.replicas.queues.entry(between).or_default();
+        let queue = self.queues.entry(between).or_default();
         if reply != ReplicationReply::Applied {
             return queue.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
         }
@@ -459,11 +458,16 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Records the address of a remote replica. Returns false, and records nothing, while the local
     /// replica may still have to apply a flush that the remote replica has applied.
-    pub(super) fn learn_address(&mut self, between: ReplicaPair, address: ReplicaAddress) -> bool {
-        if !self.is_up_to_date(between.0) {
+    pub(super) fn learn_address<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        between: ReplicaPair,
+        address: ReplicaAddress,
+    ) -> bool {
+        if !is_up_to_date(partitions, between.0) {
             return false;
         }
-        let queue = self.replicas.queues.entry(between).or_default();
+        let queue = self.queues.entry(between).or_default();
         if queue.address.replace(address) != Some(address) {
             // The replica at the new address has received neither the round's repairs nor any
             // summary.
@@ -474,17 +478,15 @@ impl<M: StateMachine> Bucket<M> {
         true
     }
 
-    /// Returns whether a local replica has replayed its log and has no pending transaction, so that
-    /// it cannot be about to apply a flush.
-    pub(super) fn is_up_to_date(&self, id: PartitionId) -> bool {
-        self.partition(id)
-            .is_some_and(|one| one.is_led_here() && one.replica().intents().is_empty())
-    }
-
     /// Returns the replication status of a local replica towards each of its remote replicas.
-    pub fn replication_status(&self, from: PartitionId, now: Now) -> Vec<ReplicationStatus> {
+    pub fn replication_status<M: StateMachine>(
+        &self,
+        partitions: &PartitionSet<M>,
+        from: PartitionId,
+        now: Now,
+    ) -> Vec<ReplicationStatus> {
         let all = (from, PartitionId(0))..=(from, PartitionId(u16::MAX));
-        let partition = self.partitions.get(from.index()).and_then(Option::as_ref);
+        let partition = partitions.get(from);
         let copy = partition.and_then(|partition| partition.local.replica.tables().eventual());
         let delta = copy.map_or(0, |copy| copy.delta.len());
         let readiness =
@@ -496,6 +498,24 @@ impl<M: StateMachine> Bucket<M> {
                 keys_compared: queue.keys_compared,
                 repairs: queue.repairs,
             };
-        self.replicas.queues.range(all).map(readiness).collect()
+        self.queues.range(all).map(readiness).collect()
+    }
+}
+
+/// Returns whether a local replica has replayed its log and has no pending transaction, so that
+/// it cannot be about to apply a flush.
+pub(super) fn is_up_to_date<M: StateMachine>(
+    partitions: &PartitionSet<M>,
+    id: PartitionId,
+) -> bool {
+    partitions.get(id).is_some_and(|one| one.is_led_here() && one.replica().intents().is_empty())
+}
+
+fn sibling_rule(conflict: Conflict) -> SiblingRule {
+    match conflict {
+        Conflict::Siblings => SiblingRule::All,
+        Conflict::Order => SiblingRule::Greatest,
+        Conflict::LastWrite => SiblingRule::Latest,
+        Conflict::Merge => SiblingRule::Merged,
     }
 }

@@ -1,3 +1,4 @@
+use super::maintenance::EXPIRE_STEPS_MAX;
 use super::*;
 use crate::replica::Replica;
 use quorate_base::ids::{Age, Millis, TableIndex, TxnId};
@@ -5,10 +6,11 @@ use quorate_batch::OpResult;
 use quorate_batch::{OpCode, OpHead};
 use quorate_commands::Redis;
 use quorate_consensus::{Group, GroupConfig, Recovered};
+use quorate_store::tables::Access;
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Decision, FollowerRead, Lock, LockKey, Mode, Prepare, Prepared, ReadKind,
+    Decide, Decision, FollowerRead, Lock, LockKey, LockRequest, Mode, Prepare, Prepared, ReadKind,
     ToCoordinator, TxnPart, Watched,
 };
 use std::collections::VecDeque;
@@ -40,10 +42,12 @@ impl<M: StateMachine> Bucket<M> {
     /// Sets the node's memory limit to `bytes` above its usage.
     pub(crate) fn leave_room(&mut self, bytes: usize) {
         // Another Bucket holds one byte, because a limit of 0 would mean no limit.
-        self.set_other_usage(memory::MemoryUsage { total: 1, ..Default::default() });
-        let node = self.measure_memory().total.saturating_add(1).saturating_add(bytes);
-        self.set_memory_limits(memory::MemoryLimits { node, ..Default::default() });
-        self.measure_memory();
+        self.memory.set_other_usage(memory::MemoryUsage { total: 1, ..Default::default() });
+        let node =
+            self.memory.measure(&mut self.partitions).total.saturating_add(1).saturating_add(bytes);
+        self.memory
+            .set_limits(&mut self.partitions, memory::MemoryLimits { node, ..Default::default() });
+        self.memory.measure(&mut self.partitions);
     }
 }
 
@@ -453,7 +457,7 @@ fn idle_backup_is_abandoned() {
 fn backup_over_its_memory_limit_is_abandoned() {
     const KEYS: usize = 5_000;
     let (mut bucket, hasher) = bucket();
-    bucket.backup_bytes_max(KEYS * 50);
+    bucket.maintenance.backup_bytes_max = KEYS * 50;
     let value = "v".repeat(100);
     let set_all = |bucket: &mut Bucket<Redis>, keys: usize| {
         for number in 0..keys {
@@ -709,8 +713,8 @@ fn copies_and_moves_count_towards_the_budget_of_their_destination() {
     }
     let mut limits = memory::MemoryLimits::default();
     (limits.tables[0].bytes, limits.tables[1].bytes) = (1, 25_000);
-    bucket.set_memory_limits(limits);
-    bucket.measure_memory();
+    bucket.memory.set_limits(&mut bucket.partitions, limits);
+    bucket.memory.measure(&mut bucket.partitions);
     let mut run = |code, args: &[&str]| run(&mut bucket, hasher, code, args, 5);
     assert!(run(COPY, &["a", "d"]).starts_with("-OOM"), "the source table is full");
     assert_eq!(run(COPY, &["a", "d", "DB", "1"]), ":1\r\n");
@@ -729,7 +733,7 @@ fn memory_alarm_rejects_writes_only_in_its_scope_and_names_itself() {
         ("noeviction", AllTables, true),
     ] {
         let (mut bucket, hasher) = cache(policy, 1);
-        bucket.forbid_growth(Some(scope), Default::default());
+        bucket.memory.forbid_growth(Some(scope), Default::default());
         let reply = run(&mut bucket, hasher, SET, &["a", "1"], 5);
         let expected = if is_rejected { "-OOM command not allowed during a memory" } else { "+OK" };
         assert!(reply.starts_with(expected), "{policy}, {scope:?}: {reply}");
@@ -742,8 +746,8 @@ fn cache(policy: &str, keys: usize) -> (Bucket<Redis>, KeyHasher) {
     let mut limits = memory::MemoryLimits::default();
     let policy = quorate_base::eviction::EvictionPolicy::named(policy).unwrap();
     limits.tables[0] = memory::TableLimit { bytes: 1 << 20, policy };
-    bucket.set_memory_limits(limits);
-    bucket.measure_memory();
+    bucket.memory.set_limits(&mut bucket.partitions, limits);
+    bucket.memory.measure(&mut bucket.partitions);
     (0..keys).for_each(|key| write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]));
     (bucket, hasher)
 }
@@ -764,7 +768,7 @@ fn snapshot_buffers_cause_no_evictions() {
     bucket.partition_mut(PartitionId(0)).unwrap().local.replica.begin_snapshot(&mut Vec::new());
     for key in 2_000..2_050 {
         write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]);
-        bucket.measure_memory();
+        bucket.memory.measure(&mut bucket.partitions);
     }
     assert!(held(&bucket) >= before - 10, "{} of {before} keys are left", held(&bucket));
 }
@@ -775,7 +779,7 @@ fn shares_exclude_the_keys_that_cannot_be_evicted() {
     let (mut bucket, hasher) = cache("volatile-lru", 0);
     let mut others = memory::MemoryUsage { total: 800 << 10, ..Default::default() };
     others.tables[0].bytes = others.total;
-    bucket.set_other_usage(others);
+    bucket.memory.set_other_usage(others);
     for key in 0..1_000 {
         write_to_cache(&mut bucket, hasher, &[&format!("{key:06}"), "EX", "100"]);
     }
@@ -789,15 +793,16 @@ fn eviction_history_leaves_room_for_the_few_keys_that_expire() {
     let mut limits = memory::MemoryLimits::default();
     limits.tables[0].policy =
         quorate_base::eviction::EvictionPolicy::named("volatile-lru").unwrap();
-    bucket.set_memory_limits(limits);
+    bucket.memory.set_limits(&mut bucket.partitions, limits);
     for key in 0..PERSISTENT {
         run(&mut bucket, hasher, SET, &[&format!("{key:08}"), "1"], 5);
     }
     bucket.flush(at(5), &mut Outbox::default());
-    limits.tables[0].bytes = bucket.measure_memory().tables[0].bytes + (64 << 10);
-    bucket.set_memory_limits(limits);
+    limits.tables[0].bytes =
+        bucket.memory.measure(&mut bucket.partitions).tables[0].bytes + (64 << 10);
+    bucket.memory.set_limits(&mut bucket.partitions, limits);
     for key in 0..300 {
-        bucket.measure_memory();
+        bucket.memory.measure(&mut bucket.partitions);
         write_to_cache(&mut bucket, hasher, &[&format!("{key:06}"), "EX", "100"]);
     }
     assert!((30..300).contains(&(held(&bucket) - PERSISTENT)), "{}", held(&bucket));
@@ -806,17 +811,17 @@ fn eviction_history_leaves_room_for_the_few_keys_that_expire() {
 #[test]
 fn suspended_cache_keeps_its_keys_and_rejects_writes_when_far_over_its_limit() {
     let (mut bucket, hasher) = cache("allkeys-lru", 1_000);
-    bucket.suspend_eviction(true);
+    bucket.memory.suspend_eviction(true);
     let before = held(&bucket);
     for key in 1_000..1_250 {
         write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]);
     }
-    bucket.measure_memory();
+    bucket.memory.measure(&mut bucket.partitions);
     assert_eq!(held(&bucket), before + 250);
     assert!(run(&mut bucket, hasher, SET, &["more", "1"], 5).starts_with("-OOM"));
-    bucket.suspend_eviction(false);
+    bucket.memory.suspend_eviction(false);
     bucket.flush(at(5), &mut Outbox::default());
-    bucket.measure_memory();
+    bucket.memory.measure(&mut bucket.partitions);
     assert_eq!(run(&mut bucket, hasher, SET, &["more", "1"], 5), "+OK\r\n");
 }
 

@@ -8,8 +8,11 @@
 //! the record stays until it has expired by the clocks of all replicas. Its values are freed
 //! earlier.
 
-use super::Bucket;
+use super::EventualReplicas;
+use super::PartitionSet;
+use super::memory::MemoryBudget;
 use super::replication::ReplicaMessage;
+use crate::Liveness;
 use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
@@ -113,43 +116,57 @@ impl TombstoneCollector {
     }
 }
 
-impl<M: StateMachine> Bucket<M> {
+impl EventualReplicas {
     /// Returns the operations with which the local replicas advance their watermarks, remove
     /// tombstones and free expired values.
-    pub fn collect_garbage(&mut self, now: Now) -> Vec<ReplicaMessage> {
-        let is_short = self.is_short_of_memory();
-        let replicas: Vec<PartitionId> = self.replicas.others.keys().copied().collect();
-        replicas.into_iter().filter_map(|id| self.collect_replica(id, is_short, now)).collect()
+    pub fn collect_garbage<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        budget: &MemoryBudget,
+        now: Now,
+    ) -> Vec<ReplicaMessage> {
+        let is_short = self.is_short_of_memory(partitions, budget);
+        let replicas: Vec<PartitionId> = self.others.keys().copied().collect();
+        replicas
+            .into_iter()
+            .filter_map(|id| self.collect_replica(partitions, liveness, id, is_short, now))
+            .collect()
     }
 
     /// Returns whether the node is close to its memory limit, relative to the size of the local
     /// replicas.
-    pub(super) fn is_short_of_memory(&self) -> bool {
-        let replicas = self.replicas.others.keys().filter_map(|id| self.partition(*id));
+    pub(super) fn is_short_of_memory<M: StateMachine>(
+        &self,
+        partitions: &PartitionSet<M>,
+        budget: &MemoryBudget,
+    ) -> bool {
+        let replicas = self.others.keys().filter_map(|id| partitions.get(*id));
         let bytes: usize = replicas.map(|one| one.replica().tables().bytes()).sum();
-        self.budget.node_room().is_some_and(|room| room <= bytes / RESERVE_PART)
+        budget.node_room().is_some_and(|room| room <= bytes / RESERVE_PART)
     }
 
-    fn collect_replica(
+    fn collect_replica<M: StateMachine>(
         &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
         id: PartitionId,
         is_short: bool,
         now: Now,
     ) -> Option<ReplicaMessage> {
-        let others = self.replicas.others.get(&id)?;
+        let others = self.others.get(&id)?;
         let peers = others.len();
         let mut writers: Vec<ReplicaId> =
-            others.iter().map(|to| self.replicas.address((id, *to)).writer).collect();
+            others.iter().map(|to| self.address((id, *to)).writer).collect();
         let peer_clocks = self.slowest_peer_clock(id, is_short, now);
-        let partition = self.partitions.get_mut(id.index())?.as_mut()?;
+        let partition = partitions.get_mut(id)?;
         if !partition.is_led_here() || partition.local.has_long_backlog() {
             return None;
         }
         let expired_everywhere = partition.local.timestamp(now).min(peer_clocks);
-        let collector = self.replicas.collectors.entry(id).or_default();
+        let collector = self.collectors.entry(id).or_default();
         let copy = partition.replica().tables().eventual()?;
-        let is_removed =
-            |node| self.liveness.incarnations.get(&node) == Some(&Incarnation::REMOVED);
+        let is_removed = |node| liveness.incarnations.get(&node) == Some(&Incarnation::REMOVED);
         let watermark = copy.progress.watermark();
         let is_open = |writer: ReplicaId| !watermark.contains(Dot::last_possible(writer));
         collector.retire(watermark.writers().filter(|one| is_removed(one.node()) && is_open(*one)));
@@ -167,7 +184,7 @@ impl<M: StateMachine> Bucket<M> {
             false => expired_everywhere.min(copy.progress.synced_until(peers)),
         };
         let (mut collected, mut freed) = (ReplicationDelta::default(), ReplicationDelta::default());
-        for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.replicas.others.len()) {
+        for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.others.len()) {
             let before = collected.len();
             for (table, name) in partition.tombstones.find_deleted(&mut partition.local, now) {
                 let tables = partition.replica().tables();
@@ -216,7 +233,7 @@ impl<M: StateMachine> Bucket<M> {
     /// monotonic time since. The estimate keeps advancing while a replica is unreachable.
     fn slowest_peer_clock(&self, id: PartitionId, is_short: bool, now: Now) -> Millis {
         let clock = |to: &PartitionId| {
-            let Some(queue) = self.replicas.queues.get(&(id, *to)) else { return Millis(0) };
+            let Some(queue) = self.queues.get(&(id, *to)) else { return Millis(0) };
             let has_waited = queue.first_round_at.is_some_and(|at| now.mono >= at + FIRST_CLOCK_MS);
             match queue.compared {
                 Some(at) => Millis(queue.timestamp.0.saturating_add(now.mono.saturating_sub(at))),
@@ -224,13 +241,6 @@ impl<M: StateMachine> Bucket<M> {
                 None => Millis(0),
             }
         };
-        self.replicas
-            .others
-            .get(&id)
-            .into_iter()
-            .flatten()
-            .map(clock)
-            .min()
-            .unwrap_or(Millis::LATEST)
+        self.others.get(&id).into_iter().flatten().map(clock).min().unwrap_or(Millis::LATEST)
     }
 }

@@ -38,7 +38,7 @@ impl Confirmations {
         if to == local.id {
             return;
         }
-        if local.pipeline.is_none() {
+        if !local.kind.has_log() {
             let applied =
                 ToPartition::Applied { watermarks: Vec::new(), txns: vec![txn], from: local.id };
             return effects.push(PartitionEffect::Partition(to, applied));

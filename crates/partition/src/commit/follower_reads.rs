@@ -52,7 +52,7 @@ impl FollowerReads {
         if self.0.is_empty() {
             return;
         }
-        let group = local.pipeline.as_ref().map(|pipeline| pipeline.group());
+        let group = local.kind.pipeline().map(|pipeline| pipeline.group());
         let (applied, applied_term) =
             group.map_or((0, 0), |group| (group.applied_index(), group.applied_term()));
         for (follower_read, since) in std::mem::take(&mut self.0) {
@@ -100,7 +100,8 @@ pub(super) fn delegated_index<M: StateMachine>(
     local: &mut LocalReplica<M>,
     lock: &Lock,
 ) -> Option<u64> {
-    let may_refer = lock.mode == Mode::Interactive(ReadKind::Shared) && !local.is_leader_only;
+    let may_refer =
+        lock.mode == Mode::Interactive(ReadKind::Shared) && !local.kind.is_leader_only();
     if !may_refer || lock.txn.node == local.node || !lock.part.batch.is_empty() {
         return None;
     }
@@ -110,7 +111,7 @@ pub(super) fn delegated_index<M: StateMachine>(
         LockKey::Whole => 0,
     });
     let is_large = bytes.sum::<usize>() > quorate_base::rules::limit(SENT_BYTES_MAX, 8);
-    let group = local.pipeline.as_mut()?.group_mut();
+    let group = local.kind.pipeline_mut()?.group_mut();
     (is_large && group.send_commit_index(lock.txn.node)).then(|| group.applied_index())
 }
 

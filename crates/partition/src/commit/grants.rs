@@ -113,7 +113,7 @@ impl Leader {
         if let Some(mut expired) = cx.local.replica.expired() {
             // A key that another transaction's intent reads cannot be removed until that
             // transaction finishes. Skip keys that the log already shows as expired.
-            let is_logged = cx.local.pipeline.is_some();
+            let is_logged = cx.local.kind.has_log();
             expired.retain(|(table, key)| {
                 !is_logged || !cx.local.replica.is_expired_in_log(*table, key)
             });
@@ -196,7 +196,9 @@ impl Leader {
         term: Term,
         cx: &mut CommitContext<'_, M>,
     ) {
-        let Some(pipeline) = &mut cx.local.pipeline else { return self.confirm(txn, term, cx) };
+        let Some(pipeline) = cx.local.kind.pipeline_mut() else {
+            return self.confirm(txn, term, cx);
+        };
         match pipeline.read_mode(cx.now) {
             ReadMode::Lease => self.confirm(txn, term, cx),
             ReadMode::ReadIndex(requested) => {

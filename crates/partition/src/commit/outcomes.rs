@@ -18,7 +18,7 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) {
         let Decide { txn, decision, primary, deciding } = decide;
-        if cx.local.pipeline.is_some() && !deciding {
+        if cx.local.kind.has_log() && !deciding {
             let has_intent = cx.local.replica.intents().contains_key(&txn);
             match decision {
                 Decision::Abort if !has_intent => {
@@ -151,7 +151,7 @@ impl Leader {
         let known = cx.local.replica.txn_status(txn).is_some();
         // An in-memory partition has a log while it moves.
         let is_in_memory =
-            cx.local.pipeline.is_none() || primary_incarnation != Incarnation::REPLICATED;
+            !cx.local.kind.has_log() || primary_incarnation != Incarnation::REPLICATED;
         if !known && is_in_memory && primary_incarnation != cx.local.incarnation {
             cx.send(requester, ToPartition::Lost { txn });
             return;

@@ -103,7 +103,7 @@ impl Leader {
     fn prepare<M: StateMachine>(&mut self, prepare: Box<Prepare>, cx: &mut CommitContext<'_, M>) {
         let timestamp = cx.local.timestamp(cx.now);
         let is_settled = watched(&prepare).is_empty()
-            || cx.local.executes_ahead()
+            || cx.local.kind.executes_ahead()
                 && cx.local.replica.is_unchanged(watched(&prepare), timestamp);
         match is_settled {
             true => self.log_intent(prepare, cx),
@@ -146,7 +146,7 @@ impl Leader {
             held.unlogged = None;
             // Borrow the claims while the entry is encoded. An in-memory partition applies the
             // prepare immediately and may release the locks, so it needs a clone.
-            lock_requests = match cx.local.pipeline {
+            lock_requests = match cx.local.kind.pipeline() {
                 Some(_) => std::mem::take(&mut held.lock_requests),
                 None => held.lock_requests.clone(),
             };
@@ -158,7 +158,7 @@ impl Leader {
                 .collect();
         }
         let locks_on = self.propose_prepare(prepare, checked, &lock_requests, cx);
-        if let (Some(_), Some(held)) = (&cx.local.pipeline, self.locks.owner_mut(txn)) {
+        if let (Some(_), Some(held)) = (cx.local.kind.pipeline(), self.locks.owner_mut(txn)) {
             held.lock_requests = lock_requests;
         }
         self.locks.release_keys(released, txn, cx.effects);
@@ -212,7 +212,7 @@ impl Leader {
             return false;
         }
         prepare.checked = checked;
-        match is_sole && cx.local.executes_ahead() {
+        match is_sole && cx.local.kind.executes_ahead() {
             true => cx.local.commit_alone(prepare, cx.now),
             false => {
                 self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx)
@@ -234,7 +234,7 @@ impl Leader {
 
 /// Returns whether an uncommitted mutation may finish an attempt of the transaction.
 fn may_finish<M>(txn: TxnId, cx: &CommitContext<'_, M>) -> bool {
-    cx.local.pipeline.as_ref().is_some_and(|pipeline| pipeline.may_finish(txn))
+    cx.local.kind.pipeline().is_some_and(|pipeline| pipeline.may_finish(txn))
 }
 
 fn watched(prepare: &Prepare) -> &[Watched] {

@@ -101,7 +101,9 @@ impl Script {
             let topology = Arc::new(Topology::new(placement.clone()));
             let mut bucket =
                 Bucket::new(node, incarnation, topology, &owned, self.hasher, 0, 1_000);
-            bucket.set_leader_only(partitions.iter().copied().filter(|_| self.is_leader_only));
+            bucket
+                .partitions
+                .set_leader_only(partitions.iter().copied().filter(|_| self.is_leader_only));
             for &id in partitions.iter().filter(|_| logged) {
                 let voters = ids.iter().map(|node| ReplicaId::new(*node, 1)).collect();
                 let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
@@ -150,7 +152,7 @@ impl Script {
         let now = self.now(id);
         let mut progressed = false;
         for (of, node, term) in &out.leaders {
-            self.node(id)?.bucket.liveness().topology.learn(*of, *node, *term);
+            self.node(id)?.bucket.liveness.topology.learn(*of, *node, *term);
             if *node == id {
                 self.print(id, &format!("leads p{of} from term {}", term.0))?;
             }
@@ -394,7 +396,7 @@ impl Script {
             "suspect" => bucket.node_suspected(other, now, &mut out),
             "busy" => bucket.node_busy(other, now),
             "trust" => bucket.node_trusted(other, now),
-            "died" => bucket.leader_died(other, now),
+            "died" => bucket.leaders.leader_died(&mut bucket.partitions, other, now),
             _ => return Err(format!("unknown command {command}").into()),
         }
         self.process_outbox(on, out)?;
@@ -551,8 +553,8 @@ impl goldenscript::Runner for Script {
                 let mut limits = MemoryLimits::default();
                 limits.tables[0] = TableLimit { bytes, policy };
                 let bucket = &mut self.node(on)?.bucket;
-                bucket.set_memory_limits(limits);
-                bucket.measure_memory();
+                bucket.memory.set_limits(&mut bucket.partitions, limits);
+                bucket.memory.measure(&mut bucket.partitions);
             }
             "replies" => {
                 let bytes = args.next()?;

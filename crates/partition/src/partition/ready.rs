@@ -67,7 +67,7 @@ impl<M: StateMachine> Partition<M> {
             // A follower proposes nothing, so it needs no new timestamp.
             false => self.local.replica.last_timestamp(),
         };
-        let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
+        let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
         let unproposed =
             pipeline.propose_entry(self.local.replica.tables_mut(), timestamp, now.mono);
         if !unproposed.is_empty() {
@@ -103,7 +103,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), String> {
-        let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
+        let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
         pipeline.group_mut().set_clock_reading(self.local.clock.known());
         pipeline.drive(now, output);
         let group = pipeline.group();
@@ -292,13 +292,13 @@ impl<M: StateMachine> Partition<M> {
         turn: &mut ReadyOutput,
     ) {
         let local = &mut self.local;
-        if let Some(pipeline) = &mut local.pipeline {
+        if let Some(pipeline) = local.kind.pipeline_mut() {
             pipeline.become_leader(local.replica.tables_mut().undo.savepoint(), &mut turn.outcomes);
         }
         (turn.leadership_change, turn.leader) = (Some(true), Some((local.node, term)));
         local.term = term;
         local.clock.take_over(now);
-        if local.is_leader_only {
+        if local.kind.is_leader_only() {
             local.discard_keys();
         }
         let copy = local.replica.tables_mut().eventual.as_mut();
@@ -327,7 +327,7 @@ impl<M: StateMachine> Partition<M> {
     fn step_down(&mut self, now: Now, effects: &mut Vec<PartitionEffect>, turn: &mut ReadyOutput) {
         let Some(leader) = self.leader.take() else { return };
         let mut unproposed = Vec::new();
-        if let Some(pipeline) = &mut self.local.pipeline {
+        if let Some(pipeline) = self.local.kind.pipeline_mut() {
             pipeline.undo(self.local.replica.tables_mut());
             unproposed = pipeline.step_down();
         }

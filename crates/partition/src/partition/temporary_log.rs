@@ -6,6 +6,7 @@
 
 use super::{LINGER, Partition, ReadyOutput};
 use crate::effect::PartitionEffect;
+use crate::local::Kind;
 use crate::proposals::ProposalPipeline;
 use crate::snapshots::Snapshots;
 use quorate_base::ids::{Now, Term};
@@ -13,10 +14,12 @@ use quorate_batch::machine::StateMachine;
 use quorate_consensus::Group;
 
 impl<M: StateMachine> Partition<M> {
-    /// Continues an in-memory partition as the only voter of a new group. The next ready cycle ends
-    /// the current term.
+    /// Continues in a new group: after replaying the log, or as the only voter of an in-memory partition. In the
+    /// second case, the next ready cycle ends the current term.
     pub(crate) fn open_log(&mut self, group: Group) {
-        self.local.pipeline = Some(Box::new(ProposalPipeline::new(group)));
+        let is_leader_only = self.local.kind.is_leader_only();
+        self.local.kind = Kind::Replicated(Box::new(ProposalPipeline::new(group)));
+        self.local.set_kind(is_leader_only);
     }
 
     /// Takes a step towards continuing without the log, and returns whether the log is gone. A ready
@@ -35,7 +38,7 @@ impl<M: StateMachine> Partition<M> {
             return false;
         }
         let term = Term(pipeline.group().term() + 1);
-        (self.local.pipeline, self.snapshots) = (None, Snapshots::default());
+        (self.local.kind, self.snapshots) = (Kind::InMemory, Snapshots::default());
         self.local.replica.abandon_snapshot();
         self.local.replica.linger(LINGER);
         self.become_leader(term, now, effects, turn);

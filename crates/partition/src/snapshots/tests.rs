@@ -294,7 +294,7 @@ fn snapshot_is_point_in_time_and_compacts_the_log() {
     }
     let logged = nodes.partition(0).log_since_snapshot();
     assert!(logged > 6_000 * 300, "{logged}");
-    nodes.nodes[0].bucket.snapshot_after(logged + 1);
+    nodes.nodes[0].bucket.maintenance.snapshot_after = logged + 1;
     let now = nodes.now();
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.tick(now, out);
@@ -302,7 +302,7 @@ fn snapshot_is_point_in_time_and_compacts_the_log() {
     assert!(nodes.nodes[0].orders.is_empty(), "it is not due yet");
 
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
-    bucket.snapshot_after(logged);
+    bucket.maintenance.snapshot_after = logged;
     bucket.tick(now, out);
     bucket.tick(now, out);
     nodes.run_until_idle();
@@ -405,7 +405,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_later() {
         bucket.tick(now, out);
         nodes.run_until_idle();
     };
-    nodes.nodes[0].bucket.snapshot_after(1);
+    nodes.nodes[0].bucket.maintenance.snapshot_after = 1;
     tick(&mut nodes);
     assert!(matches!(nodes.nodes[0].orders.pop_front(), Some(ToSnapshotStore::Due)));
     nodes.deliver_event(0, FromSnapshotStore::Begin);
@@ -423,7 +423,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_later() {
 #[test]
 fn mostly_obsolete_log_triggers_a_snapshot() {
     let mut nodes = Nodes::new(1);
-    nodes.nodes[0].bucket.snapshot_after(u64::MAX);
+    nodes.nodes[0].bucket.maintenance.snapshot_after = u64::MAX;
     let due = |nodes: &mut Nodes| {
         let now = nodes.now();
         let Node { bucket, out, .. } = &mut nodes.nodes[0];

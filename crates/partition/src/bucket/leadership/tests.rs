@@ -5,8 +5,8 @@ mod quiescence;
 
 use super::*;
 use crate::Partition;
-use crate::bucket::Outbox;
 use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
+use crate::bucket::{Bucket, Outbox};
 use crate::clock::HybridClock;
 use crate::local::LocalReplica;
 use crate::replica::Replica;
@@ -164,7 +164,7 @@ impl Cluster {
         for bucket in self.buckets.values_mut() {
             bucket.node_down(node, None, now, &mut Outbox::default());
             if evident {
-                bucket.leader_died(node, now);
+                bucket.leaders.leader_died(&mut bucket.partitions, node, now);
             }
         }
         self.run_until_idle();
@@ -197,7 +197,7 @@ impl Cluster {
         for id in [4, 5].map(PartitionId) {
             let pipeline = bucket.partition_mut(id).unwrap().pipeline_mut().unwrap();
             pipeline.group_mut().propose_empty().unwrap();
-            bucket.mark_dirty(id);
+            bucket.partitions.mark_dirty(id);
         }
         self.run(1_500);
         assert_eq!(self.led()[2], 0);

@@ -19,7 +19,7 @@ impl Cluster {
         let messages = self.messages;
         self.run(20_000);
         assert_eq!(self.messages, messages);
-        assert!(self.buckets.values().all(Bucket::is_dormant));
+        assert!(self.buckets.values().all(|bucket| bucket.partitions.is_dormant()));
     }
 
     /// Appends an entry to partition 0 on node 1, and returns its index.
@@ -43,7 +43,7 @@ fn write_wakes_only_its_own_group() {
     cluster.run(200);
     for node in nodes() {
         assert_eq!(cluster.applied(node), index);
-        assert_eq!(cluster.buckets[&node].active.ids(), [PartitionId(0)]);
+        assert_eq!(cluster.buckets[&node].partitions.active_ids(), [PartitionId(0)]);
     }
     cluster.assert_falls_silent();
     assert_eq!(cluster.terms(), terms);

@@ -1,0 +1,226 @@
+//! The execution of a batch of operations.
+//!
+//! A batch runs in passes: prefetch the hash slots, the items and the collection contents, then
+//! execute. Its cache misses thus overlap, which is the largest single gain on the hot path. An
+//! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the batch's
+//! replies. The batch is parked until all holes are closed.
+
+use super::admission::{is_too_large_to_replicate, try_reserve_memory};
+use super::parking::ParkedBatch;
+use super::{Bucket, Outbox};
+use crate::Partition;
+use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
+use crate::op::{ExecuteStatus, OpWaiter, Parked};
+use crate::prefetch::prefetch;
+use quorate_base::ids::Now;
+use quorate_batch::machine::{StateMachine, too_long};
+use quorate_batch::refusal::Refusal;
+use quorate_batch::{Batch, Op, OpHead, Replies};
+
+/// The total size in bytes of a batch's replies above which the batch stops; the remaining
+/// operations run when they are resubmitted. Operations that wait for the log or a lock count with
+/// their estimated reply size.
+pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
+
+/// The number of processed bytes at which a batch stops early. This corresponds to about ten
+/// milliseconds in which no other client is served.
+const BATCH_COST_MAX: usize = 1 << 24;
+
+/// The result of submitting a batch.
+#[derive(Debug)]
+pub enum Executed {
+    /// The batch is finished and is returned with its replies. If it stopped early, the operations
+    /// after the last reply did not run and must be resubmitted.
+    Done(Batch, Replies),
+    /// The batch is waiting for the log or a lock. It will appear in [`Outbox::completed`] under
+    /// this handle.
+    Parked(Parked),
+}
+
+/// The progress of the batch that is running.
+#[derive(Debug)]
+pub(super) struct BatchRun {
+    /// The handle that the batch gets if it is parked.
+    pub(super) parked: Parked,
+    /// The number of replies that wait for the log or a lock.
+    pub(super) holes: usize,
+    /// The estimated size in bytes of the replies that are not computed yet.
+    late: usize,
+    waits: ReplySizeEstimator,
+    /// The bytes processed so far. See `BATCH_COST_MAX`.
+    cost: usize,
+    /// The requester's limit on the replies in bytes, and the lower of that and the Bucket's limit.
+    allowance: usize,
+    bytes_max: usize,
+    has_eventual: bool,
+}
+
+impl BatchRun {
+    /// Leaves a hole for an operation that will run later.
+    #[inline]
+    fn expect_reply<M: StateMachine>(&mut self, partition: &Partition<M>, op: &Op<'_>) {
+        self.holes += 1;
+        let bytes = self.waits.estimate::<M>(partition.replica().tables(), op);
+        self.late = self.late.saturating_add(bytes);
+    }
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Runs a batch's operations in order, stopping early if the replies or the cost grow too
+    /// large. The batch is parked if an operation must wait for the log or a lock. `replies` must
+    /// be an empty buffer, which is reused for the result. It may have an allowance.
+    pub fn execute(
+        &mut self,
+        batch: Batch,
+        mut replies: Replies,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Executed {
+        if batch.len() > 1 {
+            self.prefetch(batch.heads());
+        }
+        let mut run = self.begin_batch(&replies);
+        for op in batch.iter() {
+            if !self.execute_next(&mut run, &op, &mut replies, now, out) {
+                break;
+            }
+        }
+        self.end_batch(&run, batch, replies)
+    }
+
+    #[inline(always)]
+    pub(super) fn begin_batch(&self, replies: &Replies) -> BatchRun {
+        BatchRun {
+            parked: self.parking.next(),
+            holes: 0,
+            late: 0,
+            waits: ReplySizeEstimator::default(),
+            cost: 0,
+            allowance: replies.bytes_max(),
+            bytes_max: replies.bytes_max().min(self.reply_bytes_max),
+            has_eventual: self.eventual.has_replicas(),
+        }
+    }
+
+    /// Runs the first operation of a batch that has no reply yet. Returns whether the batch may continue.
+    #[inline(always)]
+    pub(super) fn execute_next(
+        &mut self,
+        run: &mut BatchRun,
+        op: &Op<'_>,
+        replies: &mut Replies,
+        now: Now,
+        out: &mut Outbox,
+    ) -> bool {
+        let id = self.eventual.local_replica_for(op.head.partition);
+        let waiter = OpWaiter { parked: run.parked, index: replies.len() as u32 };
+        match self.partitions.get_mut(id) {
+            Some(partition)
+                if run.has_eventual
+                    && M::grows(op.head.code)
+                    && is_too_large_to_replicate(
+                        &self.memory.budget,
+                        &self.eventual,
+                        partition,
+                        op,
+                        &mut run.cost,
+                    ) =>
+            {
+                M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
+            }
+            Some(partition)
+                if M::grows(op.head.code)
+                    && !try_reserve_memory(
+                        &mut self.memory.budget,
+                        partition,
+                        op,
+                        &mut run.cost,
+                    ) =>
+            {
+                let table = M::destination(op).unwrap_or(op.head.table);
+                M::refuse(&self.memory.budget.refusal(table), &mut replies.bytes);
+            }
+            Some(partition) => {
+                if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), op) {
+                    run.cost = run.cost.saturating_add(more);
+                }
+                let took = partition.execute(op, now, waiter, run.allowance, &mut replies.bytes);
+                let touched = partition.has_ready();
+                match took {
+                    ExecuteStatus::Done => {}
+                    ExecuteStatus::Held => run.holes += 1,
+                    ExecuteStatus::Proposed => run.expect_reply::<M>(partition, op),
+                    ExecuteStatus::Blocked(lock_requests) => {
+                        run.expect_reply::<M>(partition, op);
+                        self.counts.waits += 1;
+                        self.parking.wait_for_locks(partition, waiter, lock_requests, now, out);
+                    }
+                    ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
+                    ExecuteStatus::Oversized(bytes) => {
+                        replies.set_needed(bytes);
+                        self.partitions.mark_dirty(id);
+                        return false;
+                    }
+                }
+                if touched {
+                    self.partitions.mark_dirty(id);
+                }
+            }
+            _ => replies.not_leader.push(waiter.index),
+        }
+        if replies.bytes.len().saturating_add(run.late) > run.bytes_max
+            && self.stop_after(op.head, replies, run.late)
+        {
+            return false;
+        }
+        replies.end();
+        run.cost <= BATCH_COST_MAX
+    }
+
+    /// Returns a batch with its replies, or parks it if some of them wait.
+    #[inline(always)]
+    pub(super) fn end_batch(&mut self, run: &BatchRun, batch: Batch, replies: Replies) -> Executed {
+        self.counts.batches += 1;
+        self.counts.operations += replies.len() as u64;
+        if run.holes == 0 {
+            return Executed::Done(batch, replies);
+        }
+        self.parking.put(run.parked, ParkedBatch::new(batch, replies, run.holes));
+        Executed::Parked(run.parked)
+    }
+
+    /// Decides whether a batch with large replies stops. If so, finishes or drops the last reply.
+    /// `late` is the estimated size in bytes of the replies of the operations that wait.
+    #[cold]
+    fn stop_after(&self, head: OpHead, replies: &mut Replies, late: usize) -> bool {
+        let (total, allowance) = (replies.bytes.len(), replies.bytes_max());
+        let last = total - replies.start(replies.len());
+        let (is_read, expected) = (is_repeatable::<M>(head), total.saturating_add(late));
+        // The estimates for writes are far too high: few return the value that they replace.
+        let is_over_allowance = total > allowance || is_read && expected > allowance;
+        if is_over_allowance {
+            replies.set_needed(last);
+        } else if expected <= self.reply_bytes_max {
+            return false;
+        }
+        if last > ONE_REPLY_BYTES_MAX + REPLY_BYTES_MAX {
+            replies.discard_partial();
+            M::refuse(&too_long::<M>(head), &mut replies.bytes);
+        } else if is_read && total > allowance && last > allowance / 2 {
+            replies.discard_partial();
+            replies.bytes.shrink_to_fit();
+            return true;
+        }
+        replies.end();
+        true
+    }
+
+    /// Prefetches the operations' keys into the CPU cache, so that their cache misses overlap.
+    #[inline]
+    pub fn prefetch(&self, heads: impl Iterator<Item = OpHead>) {
+        prefetch::<M>(heads.filter(|head| head.hash != 0).filter_map(|head| {
+            let partition = self.partition(self.eventual.local_replica_for(head.partition))?;
+            Some((&partition.replica().tables().keyspace, head))
+        }));
+    }
+}

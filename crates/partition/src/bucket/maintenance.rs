@@ -1,0 +1,171 @@
+//! The periodic work on a Bucket's tables, and the settings that control it: snapshots, backups, expiry, and the
+//! incremental growing and freeing of tables.
+
+use super::{Outbox, PartitionSet};
+use crate::Partition;
+use crate::sweep::Sweep;
+use quorate_base::ids::Now;
+use quorate_base::ids::PartitionId;
+use quorate_batch::machine::StateMachine;
+use quorate_store::collection::Thresholds;
+
+/// The maximum number of active expiry steps per partition and tick.
+pub(super) const EXPIRE_STEPS_MAX: usize = 16;
+
+/// The limit on extra expiry steps per tick, shared by all partitions, while clients subscribe to
+/// keyspace events. These steps take a few milliseconds.
+const EXPIRE_SUBSCRIBED_STEPS_MAX: usize = 64;
+
+/// The number of calls to [`Bucket::tick`](super::Bucket::tick) per second.
+pub(super) const TICKS_A_SECOND: usize = 10;
+
+/// The number of items that a step of active expiry must remove for another step to follow in the
+/// same tick. As in Redis, the work scales with the number of expired keys, up to a limit.
+const EXPIRE_MORE: usize = 64;
+
+/// The limit on background table work per tick, in steps of a few tens of microseconds each.
+const WORK_STEPS_MAX: usize = 64;
+
+/// The settings that apply to all partitions of a Bucket.
+#[derive(Debug)]
+pub struct Maintenance {
+    /// Whether expired items are removed in the background, rather than only on access.
+    pub expires_actively: bool,
+    /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
+    /// larger, its size applies instead.
+    pub snapshot_after: u64,
+    /// The most bytes that backups may retain in this Bucket. Above that, all of them are abandoned.
+    pub backup_bytes_max: usize,
+    /// Whether any client subscribes to keyspace events.
+    pub(super) events_enabled: bool,
+    /// The size limits for the compact encodings of collections.
+    pub(super) thresholds: Thresholds,
+}
+
+impl Default for Maintenance {
+    fn default() -> Maintenance {
+        Maintenance {
+            expires_actively: true,
+            snapshot_after: u64::MAX,
+            backup_bytes_max: usize::MAX,
+            events_enabled: false,
+            thresholds: Thresholds::default(),
+        }
+    }
+}
+
+impl Maintenance {
+    /// Sets whether any client subscribes to keyspace events.
+    pub fn set_events_enabled<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        enabled: bool,
+    ) {
+        if enabled != std::mem::replace(&mut self.events_enabled, enabled) {
+            partitions.iter_mut().for_each(|partition| partition.set_events_enabled(enabled));
+        }
+    }
+
+    /// Sets the size limits for the compact encodings of collections.
+    pub fn set_thresholds<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        thresholds: Thresholds,
+    ) {
+        self.thresholds = thresholds;
+        partitions
+            .iter_mut()
+            .for_each(|partition| partition.local.replica.set_thresholds(thresholds));
+    }
+
+    /// Applies the settings to a partition, which lacks them after it has installed a snapshot. Requests a
+    /// snapshot if one is due. `is_full` is whether the node's memory is exhausted.
+    pub(super) fn visit<M: StateMachine>(
+        &self,
+        partition: &mut Partition<M>,
+        is_full: bool,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        partition.local.replica.set_thresholds(self.thresholds);
+        partition.set_events_enabled(self.events_enabled);
+        if partition.local.kind.is_leader_only() && !partition.is_led_here() {
+            partition.local.discard_keys();
+        }
+        if partition.snapshots.is_due(&partition.local, self.snapshot_after, now.mono, is_full) {
+            request_snapshot(partition, out);
+        }
+    }
+
+    /// Abandons backups whose client is idle. Abandons all backups if they retain too much memory,
+    /// which happens when writes outpace the client.
+    pub(super) fn check_backups<M: StateMachine>(
+        &self,
+        partitions: &mut PartitionSet<M>,
+        now: Now,
+    ) {
+        let held: usize = partitions
+            .active_mut()
+            .map(|partition| partition.backup.check(&mut partition.local, now.mono))
+            .sum();
+        if held > self.backup_bytes_max {
+            let max = self.backup_bytes_max;
+            log::warn!(target: "backup", "backup aborted: {held} bytes buffered, limit is {max}");
+            for partition in partitions.iter_mut() {
+                partition.local.replica.abandon_backup();
+            }
+        }
+    }
+
+    /// Runs one cycle of active expiry. The partitions are visited round-robin, so that a backlog
+    /// in one does not delay the others.
+    pub(super) fn expire<M: StateMachine>(&self, partitions: &mut PartitionSet<M>, now: Now) {
+        if !self.expires_actively {
+            return;
+        }
+        let mut busy: Vec<&mut Partition<M>> = partitions.active_mut().collect();
+        for _ in 0..EXPIRE_STEPS_MAX {
+            busy.retain_mut(|partition| {
+                partition.expire_some(now).is_some_and(|removed| removed >= EXPIRE_MORE)
+            });
+            if busy.is_empty() {
+                break;
+            }
+        }
+        if self.events_enabled {
+            // Subscribers expect prompt expiry events, so scan all keys once per second, within the
+            // step limit.
+            let count = partitions.active_mut().count();
+            let most = EXPIRE_SUBSCRIBED_STEPS_MAX / count.max(1);
+            for partition in partitions.active_mut() {
+                let round = Sweep::steps_per_round(partition.replica().tables());
+                for _ in 0..round.div_ceil(TICKS_A_SECOND).min(most.max(1)) {
+                    partition.expire_some(now);
+                }
+            }
+        }
+    }
+}
+
+/// Requests a snapshot of a partition, unless one is in progress.
+pub(super) fn request_snapshot<M: StateMachine>(partition: &mut Partition<M>, out: &mut Outbox) {
+    let mut requests = Vec::new();
+    partition.snapshots.request(&partition.local, &mut requests);
+    out.snapshot_requests.extend(requests.into_iter().map(|request| (partition.id(), request)));
+}
+
+/// Runs incremental background work on the tables, visiting the partitions round-robin. Returns
+/// the partitions that have work left, in order.
+pub(super) fn run_background_work<M: StateMachine>(
+    partitions: &mut PartitionSet<M>,
+) -> Vec<PartitionId> {
+    let mut busy: Vec<&mut Partition<M>> = partitions.active_mut().collect();
+    let mut steps = 0;
+    while steps < WORK_STEPS_MAX && !busy.is_empty() {
+        busy.retain_mut(|partition| {
+            steps += 1;
+            partition.local.replica.run_background_step()
+        });
+    }
+    busy.iter().map(|partition| partition.id()).collect()
+}

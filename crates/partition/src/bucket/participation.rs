@@ -1,0 +1,163 @@
+//! Decides which of a Bucket's replicas take part in raft.
+//!
+//! A replica that has lost data could vote twice in a term, or help to elect a leader that lacks a committed
+//! entry. It is therefore a *suspect*, and ignores raft, until the node has decided whether it needs a new
+//! identity. With an empty disk, a node learns that only when the cluster is formed, so it pauses all groups.
+
+use super::{Outbox, PartitionSet};
+use crate::Partition;
+use crate::proposals::ProposalPipeline;
+use bytes::Bytes;
+use quorate_base::ids::{Now, PartitionId};
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::GroupConfig;
+use std::collections::BTreeSet;
+
+/// The maximum number of raft messages buffered while the raft groups are paused.
+const PAUSED_MESSAGES_MAX: usize = 4096;
+
+/// The replicas of a Bucket that are held back from raft, or do not count as voters yet.
+#[derive(Debug, Default)]
+pub struct Participation {
+    suspects: BTreeSet<PartitionId>,
+    /// The suspects, and the replicas that are not voters yet.
+    unverified: BTreeSet<PartitionId>,
+    /// The suspects for the next [`Outbox::diverged`].
+    diverged: Vec<PartitionId>,
+    /// The raft messages buffered while the groups are paused. `None` while they are running.
+    paused_messages: Option<Vec<(PartitionId, Bytes)>>,
+}
+
+impl Participation {
+    /// Records a replica that the Bucket has gained.
+    pub(super) fn add<M: StateMachine>(&mut self, partition: &Partition<M>) {
+        if !is_voter(partition) {
+            self.unverified.insert(partition.id());
+        }
+    }
+
+    /// Discards the state of a replica that has been deleted.
+    pub(super) fn forget(&mut self, id: PartitionId) {
+        self.suspects.remove(&id);
+        self.unverified.remove(&id);
+    }
+
+    /// Makes a replica a suspect until [`Participation::resolve_unverified`], because it may have lost
+    /// acknowledged data.
+    pub fn mark_unverified(&mut self, id: PartitionId) {
+        self.suspects.insert(id);
+        self.unverified.insert(id);
+    }
+
+    pub(super) fn is_suspect(&self, id: PartitionId) -> bool {
+        self.suspects.contains(&id)
+    }
+
+    /// Returns the partitions whose local replica is unverified: it may have lost data or is still
+    /// a learner. [`Outbox::verified`] reports when they become verified.
+    pub fn unverified(&self) -> impl Iterator<Item = PartitionId> {
+        self.unverified.iter().copied()
+    }
+
+    /// Lets a suspect participate in raft again. It takes the new identity in `setup`, or keeps its own if
+    /// `setup` is `None`.
+    ///
+    /// # Errors
+    /// Returns a description if the replica cannot take the new identity.
+    pub fn resolve_unverified<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        id: PartitionId,
+        setup: Option<&GroupConfig>,
+    ) -> Result<(), String> {
+        let Some(pipeline) = partitions.get_mut(id).and_then(Partition::pipeline_mut) else {
+            return Ok(());
+        };
+        if let Some(setup) = setup.filter(|_| self.is_suspect(id)) {
+            pipeline.group_mut().rename(setup)?;
+        }
+        self.suspects.remove(&id);
+        partitions.mark_dirty(id);
+        Ok(())
+    }
+
+    /// Pauses the raft groups until [`Bucket::form`](super::Bucket::form).
+    pub fn pause(&mut self) {
+        self.paused_messages = Some(Vec::new());
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused_messages.is_some()
+    }
+
+    /// Ends a pause, and delivers the messages that have arrived during it.
+    pub(super) fn resume<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>, now: Now) {
+        for (partition, message) in self.paused_messages.take().into_iter().flatten() {
+            // Ignore errors: a recreated replica may receive messages meant for its predecessor.
+            let _ = self.deliver(partitions, partition, &message, now);
+        }
+    }
+
+    /// Passes a raft message to its replica, if that takes part in raft.
+    #[inline]
+    pub(super) fn deliver<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        to: PartitionId,
+        message: &Bytes,
+        now: Now,
+    ) -> Result<(), String> {
+        if let Some(buffered) = &mut self.paused_messages {
+            // Raft resends any message that is dropped here.
+            if buffered.len() < PAUSED_MESSAGES_MAX {
+                buffered.push((to, message.clone()));
+            }
+            return Ok(());
+        }
+        if self.suspects.contains(&to) {
+            return Ok(());
+        }
+        let Some(partition) = partitions.get_mut(to) else { return Ok(()) };
+        let Some(pipeline) = partition.pipeline_mut() else { return Ok(()) };
+        if let Err(reason) = pipeline.group_mut().step(message, now) {
+            if !pipeline.group().has_diverged() {
+                return Err(reason);
+            }
+            log::error!(
+                target: "raft",
+                "partition {to}: {reason}; rebuilding this replica, because a majority has lost writes"
+            );
+            self.mark_unverified(to);
+            self.diverged.push(to);
+            return Ok(());
+        }
+        // Most heartbeat responses only update the leader's record of the follower, and need no
+        // ready cycle.
+        if partition.can_make_progress() {
+            partitions.mark_dirty(to);
+        } else {
+            partitions.activate(to);
+        }
+        Ok(())
+    }
+
+    /// Reports the unverified replicas that have become voters and are no longer suspects, and the replicas that
+    /// have diverged.
+    pub(super) fn verify<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        out: &mut Outbox,
+    ) {
+        out.diverged.append(&mut self.diverged);
+        let verified = |id: &PartitionId| {
+            !self.suspects.contains(id) && partitions.get(*id).is_some_and(is_voter)
+        };
+        out.verified.extend(self.unverified.extract_if(.., verified));
+    }
+}
+
+/// Returns whether the local replica is a raft voter. An in-memory partition always counts as one.
+fn is_voter<M: StateMachine>(partition: &Partition<M>) -> bool {
+    let group = partition.pipeline().map(ProposalPipeline::group);
+    group.is_none_or(|group| group.members().votes(group.id()))
+}
