@@ -335,6 +335,8 @@ const COMMAND_NOTICE: u8 = u8::MAX - 1;
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
 const HAS_NOTICES: u8 = 3;
+pub(super) const EXECUTED: u8 = 4;
+pub(super) const WATCH_FAILED: u8 = 5;
 
 /// The result of a call.
 #[derive(Debug)]
@@ -467,14 +469,14 @@ pub(super) fn prepend_notices(notices: &[u8], out: &mut Vec<u8>, begun: usize) {
     }
 }
 
-fn push_length_prefixed(bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn push_length_prefixed(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
 /// Splits off a byte string with a 32-bit length prefix. Returns the string and the remaining
 /// bytes.
-fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }

@@ -5,14 +5,12 @@
 
 use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, is_call};
 use super::tally::CommandTally;
-use super::{Evaluator, RetryReason, RunContext};
+use super::transaction::is_transaction;
+use super::{CALLS_PER_DEADLINE_CHECK, Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::Redis;
 use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
-
-/// The maximum number of calls between two deadline checks, however short the calls are.
-const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 impl Evaluator {
     /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
@@ -40,28 +38,25 @@ impl Evaluator {
             // Only a transaction reports writes to other tables, which `WAIT` has to count. The
             // table may have closed since the call was routed.
             let can_commit = |one: OpHead| one.table == op.head.table && !one.partition.is_closed();
-            match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {
-                Ok(()) if self.workspace.effects().heads().all(can_commit) => {}
-                Ok(()) => {
-                    replies.discard_partial();
-                    self.workspace.clear();
-                    if index == 0 {
-                        replies.push(&[NEEDS_LOCKS]);
-                    }
-                    break;
+            let ran = match is_transaction(&op) {
+                true => self.run_transaction(&op, &mut site, context, &mut replies),
+                false => {
+                    self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes)
                 }
-                Err(unfinished) => {
-                    // Only the first call reports why it failed. A later call may have failed
-                    // merely because earlier calls used up the time or other resources.
-                    match unfinished {
-                        _ if index > 0 => {}
-                        RetryReason::NotLoaded => replies.push(&[NEEDS_TEXT]),
-                        RetryReason::MissingKeys | RetryReason::TimedOut => {
-                            replies.push(&[NEEDS_LOCKS])
-                        }
-                    }
-                    break;
+            };
+            if ran.is_err() || !self.workspace.effects().heads().all(can_commit) {
+                replies.discard_partial();
+                self.workspace.clear();
+                // Only the first call reports why it failed. A later call may have failed merely because
+                // earlier calls used up the time or other resources.
+                if index == 0 {
+                    replies.push(&[if ran == Err(RetryReason::NotLoaded) {
+                        NEEDS_TEXT
+                    } else {
+                        NEEDS_LOCKS
+                    }]);
                 }
+                break;
             }
             let is_expensive = self.workspace.replay().is_noticeable();
             self.commit(index, &mut site);

@@ -47,6 +47,7 @@
 //! | [`call`] | Encoding of calls and their results. |
 //! | [`route`] | The choice between the two paths. |
 //! | `in_place` | Execution inside a Bucket. |
+//! | [`transaction`] | The same for a `MULTI` that calls scripts. |
 //! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
 //! | [`batching`] | Group commit and key prediction. |
 //! | `host` | The implementation of `redis.call`. |
@@ -67,6 +68,7 @@ pub mod libraries;
 mod locked_keys;
 pub mod route;
 pub mod tally;
+pub mod transaction;
 
 use self::call::{CallKind, ScriptCall};
 use self::host::{HostBuffers, ScriptHost};
@@ -92,6 +94,9 @@ use std::time::Duration;
 /// The maximum size of a script or library. It is limited because compilation blocks a worker
 /// thread.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
+
+/// The maximum number of calls between two deadline checks, however short the calls are.
+const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 /// The maximum number of users whose parsed permissions are cached.
 const CALLERS_MAX: usize = 256;

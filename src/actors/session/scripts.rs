@@ -10,7 +10,7 @@ use super::pipeline::Sink;
 use super::transaction::{forget_watched, write_exec_result, write_result};
 use super::{Session, State, catalog, place, script_batch, slowlog_args};
 use crate::actors::submission::Submitted;
-use crate::actors::worker::WorkerState;
+use crate::actors::worker::{ScriptTxnResult, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
@@ -32,7 +32,9 @@ use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
 use quorate_scripting::call::{CallList, CallResult, Notice, is_call};
 use quorate_scripting::job::CallResults;
 use quorate_scripting::route::{PartitionRoute, Site, next_group};
+use quorate_scripting::transaction::{self, TransactionResult};
 use quorate_txn::protocol::TxnResult;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
@@ -531,7 +533,42 @@ impl Session {
         }
     }
 
-    /// Executes a transaction that calls scripts. All of its key commands run under the same locks.
+    /// Runs the calls of a `MULTI`: without locks at the leader of `home` if that is possible, and otherwise under
+    /// the same locks.
+    async fn run_atomically(
+        &mut self,
+        calls: CallList,
+        home: Option<PartitionId>,
+        budget: &mut RetryBudget,
+    ) -> io::Result<ScriptTxnResult> {
+        let watched: Vec<_> = self.state.watching.watched().collect();
+        if let Some(home) = home.filter(|home| watched.iter().all(|(id, _)| id == home)) {
+            for with_text in [false, true] {
+                let batch = transaction::request(
+                    (home, self.state.client.table),
+                    &calls,
+                    &watched,
+                    with_text,
+                );
+                let destination = self.worker.router.route(home);
+                let (_, replies, _) =
+                    self.execute_at(destination, batch, Replies::default()).await?;
+                return Ok(match TransactionResult::read(&replies, calls.ops().len()) {
+                    TransactionResult::Executed(answers) => {
+                        Ok(CallResults { answers, ..CallResults::default() })
+                    }
+                    TransactionResult::WatchFailed => Err(TxnResult::Changed),
+                    TransactionResult::Unknown => Err(TxnResult::Unknown(Refusal::Unknown(home))),
+                    TransactionResult::NeedsText => continue,
+                    TransactionResult::NeedsLocks => break,
+                });
+            }
+        }
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
+        Ok(script_batch::run(&self.worker, calls, Some(watched), true, budget).await)
+    }
+
+    /// Executes a transaction that calls scripts.
     pub(super) async fn exec_scripted(
         &mut self,
         queue: Queue,
@@ -547,7 +584,8 @@ impl Session {
         let (worker, mut client) = (self.worker.clone(), self.state.client.clone());
         let budget = &mut RetryBudget::default();
         let clocks = read_clocks(&worker, Instant::now(), budget).await;
-        let (mut list, mut steps) = (CallList::default(), Vec::new());
+        // The partition of each command, or `None` for a command that needs several.
+        let (mut list, mut steps, mut homes) = (CallList::default(), Vec::new(), BTreeSet::new());
         list.restrict(self.state.guard.restrictions());
         list.report_commands(worker.monitors.any());
         list.set_cluster_mode(client.is_cluster_mode);
@@ -570,6 +608,10 @@ impl Session {
                     catalog::serve(&worker, load, argv, false, &mut reply).await
                 }
                 Run::Data(_) => {
+                    homes.insert(match plan::plan(spec, argv, &place) {
+                        Plan::One(head) => Some(head.partition),
+                        _ => None,
+                    });
                     list.push_command(spec, argv, &place, worker.scripts.seed(clocks.1))
                 }
                 Run::Control(_) => reply.ok(),
@@ -589,9 +631,18 @@ impl Session {
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
-        worker.statistics.counters.borrow_mut().transactions += 1;
-        let watched = Some(self.state.watching.watched().collect());
-        let result = script_batch::run(&worker, list, watched, true, budget).await;
+        let place = place(&self.state.client, &worker);
+        homes.extend(
+            worker
+                .scripts
+                .predicted_keys
+                .borrow()
+                .initial_locks(&list, &place)
+                .into_keys()
+                .map(Some),
+        );
+        let home = homes.pop_first().flatten().filter(|_| homes.is_empty());
+        let result = self.run_atomically(list, home, budget).await?;
         forget_watched(&mut self.state, &worker);
         let mut reply = Reply::new(out, self.state.client.resp3);
         match result {

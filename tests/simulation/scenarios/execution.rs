@@ -219,6 +219,86 @@ fn mixed_pipeline_takes_effect_once_and_in_order_during_transfers() {
     });
 }
 
+/// The second transaction is guarded by `WATCH`, and so runs on copies.
+#[test]
+fn transaction_with_scripts_takes_no_lock_and_no_further_round() {
+    for node in [1, 2] {
+        setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+            let incr = "EVAL return(redis.call('INCR',KEYS[1])) 1 a";
+            let [mut client, mut watcher, mut loser] = [(); 3].map(|()| cluster.connect(node));
+            let mut other = cluster.connect(1);
+            assert_eq!(
+                [&mut client, &mut watcher, &mut loser].map(|one| one.call(incr)),
+                ["1", "2", "3"]
+            );
+            assert_eq!([watcher.call("WATCH w"), loser.call("WATCH a")], ["OK"; 2]);
+            let _writer = write_without_commit(cluster, &["SET a 10"]);
+            for one in [&mut client, &mut watcher, &mut loser] {
+                one.send_all(&["MULTI", incr, "INCR a", incr, "EXEC"]);
+                cluster.advance(ms(15));
+            }
+            other.send("INCR a");
+            cluster.advance(ms(10));
+            assert_eq!(cluster.metric(1, "lock_waiters"), 0);
+            // The failed `WATCH` would reveal the uncommitted writes.
+            assert_eq!(std::iter::from_fn(|| loser.reply_within(ms(1))).count(), 4);
+            allow_commit(cluster);
+            let results = [client, watcher].map(|mut one| [(); 5].map(|()| one.reply())[4].clone());
+            assert_eq!(results, ["[11 12 13]", "[14 15 16]"]);
+            assert_eq!([loser.reply(), other.reply()], ["nil", "17"]);
+        });
+    }
+}
+
+/// The last script meets a key of another partition, so the transaction runs again under locks.
+#[test]
+fn abandoned_transaction_takes_effect_once_and_passes_its_own_watch() {
+    Setup::new().with("partitions: 3").detects(Rule::AbandonedScriptsAreUndone).run(|cluster| {
+        let (own, others) = (cluster.key_on(1, "key"), cluster.keys_on(2, "key", 2));
+        let mut client = cluster.connect(1);
+        for (round, other) in (1..).zip(others) {
+            // The scripts differ, so that the node cannot predict the other key.
+            let script = format!("EVAL return(redis.call('INCR',ARGV[1])*{round}) 1 {own} {other}");
+            assert_eq!(client.exec(&[format!("INCR {own}"), script]), format!("[{round} {round}]"));
+            assert_eq!(client.call(&format!("WATCH {own}")), "OK");
+        }
+    });
+}
+
+#[test]
+fn push_and_the_pop_of_a_client_on_the_same_thread_share_one_entry() {
+    setup().with("threads: 1").run(|cluster| {
+        let (mut worker, mut producer) = (cluster.connect(1), cluster.connect(1));
+        let applied = || cluster.replicas(1)[0]["applied"].as_u64().unwrap();
+        worker.send("BLPOP empty jobs 0");
+        cluster.advance(ms(500));
+        let before = applied();
+        assert_eq!(
+            [producer.call("RPUSH jobs first"), worker.reply()],
+            ["1", r#"["jobs" "first"]"#]
+        );
+        assert_eq!(applied(), before + 1);
+    });
+}
+
+/// A follower that the quorum does not need gets its entries a few milliseconds late. It takes over at once when
+/// the other follower stalls.
+#[test]
+fn stalled_follower_delays_no_stream_of_writes() {
+    setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+        let mut client = cluster.connect(1);
+        for stalled in [2, 3, 2] {
+            (0..10).for_each(|_| assert_eq!(client.call("SET a 1"), "OK"));
+            cluster.impose(stalled, Condition::HungDisk);
+            for _ in 0..10 {
+                client.send("SET a 2");
+                assert_eq!(client.reply_within(ms(20)).as_deref(), Some("OK"));
+            }
+            cluster.lift(stalled, Condition::HungDisk);
+        }
+    });
+}
+
 #[test]
 fn blocked_client_pops_before_the_push_has_committed() {
     setup().run(|cluster| {
