@@ -4,10 +4,10 @@
 //!
 //! | Step | Work | Module |
 //! | --- | --- | --- |
-//! | Parse | Splits the input into requests, and looks up each command. | [`request`] |
+//! | Parse | Splits the input into requests, and looks up each command. | [`input`], [`request`] |
 //! | Authorise | Checks the user's rules, and the state of the connection and the node. | [`guard`] |
 //! | Plan | Adds the command to the round, or ends the round with it. | [`request`] |
-//! | Execute | Runs the round's commands, and then the command that ended it. | [`pipeline`], [`executor`] |
+//! | Execute | Runs the round's commands, and then the command that ended it. | [`executor`], [`barrier`] |
 //! | Reply | Writes the replies in request order. | [`reply`] |
 //!
 //! A round has one batch per destination. Its transactions run concurrently with each other and
@@ -16,7 +16,7 @@
 //! therefore take effect in the order sent.
 
 mod acl;
-mod admission;
+mod barrier;
 mod blocked;
 mod catalog;
 mod cluster_mode;
@@ -25,11 +25,11 @@ mod executor;
 mod fan_out;
 mod guard;
 mod http;
+mod input;
 mod migrate;
 mod node_query;
 mod outcome;
 mod persistence;
-mod pipeline;
 mod pubsub;
 mod reply;
 mod request;
@@ -37,25 +37,22 @@ mod retry;
 mod script_batch;
 mod scripts;
 mod sentinel;
+mod statistics;
 mod transaction;
 
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
-use self::admission::Admission;
+use self::executor::Executor;
 use self::guard::Guard;
+use self::input::Input;
 use self::node_query::killed;
-use self::pipeline::{BatchState, HELD_BYTES_MAX, RunningTxn, Sink};
 use self::pubsub::{Reads, forget_topics};
-use self::request::{GATHER_BYTES_MAX, Gathered, Next};
+use self::request::Next;
 use self::transaction::forget_watched;
-use crate::actors::budgets::Share;
 use crate::actors::messages::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::listen::{SocketAddr, TcpStream};
-use bytes::BufMut;
-use quorate_batch::admission::{ClientAllowance, READ_BYTES};
-use quorate_batch::in_flight::InFlight;
 use quorate_commands::acl::redacted;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
@@ -65,20 +62,15 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::transaction::{Queue, WatchedKeys};
 use quorate_config::Encryption;
-use quorate_resp::{Limits, RequestParser};
 use quorate_transport::stream::{Reader, Stream};
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::mpsc;
-use tokio_util::io::poll_read_buf;
-
-/// The size of the read buffer of a subscriber, in bytes.
-const SUBSCRIBER_READ_BYTES: usize = 256;
 
 /// Serves a client until it disconnects.
 pub async fn serve(
@@ -135,7 +127,10 @@ pub async fn serve(
 }
 
 struct Session {
-    stream: Reader,
+    input: Input,
+    executor: Executor,
+    /// The replies that have not been passed to `output` yet.
+    out: Vec<u8>,
     output: Rc<OutputBuffer>,
     /// The output buffer's count of written bytes when the client was last found not to be reading.
     /// While the count is unchanged, the Session accepts further requests without waiting for
@@ -152,35 +147,13 @@ struct Session {
     /// The arguments, for the slow log, of the current command that runs alone after all earlier
     /// replies (a barrier).
     slowlog_args: SlowArgs,
-    /// The name of the first gathered command as the client spelled it, for the slow log.
-    spelling: Spelling,
     /// Whether the current reply is suppressed by `CLIENT REPLY`.
     mute: bool,
-    /// Whether the operations in flight are parts of one command, such as `DBSIZE`, which is timed
-    /// and counted as a whole.
-    runs_parts: bool,
-    /// The version of the thread's settings from which `limits` was derived.
+    /// The version of the thread's settings from which the input's limits were derived.
     settings: u64,
-    limits: Limits,
-    input: Vec<u8>,
-    /// Whether the last read was as large as permitted.
-    has_filled_read: bool,
     /// Whether an authenticated client is closed for a malformed or oversized request, whose rest may still
     /// be on its way.
     has_unparsed_input: bool,
-    requests: RequestParser,
-    /// The share of the node's budget that a large request holds.
-    admission: Option<Admission>,
-    /// The share that large replies hold.
-    reply_share: Option<Share>,
-    /// The memory that the connection may use without a share.
-    allowance: ClientAllowance,
-    gathered: Gathered,
-    /// The state of the in-flight batch for each destination.
-    in_flight: Vec<BatchState>,
-    /// The transactions in progress.
-    transactions: Vec<RunningTxn>,
-    out: Vec<u8>,
     /// The number of cluster scans so far, which gives each a different random seed.
     scans: u64,
 }
@@ -210,6 +183,8 @@ struct State {
     /// Whether this thread was found not to have stalled during the current round of requests, so
     /// that `PUBLISH` can trust the subscription table without another clock read.
     is_awake: bool,
+    /// The name of the first gathered command as the client spelled it, for the slow log.
+    spelling: Spelling,
     /// Whether the held request calls only `no-writes` scripts, so that `CLIENT PAUSE WRITE` does
     /// not apply to it.
     passes_pause: bool,
@@ -223,12 +198,9 @@ impl Session {
         worker: Rc<WorkerState>,
         entry: Rc<ClientEntry>,
     ) -> Session {
-        let limits = node_query::limits(&worker);
-        let destinations = worker.router.destinations();
-        let pending = InFlight::new(destinations, HELD_BYTES_MAX);
-        let allowance = worker.setup.allowance();
         Session {
-            stream,
+            input: Input::new(stream, node_query::limits(&worker)),
+            executor: Executor::new(worker.clone(), Some(entry.clone())),
             output: output.clone(),
             stalled: None,
             state: State {
@@ -244,6 +216,7 @@ impl Session {
                 reads: Reads::default(),
                 is_awake: false,
                 passes_pause: false,
+                spelling: Spelling::default(),
                 output,
             },
             worker,
@@ -251,33 +224,11 @@ impl Session {
             feed: None,
             held: ArgvBuf::default(),
             slowlog_args: SlowArgs::default(),
-            spelling: Spelling::default(),
             mute: false,
-            runs_parts: false,
             settings: 0,
-            limits,
-            input: Vec::new(),
-            has_filled_read: false,
             has_unparsed_input: false,
-            requests: RequestParser::new(),
-            admission: None,
-            reply_share: None,
-            allowance,
-            gathered: Gathered { in_flight: pending, transactions: Vec::new(), calls: None },
-            in_flight: (0..destinations).map(|_| BatchState::Here).collect(),
-            transactions: Vec::new(),
             out: Vec::new(),
             scans: 0,
-        }
-    }
-
-    /// Refreshes the cached routes, and adds a lane for each destination that is new.
-    #[inline]
-    fn refresh_routes(&mut self) {
-        let destinations = self.worker.routes.refresh();
-        if destinations > self.in_flight.len() {
-            self.gathered.in_flight.grow(destinations);
-            self.in_flight.resize_with(destinations, || BatchState::Here);
         }
     }
 
@@ -297,8 +248,8 @@ impl Session {
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
                     && Box::pin(self.begin_round(&next)).await?;
-                self.execute_gathered(Sink::Client).await?;
-                if self.gathered.calls() > 0 {
+                self.answer_round().await?;
+                if self.executor.calls() > 0 {
                     Box::pin(self.call_scripts()).await?;
                 }
                 if self.state.reads.writing {
@@ -339,8 +290,9 @@ impl Session {
             if self.state.redirects.must_close() && self.is_between_requests() {
                 break;
             }
-            if self.needs_admission() {
-                Box::pin(self.admit()).await;
+            if self.input.needs_admission(&self.state, &self.executor.allowance) {
+                self.update_info();
+                Box::pin(self.input.admit(&self.state, &self.worker, &mut self.executor)).await;
             }
         }
         self.finish().await
@@ -349,7 +301,7 @@ impl Session {
     /// Returns whether the client has probably sent nothing that is still unanswered. Some clients repeat
     /// a whole pipeline if the connection closes in the middle of it.
     fn is_between_requests(&self) -> bool {
-        self.input.is_empty() && !self.has_filled_read && self.state.queue.is_none()
+        self.input.is_drained() && self.state.queue.is_none()
     }
 
     /// Reads from the socket. Returns false if the client has disconnected or the Session must
@@ -361,34 +313,23 @@ impl Session {
             self.stream_monitor_feed().await?;
             self.entry.set_parked(false);
         }
-        let missing_bytes = self.requests.required_len(self.input.len()) - self.input.len();
-        let mut least = self.allowance.request / if self.input.is_empty() { 1 } else { 2 };
-        if self.state.client.topics.any() && self.input.is_empty() {
-            // Subscribers send little and can be very numerous, so use a small buffer.
-            least = SUBSCRIBER_READ_BYTES;
-            if self.input.capacity() > least {
-                self.input = Vec::new();
-            }
-        }
-        // Growing the buffer copies its unused part too, and makes it resident.
-        if self.input.capacity() - self.input.len() < 4 * READ_BYTES {
-            self.input.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
-        }
-        let room = self.read_bytes_max().min(self.input.capacity() - self.input.len());
-        let Session { stream, input, entry, .. } = self;
+        let room = self.input.reserve(&self.executor.allowance, self.state.client.topics.any());
+        let Session { input, entry, .. } = self;
         entry.awaits_request.set(true);
         entry.is_marked.set(false);
         let read = poll_fn(|context| {
             if entry.signal.poll(context) {
                 return Poll::Ready(Ok(0));
             }
-            poll_read_buf(Pin::new(&mut *stream), context, &mut input.limit(room))
+            input.poll_read(room, context)
         })
         .await;
         entry.awaits_request.set(false);
         let read = read?;
-        self.has_filled_read = read == room;
-        self.refresh_allowance();
+        // The allowance depends on the number of clients.
+        if self.worker.setup.connected.load(Ordering::Relaxed) != self.executor.allowance.clients {
+            self.executor.allowance = self.worker.setup.allowance();
+        }
         self.worker.statistics.counters.borrow_mut().bytes_in += read as u64;
         self.state.client.usage.received += read as u64;
         self.state.client.usage.reads += 1;

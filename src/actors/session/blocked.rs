@@ -5,18 +5,19 @@
 //! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
 //! disconnect.
 
+use super::executor::ReplyLimit;
+use super::input::Input;
 use super::outcome::stopping;
-use super::retry::{execute_admitted, execute_on_leader, send};
+use super::retry::{execute_on_leader, send};
 use super::transaction::write_result;
-use super::{Session, node_query, place};
+use super::{Session, place};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
-use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
+use crate::actors::worker::{ClientEntry, LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
-use quorate_batch::admission::READ_BYTES;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
@@ -30,7 +31,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
-use tokio_util::io::poll_read_buf;
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
 /// than the second for which a leader waits for an unresponsive client.
@@ -83,8 +83,6 @@ struct Wait {
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
     backoff: BlockedBackoff,
-    /// The wait of an attempt for a leader. The attempts after the command's timeout share it.
-    budget: RetryBudget,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -96,6 +94,7 @@ impl Session {
         let late = until.map(|until| Box::pin(sleep_until(until)));
         call.set_waiter(self.worker.blocked.new_waiter(&self.entry.waker, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
+        self.executor.budget = None;
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
@@ -247,11 +246,11 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
-        if !call.is_expired() {
-            wait.budget = RetryBudget::default();
-        }
+        // The attempts after the command's timeout share one wait for a leader.
+        self.executor.budget =
+            self.executor.budget.filter(|_| call.is_expired()).or(Some(RetryBudget::default()));
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call, &mut wait.budget).await?;
+        let (reply, left) = self.run_once(call).await?;
         self.note_last(begun);
         if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
@@ -270,7 +269,6 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
-        budget: &mut RetryBudget,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.worker.logins.are_users_confirmed() {
@@ -279,23 +277,27 @@ impl Session {
                 return Err(super::killed());
             }
         }
-        let worker = self.worker.clone();
+        let Session { executor, input, worker, entry, state, .. } = self;
         // One write can wake any number of `XREAD` clients. The other commands are never deferred.
-        let allowance = if call.spec().flags & WRITE == 0 { self.allowance.reply } else { 0 };
+        let reads = call.spec().flags & WRITE == 0;
         let mut out = Vec::new();
-        let mut reply = Reply::new(&mut out, self.state.client.resp3);
-        match call.pop(&place(&self.state.client, &worker)) {
+        let mut reply = Reply::new(&mut out, state.client.resp3);
+        match call.pop(&place(&state.client, worker)) {
             Pop::One(partition, batch, at) => {
-                let (count, admit) = (batch.len(), async |needed| self.admit_reply(needed).await);
-                let replies =
-                    execute_admitted(&worker, partition, (batch, at), allowance, budget, admit)
-                        .await?;
+                let limit = if reads { ReplyLimit::Each } else { ReplyLimit::None };
+                let count = batch.len();
+                let replies = executor.execute(partition, batch, limit).await?;
                 let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 return Ok((out, has_left.then_some(partition)));
             }
             Pop::Transaction(work, layout) => {
-                let work = TxnRequest { allowance, ..work };
-                let ended = self.run_admitted(work, Session::run_transaction).await?;
+                let work = TxnRequest {
+                    allowance: if reads { executor.allowance.reply } else { 0 },
+                    ..work
+                };
+                let begin =
+                    async |work| run_transaction(work, state.client.id, input, entry, worker).await;
+                let ended = executor.transact(work, begin).await?;
                 write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
             }
             Pop::Rejected(error) => reply.error(&error),
@@ -303,31 +305,12 @@ impl Session {
         Ok((out, None))
     }
 
-    /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
-    /// cancelled, because the element that it pops would be lost.
-    async fn run_transaction(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        let (connection, (ended, mut result)) = (self.state.client.id, oneshot::channel());
-        let start = Some(Start { work, ended });
-        self.worker.router.coordinator.do_send(BlockingAttempt { connection, start });
-        let is_gone = poll_fn(|context| match self.poll_input(context) {
-            Ok(false) if !self.entry.signal.poll(context) => Poll::Pending,
-            _ => Poll::Ready(()),
-        });
-        tokio::select! {
-            biased;
-            ended = &mut result => return ended.map_err(|_| stopping()),
-            () = is_gone => {}
-        }
-        self.worker.router.coordinator.do_send(BlockingAttempt { connection, start: None });
-        result.await.map_err(|_| stopping())
-    }
-
     fn poll_event(
         &mut self,
         wait: &mut Wait,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<Event>> {
-        if self.entry.signal.poll(context) || self.poll_input(context)? {
+        if self.entry.signal.poll(context) || self.input.has_ended(&self.worker, context)? {
             return Poll::Ready(Ok(Event::Gone));
         }
         if let Poll::Ready(wakeups) = self.entry.waker.poll(context) {
@@ -361,28 +344,31 @@ impl Session {
             None => Poll::Pending,
         }
     }
+}
 
-    /// Buffers the input that arrives while the client is blocked. Returns true if the client has
-    /// disconnected or has filled the query buffer. In the latter case a disconnect could no longer
-    /// be detected, and a popped element might be lost.
-    fn poll_input(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let most = node_query::limits(&self.worker).request_bytes;
-        while self.input.len() < most {
-            if self.input.spare_capacity_mut().is_empty() {
-                self.input.reserve(READ_BYTES);
-            }
-            let polled = poll_read_buf(Pin::new(&mut self.stream), context, &mut self.input);
-            let Poll::Ready(read) = polled else {
-                return Ok(false);
-            };
-            let read = read?;
-            if read == 0 {
-                return Ok(true);
-            }
-            self.worker.statistics.counters.borrow_mut().bytes_in += read as u64;
-        }
-        Ok(true)
+/// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
+/// cancelled, because the element that it pops would be lost.
+async fn run_transaction(
+    work: TxnRequest,
+    connection: u64,
+    input: &mut Input,
+    entry: &ClientEntry,
+    worker: &WorkerState,
+) -> io::Result<TxnResult> {
+    let (ended, mut result) = oneshot::channel();
+    let start = Some(Start { work, ended });
+    worker.router.coordinator.do_send(BlockingAttempt { connection, start });
+    let is_gone = poll_fn(|context| match input.has_ended(worker, context) {
+        Ok(false) if !entry.signal.poll(context) => Poll::Pending,
+        _ => Poll::Ready(()),
+    });
+    tokio::select! {
+        biased;
+        ended = &mut result => return ended.map_err(|_| stopping()),
+        () = is_gone => {}
     }
+    worker.router.coordinator.do_send(BlockingAttempt { connection, start: None });
+    result.await.map_err(|_| stopping())
 }
 
 impl Wait {
@@ -391,7 +377,7 @@ impl Wait {
         for (partition, batch) in call.join_requests() {
             self.leaders.retain(|(known, _)| *known != partition);
             self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
-            let joined = execute_on_leader(worker, partition, batch, 0, RetryBudget::default());
+            let joined = execute_on_leader(worker, partition, batch, RetryBudget::default());
             self.joins.push(Box::pin(async move { Ok((partition, joined.await?.1)) }));
             if call.has_several_keys() {
                 self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));

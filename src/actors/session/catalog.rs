@@ -50,7 +50,7 @@ async fn query_catalog(
         (worker.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
         let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
-        let sent = execute_on_leader(worker, partition, query.batch(partition), 0, &mut *budget);
+        let sent = execute_on_leader(worker, partition, query.batch(partition), &mut *budget);
         let Ok((_, replies)) = sent.await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {

@@ -1,7 +1,7 @@
 //! A Session on the cluster port: redirects, and commands that cover only the node's share of the
 //! keys. [`quorate_commands::cluster_mode`] has the rules.
 
-use super::executor::Barrier;
+use super::barrier::Barrier;
 use super::request::Next;
 use super::{State, place};
 use crate::actors::worker::WorkerState;

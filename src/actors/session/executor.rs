@@ -1,157 +1,596 @@
-//! Executes the commands that run alone, after all earlier commands have been answered.
+//! The executor, which takes a client's commands to their data and returns the replies.
 //!
-//! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
-//! commands that follow the commit of an `EXEC`, and the requests behind `WATCH` and `SYNC`.
+//! All sources of commands use it: pipelines, barriers, scripts, `EXEC`, blocked clients and HTTP. It follows
+//! changes of leader, resends the operations that a Bucket has deferred, and waits for a share of the node's
+//! memory before it fetches a large reply.
+//!
+//! The caller adds commands to the *round*, an [`InFlight`], which decides what may be sent and which reply
+//! comes next. This module does the I/O: each destination has at most one batch in flight, and transactions
+//! that start together share one message.
 
-use super::transaction::write_result;
-use super::{Session, catalog, killed, place};
-use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::node_query::NodeQuery;
-use quorate_commands::plan::{self, Plan};
-use quorate_commands::pubsub::PubSubCall;
+use super::outcome::{into_replies, stopping};
+use super::retry::retry_on_leader;
+use super::scripts::Calls;
+use super::statistics::Recorder;
+use super::transaction::{write_exec_result, write_result};
+use super::{killed, slowlog_args};
+use crate::actors::budgets::Share;
+use crate::actors::messages::coordinator::{Begin, Start};
+use crate::actors::messages::execute::Outcome;
+use crate::actors::submission::{Served, Slot, Submitted};
+use crate::actors::worker::{ClientEntry, WorkerState};
+use quorate_base::ids::PartitionId;
+use quorate_batch::admission::ClientAllowance;
+use quorate_batch::in_flight::{InFlight, op_keys, pipeline_key};
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::retry::RetryBudget;
+use quorate_batch::{Batch, OpHead, Replies};
+use quorate_commands::Redis;
+use quorate_commands::argv::Argv;
+use quorate_commands::latency::SlowArgs;
+use quorate_commands::plan::ReplyLayout;
 use quorate_commands::reply::Reply;
-use quorate_commands::scan::ClusterScan;
-use quorate_commands::session;
 use quorate_commands::spec::Spec;
-use quorate_commands::transaction::{ExecReplyPlan, Queue};
-use quorate_pubsub::TopicKind;
-use quorate_txn::protocol::TxnRequest;
+use quorate_commands::transaction::{Counts, ExecReplyPlan, Step};
+use quorate_store::tables::Access;
+use quorate_store::tables::KeyHasher;
+use quorate_txn::protocol::{LockKey, TxnRequest, TxnResult};
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A command that waits for all earlier replies, and delays all later commands.
-pub(super) enum Barrier {
-    /// A command that needs nothing but its plan and its arguments.
-    Plan(Plan, ArgvBuf),
-    /// A command about the whole node.
-    Query(NodeQuery),
-    /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
-    Scan(ClusterScan),
-    /// `WATCH`, with the keys not yet watched and the plan for reading their versions.
-    Watch(ArgvBuf, Plan),
-    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
-    /// changes the connection.
-    Exec(TxnRequest, ExecReplyPlan),
-    /// `EXEC` of a transaction that calls scripts.
-    ScriptedExec(Queue),
-    /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
-    Ping(&'static Spec, ArgvBuf),
+/// The initial capacity of a transaction's reply. A status or an integer fits.
+const SHORT_REPLY_BYTES: usize = 32;
+
+/// The maximum number of concurrent transactions per connection.
+pub(super) const TRANSACTIONS_MAX: usize = 128;
+
+/// The limit, in bytes, on replies buffered behind an earlier request. Above it, only that request
+/// makes progress.
+const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// The most commands that may merge replies above their allowances at once.
+const MERGED_READS_MAX: u32 = 8;
+
+/// One client's commands in progress.
+pub(super) struct Executor {
+    worker: Rc<WorkerState>,
+    /// The client's entry in the thread's registry, through which it can be killed. HTTP requests have none.
+    client: Option<Rc<ClientEntry>>,
+    pub round: InFlight,
+    /// The script calls and the commands between them, which run after the round.
+    pub calls: Option<Box<Calls>>,
+    /// The round's transactions. Each is taken out when it starts.
+    pending: Vec<Option<(TxnRequest, TxnReplyInfo)>>,
+    running: Vec<RunningTxn>,
+    /// The state of each destination's batch.
+    batches: Vec<BatchState>,
+    /// The slot in which this thread's Bucket returns a batch.
+    slot: Rc<Slot>,
+    /// The memory that the client may use without a share.
+    pub allowance: ClientAllowance,
+    /// The share of the node's budget that large replies hold until they are written.
+    pub share: Option<Share>,
+    /// The time that has been spent waiting for leaders, if several batches have one deadline.
+    pub budget: Option<RetryBudget>,
 }
 
-impl Session {
-    /// Runs a barrier, writes its reply and records its duration.
-    pub(super) async fn run_barrier(&mut self, barrier: Barrier) -> io::Result<()> {
-        let begun = Instant::now();
-        let (mut buffer, mut pages) = (std::mem::take(&mut self.out), Vec::new());
-        let out = &mut buffer;
-        match barrier {
-            Barrier::Plan(plan, args) => {
-                // Subscription confirmations are pushes, so `CLIENT REPLY` does not suppress them.
-                self.mute &= !matches!(plan, Plan::PubSub(call) if call.is_pushed());
-                if matches!(plan, Plan::FanOut { .. }) {
-                    self.worker.statistics.counters.borrow_mut().transactions += 1;
-                }
-                self.execute(plan, args.argv(), out).await?;
+/// The way in which the size of replies is limited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplyLimit {
+    /// No read is deferred, for example because it is part of a command that writes.
+    None,
+    /// Each large reply waits for a share of its own.
+    Each,
+    /// The command keeps all replies until the last has arrived, so one share covers them.
+    Merged,
+}
+
+impl ReplyLimit {
+    /// Returns `self` if all operations only read, and otherwise no limit.
+    pub(super) fn for_reads(self, mut heads: impl Iterator<Item = OpHead>) -> ReplyLimit {
+        if heads.all(|head| Redis::access(head.code) == Access::Read) {
+            self
+        } else {
+            ReplyLimit::None
+        }
+    }
+}
+
+/// The method for combining a transaction's replies into the client's reply.
+pub(super) enum Finish {
+    /// Merge the partial replies of one command.
+    One(ReplyLayout),
+    /// Build the array reply of an `EXEC`.
+    Exec(ExecReplyPlan),
+}
+
+impl Finish {
+    fn reply(&self, ended: TxnResult, reply: &mut Reply<'_>) {
+        match self {
+            Finish::One(layout) => {
+                write_result(ended, reply, |replies, reply| layout.merge(&replies, reply));
             }
-            Barrier::Query(NodeQuery::Monitor) => self.monitor(out).await?,
-            Barrier::Query(query) => {
-                Box::pin(self.execute_query(query, out)).await?;
-                // After `CONFIG SET`, the next pipelined request must obey the new limits.
-                self.update_info();
-            }
-            Barrier::Scan(scan) => pages = Box::pin(self.scan_in_pages(scan, out)).await?,
-            Barrier::Watch(keys, plan) => self.watch(keys, plan, out).await?,
-            Barrier::Exec(work, plan) => self.exec(work, plan, out).await?,
-            Barrier::ScriptedExec(queue) => Box::pin(self.exec_scripted(queue, out)).await?,
-            Barrier::Ping(spec, args) => {
-                Box::pin(self.sync_invalidations()).await?;
-                self.serve_later(spec, args.argv(), out).await?;
+            Finish::Exec(script) => write_exec_result(ended, reply, |replies, reply| {
+                reply.array(script.steps.len());
+                let mut counts = Counts::default();
+                script.steps.iter().for_each(|step| step.merge(&replies, &mut counts, reply));
+            }),
+        }
+    }
+}
+
+/// Returns whether an `EXEC` can be pipelined. It must access only individual keys: no watched
+/// keys, whole tables or connection state.
+pub(super) fn can_pipeline_exec(work: &TxnRequest, script: &ExecReplyPlan) -> bool {
+    let keys_only =
+        |batch: &Batch| batch.heads().all(|head| Redis::scope(head.code) == Scope::Keys);
+    !work.parts.is_empty()
+        && !script.steps.iter().any(|step| matches!(step, Step::Deferred(..)))
+        && work.parts.iter().all(|(_, part)| part.watched.is_empty() && keys_only(&part.batch))
+        && keys_only(&work.coordinator_ops)
+}
+
+/// Appends the hashes of a transaction's keys to `keys`, so that pipelined requests that share a
+/// key run in order.
+fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
+    for (_, part) in &work.parts {
+        part.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
+        for claim in &part.locks {
+            if let LockKey::Key(table, key) = &claim.key {
+                keys.push(pipeline_key(hasher, *table, key));
             }
         }
-        self.out = buffer;
-        self.write_out().await?;
-        for page in pages {
-            self.write(&page).await?;
-            // Yield, so that a fast reader does not monopolise the thread.
-            tokio::task::yield_now().await;
+    }
+}
+
+/// The location of a destination's in-flight batch.
+enum BatchState {
+    /// No batch is in flight, or the batch is with this thread's Bucket.
+    Here,
+    /// The batch was sent to another thread or node at the given time.
+    Sent(oneshot::Receiver<Outcome>, Instant),
+    /// Part of the batch reached a non-leader and is being retried. The duration is that of the
+    /// first attempt, and the time is the start of the retry.
+    Redirected(Redirected, Duration, Instant),
+}
+
+type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies, RetryBudget)>>>>;
+
+/// A transaction in progress.
+struct RunningTxn {
+    number: u32,
+    txn: TxnReplyInfo,
+    at: Instant,
+    /// Whether the transaction runs again, under the Session's reply share.
+    is_resumed: bool,
+    ended: oneshot::Receiver<TxnResult>,
+}
+
+/// The data from which a transaction's reply and statistics are built.
+struct TxnReplyInfo {
+    finish: Finish,
+    spec: &'static Spec,
+    slowlog_args: SlowArgs,
+    resp3: bool,
+}
+
+impl Executor {
+    pub(super) fn new(worker: Rc<WorkerState>, client: Option<Rc<ClientEntry>>) -> Executor {
+        let destinations = worker.router.destinations();
+        Executor {
+            round: InFlight::new(destinations, HELD_BYTES_MAX),
+            batches: (0..destinations).map(|_| BatchState::Here).collect(),
+            allowance: worker.setup.allowance(),
+            worker,
+            client,
+            calls: None,
+            pending: Vec::new(),
+            running: Vec::new(),
+            slot: Rc::default(),
+            share: None,
+            budget: None,
         }
-        self.note_last(begun);
-        Ok(())
     }
 
-    /// Executes a plan and appends its reply.
-    pub(super) async fn execute(
-        &mut self,
-        plan: Plan,
-        argv: Argv<'_>,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let client = &mut self.state.client;
-        let mut reply = Reply::new(out, client.resp3);
-        // Rare commands are boxed, to keep this future small.
-        match plan {
-            Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
-            Plan::MultiPartition { work, layout } => {
-                let ended = self.coordinate(work).await?;
-                write_result(ended, &mut reply, |replies, reply| layout.merge(&replies, reply));
-            }
-            Plan::FanOut { batches, layout } => self.fan_out(batches, layout, out).await?,
-            Plan::Scan(mut scan) => {
-                Box::pin(self.run_scan(&mut scan)).await?;
-                scan.finish(&mut reply);
-            }
-            Plan::Session(run) => {
-                session::run(run, client, &self.worker.node.stats(), argv, &mut reply);
-                self.output.set_resp3(client.resp3);
-            }
-            Plan::Node(run) => {
-                let query =
-                    session::query(run, client, &self.worker.node.stats(), argv, &mut reply);
-                if let Some(query) = query {
-                    Box::pin(self.execute_query(query, out)).await?;
-                }
-            }
-            Plan::PubSub(call) => Box::pin(self.serve_call(call, argv, out)).await?,
-            Plan::Script(command) => {
-                let is_repeatable = client.is_cluster_mode;
-                Box::pin(catalog::serve(&self.worker, command, argv, is_repeatable, &mut reply))
-                    .await;
-            }
-            Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
-            Plan::Rejected(error) => reply.error(&error),
+    /// Refreshes the cached routes, and adds a lane for each destination that is new.
+    #[inline]
+    pub(super) fn refresh_routes(&mut self) {
+        let destinations = self.worker.routes.refresh();
+        if destinations > self.batches.len() {
+            self.round.grow(destinations);
+            self.batches.resize_with(destinations, || BatchState::Here);
         }
-        Ok(())
     }
 
-    /// Runs a command queued in `MULTI` that is not part of the atomic work, such as a connection
-    /// or pub/sub command, after the transaction has committed. Rechecks the user's permissions
-    /// first.
-    pub(super) async fn serve_later(
+    /// Returns the lane of a partition's current leader. The round must have no other operation on it.
+    pub(super) fn lane_of(&mut self, partition: PartitionId) -> u16 {
+        self.refresh_routes();
+        self.worker.routes.of(partition)
+    }
+
+    /// Returns the number of gathered script calls.
+    #[inline]
+    pub(super) fn calls(&self) -> usize {
+        self.calls.as_ref().map_or(0, |calls| calls.len())
+    }
+
+    /// Adds a transaction to the round. One whose keys are not all known in advance runs exclusively.
+    pub(super) fn add_transaction(
         &mut self,
+        work: TxnRequest,
+        finish: Finish,
         spec: &'static Spec,
         argv: Argv<'_>,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let worker = self.worker.clone();
-        // An earlier step may have taken long, or have changed the user.
-        self.state.reload_user();
-        let user = self.entry.login.user().ok_or_else(killed)?;
-        if let Err(denial) = user.rights().check(spec, argv) {
-            Reply::new(out, false).error(&denial.error(user.name()));
-            worker.logins.deny(denial, "multi", &self.state.client);
-            return Ok(());
+        resp3: bool,
+    ) {
+        let TxnRequest { parts, coordinator_ops, .. } = &work;
+        let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
+        match has_dynamic_keys(coordinator_ops)
+            || parts.iter().any(|(_, part)| has_dynamic_keys(&part.batch))
+        {
+            true => self.round.push_exclusive_transaction(),
+            false => self.round.push_transaction(),
         }
-        let mut reply = Reply::new(out, self.state.client.resp3);
-        match plan::plan(spec, argv, &place(&self.state.client, &worker)) {
-            Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
-                reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+        self.pending.push(Some((
+            work,
+            TxnReplyInfo { finish, spec, slowlog_args: slowlog_args(argv), resp3 },
+        )));
+    }
+
+    /// Closes the round, and computes the dependencies between its commands. The caller then repeats these steps
+    /// until it has collected all replies: [`resume`](Self::resume), [`start`](Self::start) and
+    /// [`poll`](Self::poll).
+    #[inline]
+    pub(super) fn seal(&mut self, limit: ReplyLimit) {
+        let hasher = self.worker.setup.hasher;
+        self.round.seal::<Redis>(hasher, |number, keys| {
+            self.pending[number].iter().for_each(|(work, _)| work_keys(work, hasher, keys));
+        });
+        self.round.set_allowance(if limit == ReplyLimit::None { 0 } else { self.allowance.reply });
+    }
+
+    /// Executes the round, which must consist of the parts of one command. Passes each reply to `keep`, with its
+    /// position.
+    ///
+    /// # Errors
+    /// When the client has been killed or the node is stopping.
+    pub(super) async fn run(
+        &mut self,
+        limit: ReplyLimit,
+        recorder: Recorder<'_>,
+        mut keep: impl FnMut(usize, &[u8]),
+    ) -> io::Result<()> {
+        self.seal(limit);
+        loop {
+            self.round.collect(|place, reply, _| keep(place, reply));
+            match self.round.needed() {
+                _ if self.round.is_done() => break,
+                // A slow partition must respond before the command takes a share.
+                Some(_) if self.round.has_batch_in_flight() => {
+                    poll_fn(|context| self.poll_all(recorder, context)).await?;
+                    continue;
+                }
+                Some(needed) => Box::pin(self.resume(needed, limit)).await?,
+                None => {}
             }
-            // A cluster-mode client sends a transaction to one node, so no change is repeated.
-            Plan::Script(command) => {
-                Box::pin(catalog::serve(&worker, command, argv, false, &mut reply)).await
+            self.start();
+            if poll_fn(|context| self.poll(recorder, context)).await? {
+                tokio::task::yield_now().await;
             }
-            plan => self.execute(plan, argv, out).await?,
+        }
+        self.round.clear(self.allowance.retained);
+        Ok(())
+    }
+
+    /// Executes a batch on a partition's leader, without recording statistics.
+    pub(super) async fn execute(
+        &mut self,
+        partition: PartitionId,
+        batch: Batch,
+        limit: ReplyLimit,
+    ) -> io::Result<Replies> {
+        let (lane, mut replies) = (self.lane_of(partition), Replies::with_capacity(batch.len()));
+        self.round.ops(lane, &batch);
+        // The arguments may be large, and the round has its own copy.
+        drop(batch);
+        self.run(limit, Recorder::Nothing, |_, reply| replies.push(reply)).await?;
+        Ok(replies)
+    }
+
+    /// Sends a batch of script calls once, because the caller decides how to continue after a call that needs
+    /// locks. Returns the batch with its replies and the time that it took.
+    pub(super) async fn attempt(
+        &mut self,
+        destination: usize,
+        batch: Batch,
+        replies: Replies,
+    ) -> io::Result<(Batch, Replies, Duration)> {
+        if let BatchState::Sent(outcome, since) = self.send(destination, batch, replies) {
+            return into_replies(outcome.await)
+                .map(|(batch, replies)| (batch, replies, since.elapsed()));
+        }
+        let served = poll_fn(|context| self.slot.poll(context)).await;
+        Ok((served.batch, served.replies, served.took))
+    }
+
+    /// Runs one transaction through `begin`, and returns its result. A read that is deferred waits for room for
+    /// its replies, and then begins again.
+    pub(super) async fn transact(
+        &mut self,
+        mut work: TxnRequest,
+        mut begin: impl AsyncFnMut(TxnRequest) -> io::Result<TxnResult>,
+    ) -> io::Result<TxnResult> {
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
+        loop {
+            match begin(work).await? {
+                TxnResult::Deferred(again, needed) => {
+                    let allowance = Box::pin(self.admit(needed)).await?;
+                    work = TxnRequest { allowance, ..*again };
+                }
+                ended => return Ok(ended),
+            }
+        }
+    }
+
+    /// Resumes the batch or transaction whose reply is due next, once there is room for the `needed` bytes of
+    /// that reply.
+    ///
+    /// A command that merges its replies waits for only one share, because the replies that it has would be
+    /// uncovered during a second wait. That share is therefore an estimate, and does not limit the replies.
+    pub(super) async fn resume(&mut self, needed: u32, limit: ReplyLimit) -> io::Result<()> {
+        let mut allowance = u32::MAX;
+        if limit != ReplyLimit::Merged {
+            self.round.free_large_buffers(self.allowance.retained);
+            allowance = self.admit(needed).await?;
+        } else if self.share.is_none() {
+            let missing = u32::try_from(self.round.missing()).unwrap_or(u32::MAX);
+            let least = self.worker.setup.budgets.sizes.replies / MERGED_READS_MAX;
+            self.admit(needed.saturating_mul(missing).max(least)).await?;
+        }
+        let resumed = self.round.resume(allowance);
+        if !resumed.is_empty() {
+            self.begin(resumed, allowance);
         }
         Ok(())
     }
+
+    /// Waits for room for a reply of `needed` bytes. Returns the allowance for the next attempt.
+    async fn admit(&mut self, needed: u32) -> io::Result<u32> {
+        self.share = None;
+        if let Some(size) = self.allowance.reply_share(needed) {
+            let is_killed = |context: &mut Context<'_>| match &self.client {
+                Some(client) if client.signal.poll_kill(context) => Poll::Ready(()),
+                _ => Poll::Pending,
+            };
+            self.share = tokio::select! {
+                biased;
+                share = self.worker.setup.budgets.replies.acquire(size, memory_alarm(&self.worker)) => share,
+                () = poll_fn(is_killed) => return Err(killed()),
+            };
+        }
+        let bytes =
+            self.share.as_ref().map_or(0, |share| u32::try_from(share.bytes).unwrap_or(u32::MAX));
+        Ok(bytes.max(self.allowance.reply))
+    }
+
+    /// Returns the share unless a reply that it covers is still on its way. A share must not outlast its reply
+    /// while another partition is slow.
+    #[inline]
+    pub(super) fn release_share(&mut self) {
+        self.share.take_if(|_| {
+            !self.round.has_resumed_batch() && !self.running.iter().any(|txn| txn.is_resumed)
+        });
+    }
+
+    /// Ends a round whose replies have been written, and frees the buffers that have grown large.
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.round.clear(self.allowance.retained);
+        self.pending.clear();
+        self.share = None;
+    }
+
+    /// Frees all buffers of an empty round.
+    pub(super) fn shrink(&mut self) {
+        self.round = InFlight::new(self.batches.len(), HELD_BYTES_MAX);
+    }
+
+    /// Starts the transactions and sends the batches that are ready.
+    #[inline]
+    pub(super) fn start(&mut self) {
+        let begun = self.round.start();
+        if !begun.is_empty() {
+            self.begin(begun, 0);
+        }
+        for destination in 0..self.batches.len() {
+            if let Some((batch, replies)) = self.round.send(destination)
+                && let sent @ BatchState::Sent(..) = self.send(destination, batch, replies)
+            {
+                self.batches[destination] = sent;
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn send(&self, destination: usize, batch: Batch, replies: Replies) -> BatchState {
+        if self.worker.routes.is_own(destination) {
+            self.worker.submit(Submitted { batch, replies, slot: self.slot.clone() });
+            return BatchState::Here;
+        }
+        BatchState::Sent(self.worker.router.execute(destination, batch, replies), Instant::now())
+    }
+
+    /// Begins transactions. `share` is the size in bytes of the reply share with which they are
+    /// resumed, or 0.
+    fn begin(&mut self, numbers: Vec<u32>, share: u32) {
+        let (at, is_resumed) = (Instant::now(), share > 0);
+        let transactions = self.round.transactions();
+        let mut starts = Vec::with_capacity(numbers.len());
+        for number in numbers {
+            let Some((mut work, txn)) = self.pending[number as usize].take() else { continue };
+            // A share was sized for the whole reply, of which any part may be the largest.
+            work.allowance = match is_resumed {
+                true => share,
+                false => self.allowance.reply_per_part(transactions * work.parts.len()),
+            };
+            self.worker.hot_keys.sample_transaction(&work);
+            let (sender, ended) = oneshot::channel();
+            starts.push(Start { work, ended: sender });
+            self.running.push(RunningTxn { number, txn, at, is_resumed, ended });
+        }
+        self.worker.statistics.counters.borrow_mut().transactions += starts.len() as u64;
+        self.worker.router.coordinator.do_send(Begin(starts));
+    }
+
+    /// Polls until a batch or transaction completes. The value is true if a batch was cut short. The
+    /// caller must then yield, so that the runtime polls the sockets before the rest is resent.
+    #[inline]
+    pub(super) fn poll(
+        &mut self,
+        recorder: Recorder<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        if let Some(destination) = self.round.awaited() {
+            let polled = self.poll_destination(destination, recorder, context);
+            // While one batch waits for a leader, the others start their retries too. Their
+            // timeouts would otherwise run one after another.
+            if polled.is_ready() || !matches!(self.batches[destination], BatchState::Redirected(..))
+            {
+                return polled;
+            }
+        }
+        self.poll_all(recorder, context)
+    }
+
+    fn poll_all(
+        &mut self,
+        recorder: Recorder<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        let (mut is_incomplete, mut has_come) = (false, false);
+        for destination in 0..self.batches.len() {
+            if let Poll::Ready(left) = self.poll_destination(destination, recorder, context) {
+                is_incomplete |= left?;
+                has_come = true;
+            }
+        }
+        let mut index = 0;
+        while let Some(begun) = self.running.get_mut(index) {
+            match Pin::new(&mut begun.ended).poll(context) {
+                Poll::Pending => index += 1,
+                Poll::Ready(ended) => {
+                    let ended = ended.map_err(|_| stopping())?;
+                    let begun = self.running.swap_remove(index);
+                    self.end(begun, ended, recorder);
+                    has_come = true;
+                }
+            }
+        }
+        match has_come {
+            true => Poll::Ready(Ok(is_incomplete)),
+            false => Poll::Pending,
+        }
+    }
+
+    /// Polls a destination's in-flight batch. The value is true if the batch has unanswered
+    /// operations.
+    #[inline]
+    fn poll_destination(
+        &mut self,
+        destination: usize,
+        recorder: Recorder<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        if matches!(self.batches[destination], BatchState::Here) {
+            if !self.round.is_in_flight(destination) {
+                return Poll::Pending;
+            }
+            let Poll::Ready(served) = self.slot.poll(context) else { return Poll::Pending };
+            let Served { batch, replies, took, waited } = served;
+            if replies.not_leader.is_empty() {
+                recorder.batch(&self.worker, (&batch, &replies), took, waited);
+                return Poll::Ready(Ok(self.round.complete_batch(destination, batch, replies)));
+            }
+            self.redirect(destination, batch, replies, took);
+        }
+        self.poll_elsewhere(destination, recorder, context)
+    }
+
+    fn poll_elsewhere(
+        &mut self,
+        destination: usize,
+        recorder: Recorder<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        loop {
+            let (back, took, retried) = match &mut self.batches[destination] {
+                BatchState::Here => return Poll::Pending,
+                BatchState::Sent(outcome, since) => match Pin::new(outcome).poll(context) {
+                    Poll::Pending => return Poll::Pending,
+                    Poll::Ready(outcome) => {
+                        (into_replies(outcome), since.elapsed(), Duration::ZERO)
+                    }
+                },
+                BatchState::Redirected(redirected, took, since) => {
+                    match redirected.as_mut().poll(context) {
+                        Poll::Pending => return Poll::Pending,
+                        Poll::Ready(resolved) => {
+                            let (batch, replies, spent) = resolved?;
+                            self.budget = self.budget.map(|_| spent);
+                            (Ok((batch, replies)), *took, since.elapsed())
+                        }
+                    }
+                }
+            };
+            let (batch, replies) = back?;
+            if replies.not_leader.is_empty() {
+                self.batches[destination] = BatchState::Here;
+                recorder.batch(&self.worker, (&batch, &replies), took, took + retried);
+                return Poll::Ready(Ok(self.round.complete_batch(destination, batch, replies)));
+            }
+            self.redirect(destination, batch, replies, took);
+        }
+    }
+
+    /// Starts retrying the operations that reached a non-leader.
+    fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
+        let allowance = self.round.allowance(destination);
+        let (worker, mut budget) = (self.worker.clone(), self.budget.unwrap_or_default());
+        let redirected = async move {
+            let (batch, replies) =
+                retry_on_leader(batch, replies, allowance, &worker, &mut budget).await?;
+            Ok((batch, replies, budget))
+        };
+        self.batches[destination] =
+            BatchState::Redirected(Box::pin(redirected), took, Instant::now());
+    }
+
+    fn end(
+        &mut self,
+        RunningTxn { number, txn, at, .. }: RunningTxn,
+        ended: TxnResult,
+        recorder: Recorder<'_>,
+    ) {
+        if let TxnResult::Deferred(work, needed) = ended {
+            self.pending[number as usize] = Some((*work, txn));
+            return self.round.defer(number, needed);
+        }
+        let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
+        txn.finish.reply(ended, &mut Reply::new(&mut reply, txn.resp3));
+        self.worker.statistics.note_reply(Some(txn.spec), &reply);
+        recorder.command(&self.worker, txn.spec, txn.slowlog_args, at);
+        self.round.end(number, reply);
+    }
+}
+
+/// Returns a function that reports whether the memory alarm is raised.
+pub(super) fn memory_alarm(worker: &Rc<WorkerState>) -> impl Fn() -> bool + use<> {
+    let worker = worker.clone();
+    move || worker.router.memory_alarm.is_raised((worker.setup.clock)().mono)
 }

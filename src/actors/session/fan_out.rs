@@ -1,25 +1,17 @@
 //! Sends the operations of one command to partitions: to all in parallel, to each in sequence, or
 //! to a single one.
 
-use super::pipeline::Sink;
+use super::executor::ReplyLimit;
+use super::statistics::Recorder;
 use super::{Session, cluster_mode};
 use quorate_base::ids::PartitionId;
-use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
-use quorate_commands::Redis;
 use quorate_commands::plan::ReplyLayout;
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
-use quorate_store::tables::Access;
 use std::io;
 
 impl Session {
-    /// Returns the lane of a partition's current leader.
-    fn lane_of(&mut self, partition: PartitionId) -> u16 {
-        self.refresh_routes();
-        self.worker.routes.of(partition)
-    }
-
     /// Executes each partition's batch and appends the merged reply.
     pub(super) async fn fan_out(
         &mut self,
@@ -29,18 +21,15 @@ impl Session {
     ) -> io::Result<()> {
         let mut owners = Vec::new();
         for (owner, (partition, batch)) in batches.iter().enumerate() {
-            let destination = self.lane_of(*partition);
-            self.gathered.in_flight.ops(destination, batch);
+            let destination = self.executor.lane_of(*partition);
+            self.executor.round.ops(destination, batch);
             owners.extend(std::iter::repeat_n(owner, batch.len()));
         }
         let mut replies: Vec<Replies> = batches.iter().map(|_| Replies::default()).collect();
-        let mut keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
-        let mut heads = batches.iter().flat_map(|(_, batch)| batch.heads());
-        let sink = match heads.all(|head| Redis::access(head.code) == Access::Read) {
-            true => Sink::Merge(&mut keep),
-            false => Sink::Callback(&mut keep),
-        };
-        self.execute_gathered(sink).await?;
+        let keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
+        let limit =
+            ReplyLimit::Merged.for_reads(batches.iter().flat_map(|(_, batch)| batch.heads()));
+        self.executor.run(limit, Recorder::Parts(&self.state), keep).await?;
         layout.merge(&replies, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
@@ -52,9 +41,10 @@ impl Session {
         args: impl IntoIterator<Item = &'a [u8]>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let destination = self.lane_of(head.partition);
-        self.gathered.in_flight.op(destination, head, args);
-        self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
+        let destination = self.executor.lane_of(head.partition);
+        self.executor.round.op(destination, head, args);
+        let keep = |_, reply: &[u8]| out.extend_from_slice(reply);
+        self.executor.run(ReplyLimit::None, Recorder::Parts(&self.state), keep).await
     }
 
     /// Runs a command that visits partitions in sequence. Appends the start of its reply, and
@@ -83,10 +73,11 @@ impl Session {
         scan.seed(self.worker.setup.hasher.hash(seed.as_flattened()));
         let mut batch = Batch::new();
         while let Some(partition) = scan.step(&mut batch) {
-            let destination = self.lane_of(partition);
-            self.gathered.in_flight.ops(destination, &batch);
+            let destination = self.executor.lane_of(partition);
+            self.executor.round.ops(destination, &batch);
             batch.clear();
-            self.execute_gathered(Sink::Callback(&mut |_, reply| scan.on_reply(reply))).await?;
+            let keep = |_, reply: &[u8]| scan.on_reply(reply);
+            self.executor.run(ReplyLimit::None, Recorder::Parts(&self.state), keep).await?;
             // Tasks that keep waking each other run dozens of times before the runtime polls the
             // sockets. Yielding waits for that poll.
             tokio::task::yield_now().await;

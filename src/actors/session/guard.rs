@@ -208,7 +208,7 @@ impl Session {
         // Unauthenticated clients, and all clients while the users are unconfirmed, are rechecked
         // in every round.
         self.entry.login.has_changed.set(guard.users_unconfirmed || guard.user.is_none());
-        self.limits = guard.limits(&self.worker);
+        self.input.limits = guard.limits(&self.worker);
         Ok(())
     }
 

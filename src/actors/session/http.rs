@@ -3,10 +3,9 @@
 //! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
 //! count in the statistics.
 
-use super::admission::{reply_share, request_share};
+use super::executor::{Executor, ReplyLimit, memory_alarm};
 use super::guard::{NO_LOGIN, UNCONFIRMED, check_state, needs_majority};
 use super::request::count_operation;
-use super::retry::execute_admitted;
 use super::{place, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
@@ -196,28 +195,15 @@ async fn execute_within_budgets(
     partition: PartitionId,
     batch: Batch,
 ) -> Option<(Vec<u8>, Option<Share>)> {
-    let (allowance, bytes) = (worker.setup.allowance(), batch.op(0).args.bytes().len());
-    let _admitted = match bytes > allowance.request {
-        true => request_share(worker, ShareSize { preferred: bytes, required: bytes }).await,
+    let (mut executor, bytes) =
+        (Executor::new(worker.clone(), None), batch.op(0).args.bytes().len());
+    let size = ShareSize { preferred: bytes, required: bytes };
+    let _admitted = match bytes > executor.allowance.request {
+        true => worker.setup.budgets.requests.acquire(size, memory_alarm(worker)).await,
         false => None,
     };
-    let mut share = None;
-    let admit_reply = async |needed| {
-        share = None;
-        let bytes;
-        (bytes, share) = reply_share(worker, allowance, needed).await;
-        Ok(bytes)
-    };
-    let replies = execute_admitted(
-        worker,
-        partition,
-        (batch, 0),
-        allowance.reply,
-        &mut Default::default(),
-        admit_reply,
-    )
-    .await;
-    Some((replies.ok()?.bytes, share))
+    let replies = executor.execute(partition, batch, ReplyLimit::Each).await.ok()?;
+    Some((replies.bytes, executor.share))
 }
 
 /// Waits while the command is paused. Returns false if the client has disconnected in the meantime.

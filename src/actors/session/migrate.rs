@@ -236,7 +236,7 @@ impl Source<'_> {
         };
         let mut batch = Batch::new();
         batch.push(head, [key]);
-        let sent = execute_on_leader(self.worker, head.partition, batch, 0, RetryBudget::default());
+        let sent = execute_on_leader(self.worker, head.partition, batch, RetryBudget::default());
         let reply = sent.await.map_err(|_| STOPPING)?.1.bytes;
         let version = read_versions(&reply).and_then(|versions| versions.first().copied());
         let version = version.ok_or_else(|| error_text(parse_reply(&reply)))?;

@@ -5,22 +5,16 @@ use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
 use crate::actors::messages::map_store::{Edit, EditError};
 use crate::actors::messages::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
-use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
-use quorate_batch::machine::StateMachine;
-use quorate_batch::{Batch, Replies};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
-use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::latency::SlowArgs;
 use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
 };
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, DENYOOM, Spec};
 use quorate_commands::stats::NodeStats;
-use quorate_commands::tracking;
 use quorate_commands::transaction::Queue;
 use quorate_resp::Limits;
 use std::future::poll_fn;
@@ -29,7 +23,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(worker: &WorkerState) -> Limits {
@@ -75,7 +68,7 @@ impl Session {
     pub(super) fn refresh_limits(&mut self) {
         if self.settings != self.worker.node.changes() {
             self.settings = self.worker.node.changes();
-            self.limits = self.state.guard.limits(&self.worker);
+            self.input.limits = self.state.guard.limits(&self.worker);
         }
     }
 
@@ -84,8 +77,7 @@ impl Session {
         self.refresh_limits();
         self.state.client.active_at = self.worker.clock.now();
         let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
-        usage.query_bytes = self.input.len();
-        usage.query_free = self.input.capacity() - self.input.len();
+        (usage.query_bytes, usage.query_free) = self.input.buffer_usage();
         usage.output_bytes = self.output.unsent();
         usage.sent = self.output.sent();
         usage.reply_capacity = self.out.capacity();
@@ -96,77 +88,6 @@ impl Session {
             true => *info = self.state.client.info(),
             false => info.refresh(&self.state.client),
         }
-    }
-
-    /// Records the statistics and duration of a completed batch.
-    #[inline]
-    pub(super) fn note_batch(
-        &self,
-        batch: &Batch,
-        replies: &Replies,
-        took: Duration,
-        waited: Duration,
-    ) {
-        if !self.runs_parts {
-            self.worker.statistics.note_batch(took, waited, batch, replies);
-        }
-        self.worker.hot_keys.sample_batch(batch, replies.len().min(batch.len()));
-        if self.state.reads.writing {
-            self.confirm_writes(batch, replies);
-        }
-        let Some(first) = batch.heads().next().and_then(|head| spec::by_code(head.code)) else {
-            return;
-        };
-        self.worker.slow.record(took, Some(first.0), &self.state.client, || {
-            let op = batch.op(0);
-            let name = spec::full_name(first.0);
-            let name = self.spelling.of(name.split('|').next().unwrap_or_default());
-            let argv: Vec<&[u8]> = std::iter::once(&name[..]).chain(op.args.iter()).collect();
-            let mut argv = SlowArgs::new(argv.into_iter());
-            if batch.len() > 1 {
-                let more = batch.len() - 1;
-                argv.push(format!("... (and {more} more commands in the batch)").as_bytes());
-            }
-            argv
-        });
-    }
-
-    /// Records the keys that the replies prove a `NOLOOP` tracking client has changed itself, so
-    /// that it receives no invalidation for them.
-    #[cold]
-    fn confirm_writes(&self, batch: &Batch, replies: &Replies) {
-        for (index, op) in batch.iter().enumerate().take(replies.len()) {
-            // The reply to a multi-key command does not identify the keys that changed.
-            let mut keys = 0;
-            Redis::keys(&op, &mut |_, _| keys += 1);
-            if keys == 1 && tracking::changed_key_once(op.head.code, replies.get(index)) {
-                self.worker.tracking().confirm_write(self.state.client.id, op.args.get(0));
-            }
-        }
-    }
-
-    /// Records the duration of the barrier command that has just finished.
-    pub(super) fn note_last(&mut self, begun: Instant) {
-        let slowlog_args = std::mem::take(&mut self.slowlog_args);
-        if let Some(spec) = self.state.client.last {
-            self.record_duration(spec, slowlog_args, begun);
-        }
-    }
-
-    /// Records the duration of a command that no Bucket has timed.
-    pub(super) fn record_duration(
-        &mut self,
-        spec: &'static Spec,
-        slowlog_args: SlowArgs,
-        begun: Instant,
-    ) {
-        let took = begun.elapsed();
-        let class = match spec.is_exec() || spec.data().is_some() {
-            true => CommandClass::Transaction,
-            false => CommandClass::Other,
-        };
-        self.worker.statistics.record_time(spec, class, took);
-        self.worker.slow.record(took, Some(spec), &self.state.client, || slowlog_args);
     }
 
     /// Executes a node-wide command and appends its reply.
@@ -381,7 +302,7 @@ impl Session {
                 if feed.poll_recv_many(context, &mut lines, LINES_MAX).is_ready() {
                     return Poll::Ready(lines.is_empty());
                 }
-                self.stream.poll_input(context).map(|_| true)
+                self.input.stream.poll_input(context).map(|_| true)
             });
             let other = listen.await;
             self.feed = Some(feed);

@@ -315,7 +315,7 @@ impl Session {
     /// earlier changes, then tracks the keys about to be read. Returns whether there are such keys.
     /// If so, later invalidations are held until [`Session::end_reads`].
     pub(super) async fn begin_round(&mut self, next: &Next) -> io::Result<bool> {
-        let is_empty = self.gathered.in_flight.is_empty() && self.gathered.calls() == 0;
+        let is_empty = self.executor.round.is_empty() && self.executor.calls() == 0;
         if is_empty && matches!(next, Next::Read) {
             return Ok(false);
         }

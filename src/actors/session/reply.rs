@@ -1,13 +1,19 @@
 //! The last step of a command: writing its reply, with backpressure for slow readers.
 
+use super::executor::ReplyLimit;
+use super::statistics::Recorder;
 use super::{Session, killed};
 use quorate_sys::process::send_queue_bytes;
 use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout};
+
+/// Ready replies are written once they reach this many bytes, or after the delay in the next
+/// constant.
+const WRITE_BYTES: usize = 64 << 10;
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// A client that has read none of its pending replies for this long counts as not reading. Its
 /// further requests are then executed despite the backlog, to avoid a deadlock.
@@ -29,6 +35,83 @@ const LINGER_ON_STOP: Duration = Duration::from_millis(200);
 const LINGER_POLL: Duration = Duration::from_millis(100);
 
 impl Session {
+    /// Executes the round, and writes its replies in order: in a single write, unless that would delay the client.
+    pub(super) async fn answer_round(&mut self) -> io::Result<()> {
+        if self.executor.round.is_empty() {
+            return Ok(());
+        }
+        self.executor.seal(ReplyLimit::Each);
+        loop {
+            self.executor.round.collect_into(&mut self.out);
+            if self.executor.round.is_done() {
+                break;
+            }
+            if let Some(needed) = self.executor.round.needed() {
+                Box::pin(self.make_room(needed)).await?;
+            }
+            // Collecting replies may have unblocked further requests.
+            self.executor.start();
+            if self.out.is_empty() {
+                self.executor.release_share();
+            }
+            let progress =
+                poll_fn(|context| self.executor.poll(Recorder::Commands(&self.state), context));
+            let is_cut_short = match self.out.len() {
+                0 => Some(progress.await),
+                1..WRITE_BYTES => timeout(WRITE_DELAY_MAX, progress).await.ok(),
+                _ => None,
+            };
+            match is_cut_short.transpose()? {
+                Some(true) => tokio::task::yield_now().await,
+                Some(false) => {}
+                None => self.write_collected().await?,
+            }
+        }
+        // This is `write_collected` inlined, which saves a future per round.
+        if !self.out.is_empty() {
+            let out = std::mem::take(&mut self.out);
+            self.send(&out).await?;
+            self.out = out;
+            self.out.clear();
+            if self.has_backlog() {
+                self.wait_for_reader().await?;
+            }
+        }
+        self.recycle();
+        Ok(())
+    }
+
+    /// Writes the earlier replies, and waits until the next one, of `needed` bytes, may be fetched.
+    async fn make_room(&mut self, needed: u32) -> io::Result<()> {
+        if !self.out.is_empty() {
+            self.write_collected().await?;
+        }
+        self.out.shrink_to(self.executor.allowance.retained);
+        self.executor.resume(needed, ReplyLimit::Each).await
+    }
+
+    /// Writes the replies that have been collected in `out`.
+    pub(super) async fn write_collected(&mut self) -> io::Result<()> {
+        let out = std::mem::take(&mut self.out);
+        self.send(&out).await?;
+        self.out = out;
+        self.out.clear();
+        match self.has_backlog() {
+            true => self.wait_for_reader().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Ends a round, and frees the buffers that have grown large.
+    pub(super) fn recycle(&mut self) {
+        let retained = self.executor.allowance.retained;
+        self.executor.clear();
+        if self.out.capacity() > retained {
+            self.out = Vec::new();
+        }
+        self.input.free_above(retained);
+    }
+
     /// Writes the reply of a command that ran alone, and frees its buffers.
     pub(super) async fn write_out(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
@@ -69,12 +152,12 @@ impl Session {
 
     /// Returns whether the client's next commands must wait until it has read more replies.
     #[inline]
-    pub(super) fn has_backlog(&self) -> bool {
-        self.output.unsent() > self.allowance.unsent
+    fn has_backlog(&self) -> bool {
+        self.output.unsent() > self.executor.allowance.unsent
     }
 
     /// Passes replies to the output buffer.
-    pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+    async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         let max = self.worker.setup.limits.output_buffer;
         if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
             // Give a slow reader time to make space. Only a client that does not is closed.
@@ -89,16 +172,18 @@ impl Session {
 
     /// Waits until the client has read most of its replies. Returns early if it is not reading but
     /// has sent more requests, unless the node is short of memory.
-    pub(super) async fn wait_for_reader(&mut self) -> io::Result<()> {
-        self.free_large_buffers();
+    async fn wait_for_reader(&mut self) -> io::Result<()> {
+        self.executor.round.free_large_buffers(self.executor.allowance.retained);
+        self.out.shrink_to(self.executor.allowance.retained);
         loop {
             self.update_info();
             let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
             let is_stalled = self.stalled == Some(taken);
-            self.reply_share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
+            self.executor.share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
             let may_continue =
-                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.allowance);
-            let waited = timeout(STALL, self.drain_to(self.allowance.unsent, may_continue)).await;
+                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.executor.allowance);
+            let waited =
+                timeout(STALL, self.drain_to(self.executor.allowance.unsent, may_continue)).await;
             if let Ok(result) = waited {
                 return result;
             }
@@ -144,8 +229,7 @@ impl Session {
             && begun.elapsed() < LINGER_MAX
             && !self.entry.signal.is_killed()
         {
-            self.input.clear();
-            match timeout(LINGER_POLL, self.stream.read_buf(&mut self.input)).await {
+            match timeout(LINGER_POLL, self.input.discard()).await {
                 Ok(Ok(0) | Err(_)) => return,
                 Ok(Ok(_)) => last_input = Instant::now(),
                 Err(_) => {}
@@ -165,8 +249,8 @@ impl Session {
                 return Poll::Ready(Ok(()));
             }
             // End of stream does not count as input, because no more requests will follow.
-            let response =
-                or_has_input && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
+            let response = or_has_input
+                && matches!(self.input.stream.poll_input(context), Poll::Ready(Ok(true)));
             match response {
                 true => Poll::Ready(Ok(())),
                 false => Poll::Pending,

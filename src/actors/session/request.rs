@@ -1,20 +1,18 @@
 //! The first steps of a command: parse, authorise and plan. [`request`] shows them in order.
 //!
-//! Nothing here waits. A command is answered at once, joins the round's [`Gathered`] requests, or
+//! Nothing here waits. A command is answered at once, joins the [`Executor`]'s round, or
 //! ends the round with the [`Next`] action.
 
-use super::executor::Barrier;
+use super::barrier::Barrier;
+use super::executor::{Executor, Finish, TRANSACTIONS_MAX, can_pipeline_exec};
 use super::guard::{Deferral, Denied, authorise};
-use super::pipeline::{Finish, PendingTxn, TRANSACTIONS_MAX, can_pipeline_exec};
 use super::pubsub::{forget_topics, note_reads, publish};
-use super::scripts::Calls;
 use super::transaction::{control_transaction, enqueue, forget_watched};
 use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
-use quorate_batch::in_flight::InFlight;
-use quorate_batch::machine::{Scope, StateMachine};
-use quorate_batch::{Batch, OpHead};
+use quorate_batch::OpHead;
+use quorate_batch::machine::Scope;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, SessionAction};
@@ -25,8 +23,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::spec::{self, BLOCKING, Control, Run, STREAM_BLOCKS, SessionFn, Spec, WRITE};
 use quorate_commands::transaction::Queue;
-use quorate_commands::{Redis, fence, session};
-use quorate_txn::protocol::TxnRequest;
+use quorate_commands::{fence, session};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,15 +32,6 @@ use tokio::time::Instant;
 /// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
 /// them.
 pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
-
-/// Requests that are executed together.
-pub(super) struct Gathered {
-    pub in_flight: InFlight,
-    /// The gathered transactions. Each is taken out when it starts.
-    pub transactions: Vec<Option<PendingTxn>>,
-    /// The script calls and the commands between them, which run after all other gathered requests.
-    pub calls: Option<Box<Calls>>,
-}
 
 /// The action that follows the execution of the gathered requests.
 pub(super) enum Next {
@@ -73,13 +61,13 @@ impl Session {
         let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
-        self.refresh_routes();
+        self.executor.refresh_routes();
         let held = std::mem::take(&mut self.held);
         let mut has_held = !held.argv().is_empty();
         loop {
             let parsed = match std::mem::take(&mut has_held) {
                 true => Ok(Some(held.argv())),
-                false => self.requests.next(&self.input, &self.limits),
+                false => self.input.next(),
             };
             let argv = match parsed {
                 Ok(Some(argv)) => argv,
@@ -93,21 +81,21 @@ impl Session {
                 }
             };
             if calls > 0
-                && let Gathered { calls: Some(calls), in_flight, .. } = &self.gathered
-                && !calls.accepts(argv, in_flight, &self.state, &self.worker)
+                && let Executor { calls: Some(calls), round, .. } = &self.executor
+                && !calls.accepts(argv, round, &self.state, &self.worker)
             {
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
                 break;
             }
             if bytes == 0 {
-                self.spelling.record(argv.name());
+                self.state.spelling.record(argv.name());
                 self.state.client.usage.rounds += 1;
             }
             bytes += argv.buffer_len();
             self.state.client.begin_reply();
-            let gathered = self.gathered.in_flight.len();
-            let request = request(argv, &mut self.state, &self.worker, &mut self.gathered);
+            let gathered = self.executor.round.len();
+            let request = request(argv, &mut self.state, &self.worker, &mut self.executor);
             if let Some(waits @ Next::Defer(_)) = request {
                 self.held = argv.from(0).collect();
                 next = waits;
@@ -117,7 +105,7 @@ impl Session {
             if let Some(waits) = request {
                 if self.mute && matches!(waits, Next::Close) {
                     // Its reply has already been gathered.
-                    self.gathered.in_flight.mute_last();
+                    self.executor.round.mute_last();
                 }
                 self.slowlog_args = slowlog_args(argv);
                 next = waits;
@@ -125,36 +113,34 @@ impl Session {
             }
             if calls > 0
                 && gathered == 0
-                && let Gathered { calls: Some(calls), in_flight, .. } = &mut self.gathered
+                && let Executor { calls: Some(calls), round, .. } = &mut self.executor
             {
-                calls.take_commands(in_flight, |_| true, self.mute);
+                calls.take_commands(round, |_| true, self.mute);
             }
-            if calls > 0 && calls == self.gathered.calls() {
+            if calls > 0 && calls == self.executor.calls() {
                 // The request was rejected. If its error stayed in the round, it would overtake the calls.
-                let error = self.gathered.in_flight.take_last_immediate();
-                debug_assert!(error.is_some() && self.gathered.in_flight.len() == gathered);
+                let error = self.executor.round.take_last_immediate();
+                debug_assert!(error.is_some() && self.executor.round.len() == gathered);
                 next = error.map_or(Next::Close, Next::Reject);
                 break;
             }
-            calls = self.gathered.calls();
-            let in_flight = &mut self.gathered.in_flight;
+            calls = self.executor.calls();
+            let round = &mut self.executor.round;
             if calls > 0 {
                 bytes += self.state.guard.restrictions().len();
             } else if self.mute {
-                in_flight.mute_last();
+                round.mute_last();
             }
-            if in_flight.len() + calls >= pipeline
+            if round.len() + calls >= pipeline
                 || bytes >= GATHER_BYTES_MAX
-                || in_flight.transactions() >= TRANSACTIONS_MAX
+                || round.transactions() >= TRANSACTIONS_MAX
             {
                 next = Next::Flush;
                 break;
             }
         }
         self.state.passes_pause = false;
-        let done = self.requests.consumed();
-        self.input.drain(..done);
-        self.requests.discard(done);
+        self.input.consume();
         next
     }
 }
@@ -166,45 +152,45 @@ fn request(
     argv: Argv<'_>,
     state: &mut State,
     worker: &Rc<WorkerState>,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
-    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
     let Some(spec) = quorate_commands::resolve(argv, state.client.is_cluster_mode, &mut reply)
     else {
-        return reject_unresolved(argv, state, worker, gathered);
+        return reject_unresolved(argv, state, worker, executor);
     };
     match authorise(spec, argv, state, worker, &mut reply) {
         Ok(()) => state.client.usage.commands += 1,
-        Err(Denied::Answered) => return answered(worker, None, gathered),
+        Err(Denied::Answered) => return answered(worker, None, executor),
         Err(Denied::Deferred(deferral)) => return Some(Next::Defer(deferral)),
     }
     if state.has_modes
         && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
     {
-        return intercepted(next, worker, gathered);
+        return intercepted(next, worker, executor);
     }
     worker.statistics.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
         enqueue(spec, argv, state, worker, &mut reply);
-        return answered(worker, Some(spec), gathered);
+        return answered(worker, Some(spec), executor);
     }
     if let Run::Control(control) = spec.run {
-        return plan_control(control, spec, argv, state, worker, gathered);
+        return plan_control(control, spec, argv, state, worker, executor);
     }
     // One test for both flags keeps the path of other commands short.
     if spec.flags & (BLOCKING | STREAM_BLOCKS) != 0
-        && let Break(next) = plan_blocking(spec, argv, state, worker, gathered)
+        && let Break(next) = plan_blocking(spec, argv, state, worker, executor)
     {
         return next;
     }
     let head = match plan::route_one(spec, argv, &place(&state.client, worker)) {
         Some(head) => head,
-        None => match plan_other(spec, argv, state, worker, gathered) {
+        None => match plan_other(spec, argv, state, worker, executor) {
             Continue(head) => head,
             Break(next) => return next,
         },
     };
-    gathered.in_flight.op(worker.routes.of(head.partition), head, argv.from(1));
+    executor.round.op(worker.routes.of(head.partition), head, argv.from(1));
     count_operation(spec, head, &mut state.client, worker);
     None
 }
@@ -215,11 +201,11 @@ fn reject_unresolved(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
     if quorate_commands::is_http(argv) {
         worker.logins.warn_of_http(&state.client);
-        gathered.in_flight.discard_immediate();
+        executor.round.discard_immediate();
         return Some(Next::Close);
     }
     spec::lookup(argv.name()).into_iter().for_each(|spec| worker.statistics.reject(spec));
@@ -228,7 +214,7 @@ fn reject_unresolved(
         state.queue = None;
         forget_watched(state, worker);
     }
-    answered(worker, None, gathered)
+    answered(worker, None, executor)
 }
 
 /// Plans `MULTI`, `EXEC`, `DISCARD`, `WATCH` or `UNWATCH`.
@@ -239,17 +225,17 @@ fn plan_control(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
-    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
     match control_transaction(control, spec, argv, state, worker, &mut reply) {
         Some(Barrier::Exec(work, plan)) if can_pipeline_exec(&work, &plan) => {
             state.info_changed = true;
-            gathered.add_transaction(work, Finish::Exec(plan), spec, argv, state.client.resp3);
+            executor.add_transaction(work, Finish::Exec(plan), spec, argv, state.client.resp3);
             None
         }
         Some(barrier) => Some(Next::Run(barrier)),
-        None => answered_untimed(spec, argv, &state.client, worker, gathered),
+        None => answered_untimed(spec, argv, &state.client, worker, executor),
     }
 }
 
@@ -261,7 +247,7 @@ fn plan_blocking(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> ControlFlow<Option<Next>> {
     let client = &mut state.client;
     let place = place(client, worker);
@@ -278,7 +264,7 @@ fn plan_blocking(
     if let Some(sized) = worker.node.with_block_size(spec, argv)
         && let Some(head) = plan::route_one(spec, argv, &place)
     {
-        gathered.in_flight.op(worker.routes.of(head.partition), head, sized.argv().from(1));
+        executor.round.op(worker.routes.of(head.partition), head, sized.argv().from(1));
         client.written.insert(head.table);
         worker.statistics.counters.borrow_mut().writes += 1;
         return Break(None);
@@ -294,29 +280,29 @@ fn plan_other(
     argv: Argv<'_>,
     state: &mut State,
     worker: &Rc<WorkerState>,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> ControlFlow<Option<Next>, OpHead> {
     let client = &mut state.client;
     client.written.record(spec, argv, client.table);
     Break(match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(_) | Plan::MultiPartition { .. } if is_huge_fence(spec, argv, worker) => {
-            fail(spec, fence::HUGE_EPOCH, worker, gathered)
+            fail(spec, fence::HUGE_EPOCH, worker, executor)
         }
         Plan::MultiPartition { .. }
             if let Some(error) = node_query::check_transaction_size(argv, worker) =>
         {
-            fail(spec, &error, worker, gathered)
+            fail(spec, &error, worker, executor)
         }
-        Plan::Rejected(error) => fail(spec, &error, worker, gathered),
+        Plan::Rejected(error) => fail(spec, &error, worker, executor),
         Plan::One(head) => return Continue(head),
         Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
-            gathered.add_transaction(work, Finish::One(layout), spec, argv, client.resp3);
+            executor.add_transaction(work, Finish::One(layout), spec, argv, client.resp3);
             None
         }
         Plan::Script(ScriptCommand::Call(callee)) => {
             worker.statistics.counters.borrow_mut().scripts += 1;
-            let calls = gathered.calls.get_or_insert_default();
-            calls.push((spec, callee, argv), &mut gathered.in_flight, state, worker);
+            let calls = executor.calls.get_or_insert_default();
+            calls.push((spec, callee, argv), &mut executor.round, state, worker);
             None
         }
         Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),
@@ -324,7 +310,7 @@ fn plan_other(
         plan @ (Plan::MultiPartition { .. } | Plan::FanOut { .. }) => {
             Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default())))
         }
-        plan => plan_local(plan, spec, argv, state, worker, gathered),
+        plan => plan_local(plan, spec, argv, state, worker, executor),
     })
 }
 
@@ -335,13 +321,13 @@ fn plan_local(
     argv: Argv<'_>,
     state: &mut State,
     worker: &Rc<WorkerState>,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
     worker.statistics.counters.borrow_mut().others += 1;
-    let is_answered = gathered.in_flight.is_answered();
-    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    let is_answered = executor.round.is_answered();
+    let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
     match plan {
-        Plan::Session(run) => return run_on_connection(run, spec, argv, state, worker, gathered),
+        Plan::Session(run) => return run_on_connection(run, spec, argv, state, worker, executor),
         Plan::Node(run) => {
             state.info_changed = true;
             // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
@@ -361,7 +347,7 @@ fn plan_local(
         }
         plan => return Some(Next::Run(Barrier::Plan(plan, argv.from(0).collect()))),
     }
-    answered_untimed(spec, argv, &state.client, worker, gathered)
+    answered_untimed(spec, argv, &state.client, worker, executor)
 }
 
 /// Runs a command that needs only the connection's state, such as `PING` or `SELECT`.
@@ -371,7 +357,7 @@ fn run_on_connection(
     argv: Argv<'_>,
     state: &mut State,
     worker: &Rc<WorkerState>,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
     state.info_changed = true;
     let (client, begun) = (&mut state.client, Instant::now());
@@ -384,13 +370,13 @@ fn run_on_connection(
         // version.
         state.output.send_messages();
     }
-    let mut reply = Reply::new(gathered.in_flight.immediate(), client.resp3);
+    let mut reply = Reply::new(executor.round.immediate(), client.resp3);
     let then = session::run(run, client, &worker.node.stats(), argv, &mut reply);
     state.output.set_resp3(client.resp3);
     let took = begun.elapsed();
     worker.statistics.record_time(spec, CommandClass::Other, took);
     worker.slow.record(took, Some(spec), client, || slowlog_args(argv));
-    answered(worker, Some(spec), gathered);
+    answered(worker, Some(spec), executor);
     if then == SessionAction::Reset {
         state.queue = None;
         forget_watched(state, worker);
@@ -451,9 +437,9 @@ fn apply_modes(
 /// Completes a request for which [`apply_modes`] has returned the action `next`.
 #[cold]
 #[inline(never)]
-fn intercepted(next: Option<Next>, worker: &WorkerState, gathered: &mut Gathered) -> Option<Next> {
+fn intercepted(next: Option<Next>, worker: &WorkerState, executor: &mut Executor) -> Option<Next> {
     if next.is_none() {
-        answered(worker, None, gathered);
+        answered(worker, None, executor);
     }
     next
 }
@@ -475,9 +461,9 @@ fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, worker: &WorkerSta
 fn answered(
     worker: &WorkerState,
     spec: Option<&'static Spec>,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
-    worker.statistics.note_reply(spec, gathered.in_flight.end_immediate());
+    worker.statistics.note_reply(spec, executor.round.end_immediate());
     None
 }
 
@@ -487,10 +473,10 @@ fn answered_untimed(
     argv: Argv<'_>,
     client: &Client,
     worker: &WorkerState,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
     note_untimed(spec, argv, client, worker);
-    answered(worker, Some(spec), gathered)
+    answered(worker, Some(spec), executor)
 }
 
 /// Answers a command with an error.
@@ -498,10 +484,10 @@ fn fail(
     spec: &'static Spec,
     error: &(impl AsRef<[u8]> + ?Sized),
     worker: &WorkerState,
-    gathered: &mut Gathered,
+    executor: &mut Executor,
 ) -> Option<Next> {
-    Reply::new(gathered.in_flight.immediate(), false).error(error);
-    answered(worker, Some(spec), gathered)
+    Reply::new(executor.round.immediate(), false).error(error);
+    answered(worker, Some(spec), executor)
 }
 
 impl Next {
@@ -516,35 +502,5 @@ impl Next {
                     | Barrier::Plan(Plan::MultiPartition { .. } | Plan::FanOut { .. }, _)
             )
         )
-    }
-}
-
-impl Gathered {
-    /// Returns the number of gathered script calls.
-    #[inline]
-    pub(super) fn calls(&self) -> usize {
-        self.calls.as_ref().map_or(0, |calls| calls.len())
-    }
-
-    /// Adds a multi-partition transaction to the gathered requests. One whose keys are not all
-    /// known in advance runs exclusively.
-    fn add_transaction(
-        &mut self,
-        work: TxnRequest,
-        finish: Finish,
-        spec: &'static Spec,
-        argv: Argv<'_>,
-        resp3: bool,
-    ) {
-        let TxnRequest { parts, coordinator_ops, .. } = &work;
-        let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
-        match has_dynamic_keys(coordinator_ops)
-            || parts.iter().any(|(_, part)| has_dynamic_keys(&part.batch))
-        {
-            true => self.in_flight.push_exclusive_transaction(),
-            false => self.in_flight.push_transaction(),
-        }
-        let slowlog_args = slowlog_args(argv);
-        self.transactions.push(Some(PendingTxn { work, finish, spec, slowlog_args, resp3 }));
     }
 }

@@ -1,10 +1,6 @@
-//! Resends operations that were not executed, which is always safe. There are two causes:
-//!
-//! - An operation reached a node that is not its partition's leader. It waits for a leader for as
-//!   long as its [`RetryBudget`] allows. Operations on the same partition are resent together, in
-//!   their original order.
-//! - A read was deferred, because its reply exceeds the client's allowance. It waits for a share of
-//!   the node's reply budget.
+//! Resends operations that have reached a node other than their partition's leader. They were not executed, so
+//! that is always safe. They wait for a leader for as long as their [`RetryBudget`] allows. Operations on the same
+//! partition are resent together, in their original order.
 
 use super::outcome::into_replies;
 use crate::actors::messages::execute::Outcome;
@@ -15,7 +11,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_batch::round::Redirect;
-use quorate_batch::{Batch, OpResult, Replies};
+use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use std::borrow::BorrowMut;
 use std::io;
@@ -38,8 +34,8 @@ pub(super) fn send(
     worker.router.execute(worker.router.route(partition), batch, Replies::default())
 }
 
-/// Executes a batch on a partition's leader, and follows leader changes. The batch is sent before
-/// the future is first polled. A failed batch yields error replies.
+/// Executes one of the node's own requests on a partition's leader, and follows leader changes. The batch is
+/// sent before the future is first polled. A failed batch yields error replies.
 ///
 /// # Errors
 /// When the node is stopping.
@@ -47,39 +43,16 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
     worker: &Rc<WorkerState>,
     partition: PartitionId,
     batch: Batch,
-    allowance: u32,
-    budget: B,
+    mut budget: B,
 ) -> impl Future<Output = io::Result<(Batch, Replies)>> + use<B> {
     let (router, worker) = (&worker.router, worker.clone());
-    let outcome = router.execute(router.route(partition), batch, Replies::within(allowance));
+    let outcome = router.execute(router.route(partition), batch, Replies::default());
     async move {
         let (batch, replies) = into_replies(outcome.await)?;
         match replies.not_leader.is_empty() {
             true => Ok((batch, replies)),
-            false => retry_on_leader(batch, replies, allowance, worker, budget).await,
+            false => retry_on_leader(batch, replies, 0, &worker, budget.borrow_mut()).await,
         }
-    }
-}
-
-/// Executes a batch like [`execute_on_leader`], and resends it while the read at index `at` is
-/// deferred. `admit_reply` waits for room for the needed bytes, and returns the next allowance.
-pub(super) async fn execute_admitted(
-    worker: &Rc<WorkerState>,
-    partition: PartitionId,
-    (mut batch, at): (Batch, usize),
-    mut allowance: u32,
-    budget: &mut RetryBudget,
-    mut admit_reply: impl AsyncFnMut(u32) -> io::Result<u32>,
-) -> io::Result<Replies> {
-    loop {
-        let replies;
-        (batch, replies) =
-            execute_on_leader(worker, partition, batch, allowance, &mut *budget).await?;
-        // A blocked client replans a longer batch that has stopped for a reason other than size.
-        if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
-            return Ok(replies);
-        }
-        allowance = admit_reply(replies.needed).await?;
     }
 }
 
@@ -93,13 +66,12 @@ pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
     allowance: u32,
-    worker: Rc<WorkerState>,
-    mut budget: impl BorrowMut<RetryBudget>,
+    worker: &WorkerState,
+    budget: &mut RetryBudget,
 ) -> io::Result<(Batch, Replies)> {
-    let budget: &mut RetryBudget = budget.borrow_mut();
     let mut redirect = Redirect::of(&mut replies);
     while !redirect.is_done() {
-        let delay = budget.resend_delay(wait_limits(&worker));
+        let delay = budget.resend_delay(wait_limits(worker));
         let Some(delay) = delay.filter(|_| !redirect.is_closed(&batch)) else {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);

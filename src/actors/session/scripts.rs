@@ -5,11 +5,8 @@
 //! That partition's leader executes them in order, and one log entry commits them all. Any other command
 //! runs in an earlier or a later round.
 
-use super::outcome::into_replies;
-use super::pipeline::Sink;
 use super::transaction::{forget_watched, write_exec_result, write_result};
 use super::{Session, State, catalog, place, script_batch, slowlog_args};
-use crate::actors::submission::Submitted;
 use crate::actors::worker::{ScriptTxnResult, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
@@ -35,7 +32,6 @@ use quorate_scripting::route::{PartitionRoute, Site, next_group};
 use quorate_scripting::transaction::{self, TransactionResult};
 use quorate_txn::protocol::TxnResult;
 use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -230,7 +226,7 @@ async fn read_clocks(
 impl Session {
     /// Runs the gathered script calls and writes their replies.
     pub(super) async fn call_scripts(&mut self) -> io::Result<()> {
-        let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
+        let Some(mut calls) = self.executor.calls.take() else { return Ok(()) };
         let (worker, begun) = (self.worker.clone(), Instant::now());
         let (place, clocks) = (
             place(&self.state.client, &worker),
@@ -266,11 +262,13 @@ impl Session {
         }
         self.run_list(&mut calls).await?;
         self.record_calls(&calls, begun.elapsed());
-        if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= self.allowance.retained {
+        if calls.args.argv().bytes() + calls.spare.1.bytes.capacity()
+            <= self.executor.allowance.retained
+        {
             calls.args.clear();
             calls.gathered.clear();
             (calls.answered, calls.budget) = (0, RetryBudget::default());
-            self.gathered.calls = Some(calls);
+            self.executor.calls = Some(calls);
         }
         self.write_collected().await?;
         self.recycle();
@@ -353,7 +351,7 @@ impl Session {
         for with_text in [false, true] {
             batch.clear();
             replies.clear();
-            replies.allowance = self.allowance.reply;
+            replies.allowance = self.executor.allowance.reply;
             for index in group.clone() {
                 let op = calls.list.ops().op(index);
                 let op = Op { head: OpHead { partition, ..op.head }, ..op };
@@ -362,7 +360,7 @@ impl Session {
                     false => batch.push_op(&op),
                 }
             }
-            (batch, replies, took) = self.execute_at(destination, batch, replies).await?;
+            (batch, replies, took) = self.executor.attempt(destination, batch, replies).await?;
             if !matches!(CallResult::read(&replies.bytes), CallResult::NeedsText) {
                 break;
             }
@@ -391,34 +389,17 @@ impl Session {
         Ok(done > 0)
     }
 
-    /// Executes a batch once, and returns it with its replies and the time that it took.
-    async fn execute_at(
-        &self,
-        destination: usize,
-        batch: Batch,
-        replies: Replies,
-    ) -> io::Result<(Batch, Replies, Duration)> {
-        if !self.worker.routes.is_own(destination) {
-            let begun = Instant::now();
-            let outcome = self.worker.router.execute(destination, batch, replies).await;
-            return into_replies(outcome).map(|(batch, replies)| (batch, replies, begun.elapsed()));
-        }
-        self.worker.submit(Submitted { batch, replies, slot: self.entry.slot.clone() });
-        let served = poll_fn(|context| self.entry.slot.poll(context)).await;
-        Ok((served.batch, served.replies, served.took))
-    }
-
     /// Runs ordinary commands as a round of their own, in which they can wait for locks or a leader.
     async fn run_commands(&mut self, calls: &mut Calls, commands: Range<usize>) -> io::Result<()> {
-        self.refresh_routes();
+        self.executor.refresh_routes();
         for Op { head, args } in commands.map(|index| calls.list.ops().op(index)) {
-            self.gathered.in_flight.op(self.worker.routes.of(head.partition), head, args.iter());
+            self.executor.round.op(self.worker.routes.of(head.partition), head, args.iter());
             if calls.gathered[calls.answered].is_mute {
-                self.gathered.in_flight.mute_last();
+                self.executor.round.mute_last();
             }
             calls.answered += 1;
         }
-        self.execute_gathered(Sink::Client).await
+        self.answer_round().await
     }
 
     /// Runs calls under locks in one transaction, or one by one if that is refused.
@@ -552,7 +533,7 @@ impl Session {
                 );
                 let destination = self.worker.router.route(home);
                 let (_, replies, _) =
-                    self.execute_at(destination, batch, Replies::default()).await?;
+                    self.executor.attempt(destination, batch, Replies::default()).await?;
                 return Ok(match TransactionResult::read(&replies, calls.ops().len()) {
                     TransactionResult::Executed(answers) => {
                         Ok(CallResults { answers, ..CallResults::default() })

@@ -80,12 +80,11 @@ impl Session {
             if !self.is_login_current() {
                 self.review_login().await?;
             }
-            let limits = Limits {
-                arg_bytes: self.limits.arg_bytes.min(REQUEST_BYTES_MAX),
-                request_bytes: self.limits.request_bytes.min(REQUEST_BYTES_MAX),
-                ..self.limits
-            };
-            let request: ArgvBuf = match self.requests.next(&self.input, &limits) {
+            let Limits { arg_bytes, request_bytes, .. } = &mut self.input.limits;
+            for limit in [arg_bytes, request_bytes] {
+                *limit = REQUEST_BYTES_MAX.min(*limit);
+            }
+            let request: ArgvBuf = match self.input.next() {
                 Ok(Some(argv)) => argv.from(0).collect(),
                 Ok(None) => break,
                 Err(error) => {
@@ -107,9 +106,7 @@ impl Session {
                 return Ok(false);
             }
         }
-        let done = self.requests.consumed();
-        self.input.drain(..done);
-        self.requests.discard(done);
+        self.input.consume();
         self.recycle();
         Ok(true)
     }

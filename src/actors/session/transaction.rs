@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
 
-use super::executor::Barrier;
+use super::barrier::Barrier;
 use super::outcome::{stopping, unknown};
 use super::retry::send;
 use super::{Session, State, node_query, place};
@@ -24,27 +24,8 @@ impl Session {
     /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
         self.worker.hot_keys.sample_transaction(&work);
-        work.allowance = self.allowance.reply_per_part(work.parts.len());
-        self.run_admitted(work, async |session, work| begin(&session.worker, work).await).await
-    }
-
-    /// Runs a transaction with `attempt`. A deferred read waits for room for its replies, and then
-    /// runs again.
-    pub(super) async fn run_admitted(
-        &mut self,
-        mut work: TxnRequest,
-        attempt: impl AsyncFn(&mut Session, TxnRequest) -> io::Result<TxnResult>,
-    ) -> io::Result<TxnResult> {
-        self.worker.statistics.counters.borrow_mut().transactions += 1;
-        loop {
-            match attempt(self, work).await? {
-                TxnResult::Deferred(again, needed) => {
-                    let allowance = Box::pin(self.admit_reply(needed)).await?;
-                    work = TxnRequest { allowance, ..*again };
-                }
-                ended => return Ok(ended),
-            }
-        }
+        work.allowance = self.executor.allowance.reply_per_part(work.parts.len());
+        self.executor.transact(work, async |work| begin(&self.worker, work).await).await
     }
 
     /// Runs an `EXEC` and appends its reply.

@@ -5,7 +5,6 @@ use super::clock::TICK;
 use super::login::Login;
 use super::output::OutputBuffer;
 use super::waker::BlockedWaker;
-use crate::actors::submission::Slot;
 use quorate_base::ids::{Millis, TableSet};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::client::{Client, ClientInfo};
@@ -63,8 +62,6 @@ pub struct ClientEntry {
     pub waker: BlockedWaker,
     /// The output buffer, through which other tasks push messages to the client.
     pub output: RefCell<Weak<OutputBuffer>>,
-    /// The slot that receives replies from the local Bucket.
-    pub slot: Rc<Slot>,
 }
 
 /// A signal that closes a Session, gracefully or at once.
@@ -178,7 +175,6 @@ impl Clients {
             signal: Signal::default(),
             waker: BlockedWaker::default(),
             output: RefCell::default(),
-            slot: Rc::default(),
         });
         if self.draining.get() {
             entry.signal.raise();

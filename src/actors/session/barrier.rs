@@ -1,0 +1,157 @@
+//! Executes the commands that run alone, after all earlier commands have been answered.
+//!
+//! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
+//! commands that follow the commit of an `EXEC`, and the requests behind `WATCH` and `SYNC`.
+
+use super::transaction::write_result;
+use super::{Session, catalog, killed, place};
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::node_query::NodeQuery;
+use quorate_commands::plan::{self, Plan};
+use quorate_commands::pubsub::PubSubCall;
+use quorate_commands::reply::Reply;
+use quorate_commands::scan::ClusterScan;
+use quorate_commands::session;
+use quorate_commands::spec::Spec;
+use quorate_commands::transaction::{ExecReplyPlan, Queue};
+use quorate_pubsub::TopicKind;
+use quorate_txn::protocol::TxnRequest;
+use std::io;
+use tokio::time::Instant;
+
+/// A command that waits for all earlier replies, and delays all later commands.
+pub(super) enum Barrier {
+    /// A command that needs nothing but its plan and its arguments.
+    Plan(Plan, ArgvBuf),
+    /// A command about the whole node.
+    Query(NodeQuery),
+    /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
+    Scan(ClusterScan),
+    /// `WATCH`, with the keys not yet watched and the plan for reading their versions.
+    Watch(ArgvBuf, Plan),
+    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
+    /// changes the connection.
+    Exec(TxnRequest, ExecReplyPlan),
+    /// `EXEC` of a transaction that calls scripts.
+    ScriptedExec(Queue),
+    /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
+    Ping(&'static Spec, ArgvBuf),
+}
+
+impl Session {
+    /// Runs a barrier, writes its reply and records its duration.
+    pub(super) async fn run_barrier(&mut self, barrier: Barrier) -> io::Result<()> {
+        let begun = Instant::now();
+        let (mut buffer, mut pages) = (std::mem::take(&mut self.out), Vec::new());
+        let out = &mut buffer;
+        match barrier {
+            Barrier::Plan(plan, args) => {
+                // Subscription confirmations are pushes, so `CLIENT REPLY` does not suppress them.
+                self.mute &= !matches!(plan, Plan::PubSub(call) if call.is_pushed());
+                if matches!(plan, Plan::FanOut { .. }) {
+                    self.worker.statistics.counters.borrow_mut().transactions += 1;
+                }
+                self.execute(plan, args.argv(), out).await?;
+            }
+            Barrier::Query(NodeQuery::Monitor) => self.monitor(out).await?,
+            Barrier::Query(query) => {
+                Box::pin(self.execute_query(query, out)).await?;
+                // After `CONFIG SET`, the next pipelined request must obey the new limits.
+                self.update_info();
+            }
+            Barrier::Scan(scan) => pages = Box::pin(self.scan_in_pages(scan, out)).await?,
+            Barrier::Watch(keys, plan) => self.watch(keys, plan, out).await?,
+            Barrier::Exec(work, plan) => self.exec(work, plan, out).await?,
+            Barrier::ScriptedExec(queue) => Box::pin(self.exec_scripted(queue, out)).await?,
+            Barrier::Ping(spec, args) => {
+                Box::pin(self.sync_invalidations()).await?;
+                self.serve_later(spec, args.argv(), out).await?;
+            }
+        }
+        self.out = buffer;
+        self.write_out().await?;
+        for page in pages {
+            self.write(&page).await?;
+            // Yield, so that a fast reader does not monopolise the thread.
+            tokio::task::yield_now().await;
+        }
+        self.note_last(begun);
+        Ok(())
+    }
+
+    /// Executes a plan and appends its reply.
+    pub(super) async fn execute(
+        &mut self,
+        plan: Plan,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let client = &mut self.state.client;
+        let mut reply = Reply::new(out, client.resp3);
+        // Rare commands are boxed, to keep this future small.
+        match plan {
+            Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
+            Plan::MultiPartition { work, layout } => {
+                let ended = self.coordinate(work).await?;
+                write_result(ended, &mut reply, |replies, reply| layout.merge(&replies, reply));
+            }
+            Plan::FanOut { batches, layout } => self.fan_out(batches, layout, out).await?,
+            Plan::Scan(mut scan) => {
+                Box::pin(self.run_scan(&mut scan)).await?;
+                scan.finish(&mut reply);
+            }
+            Plan::Session(run) => {
+                session::run(run, client, &self.worker.node.stats(), argv, &mut reply);
+                self.output.set_resp3(client.resp3);
+            }
+            Plan::Node(run) => {
+                let query =
+                    session::query(run, client, &self.worker.node.stats(), argv, &mut reply);
+                if let Some(query) = query {
+                    Box::pin(self.execute_query(query, out)).await?;
+                }
+            }
+            Plan::PubSub(call) => Box::pin(self.serve_call(call, argv, out)).await?,
+            Plan::Script(command) => {
+                let is_repeatable = client.is_cluster_mode;
+                Box::pin(catalog::serve(&self.worker, command, argv, is_repeatable, &mut reply))
+                    .await;
+            }
+            Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
+            Plan::Rejected(error) => reply.error(&error),
+        }
+        Ok(())
+    }
+
+    /// Runs a command queued in `MULTI` that is not part of the atomic work, such as a connection
+    /// or pub/sub command, after the transaction has committed. Rechecks the user's permissions
+    /// first.
+    pub(super) async fn serve_later(
+        &mut self,
+        spec: &'static Spec,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let worker = self.worker.clone();
+        // An earlier step may have taken long, or have changed the user.
+        self.state.reload_user();
+        let user = self.entry.login.user().ok_or_else(killed)?;
+        if let Err(denial) = user.rights().check(spec, argv) {
+            Reply::new(out, false).error(&denial.error(user.name()));
+            worker.logins.deny(denial, "multi", &self.state.client);
+            return Ok(());
+        }
+        let mut reply = Reply::new(out, self.state.client.resp3);
+        match plan::plan(spec, argv, &place(&self.state.client, &worker)) {
+            Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
+                reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+            }
+            // A cluster-mode client sends a transaction to one node, so no change is repeated.
+            Plan::Script(command) => {
+                Box::pin(catalog::serve(&worker, command, argv, false, &mut reply)).await
+            }
+            plan => self.execute(plan, argv, out).await?,
+        }
+        Ok(())
+    }
+}
