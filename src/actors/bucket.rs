@@ -10,7 +10,6 @@ mod linger;
 mod membership;
 mod memory;
 mod quorum;
-mod raft_packets;
 mod replication;
 mod report;
 mod scripts;
@@ -24,7 +23,6 @@ use self::leader_history::LeaderHistory;
 use self::linger::Linger;
 use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
-use self::raft_packets::{RaftPackets, SPARE_INTERVAL};
 use self::table_counts::TableCounts;
 use self::workload::LargeKeyScan;
 use super::drained::run_when_drained;
@@ -50,6 +48,7 @@ use crate::actors::worker::{TICK, WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
+use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
@@ -60,7 +59,7 @@ use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
 use quorate_pubsub::updates::UpdateRecipient;
 use quorate_wire::Packet;
-use serde_bytes::ByteBuf;
+use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -89,7 +88,6 @@ pub struct Bucket {
     /// This Bucket's address, for tasks that report the replies of other replicas. Set only if the
     /// Bucket holds replicas of eventual tables; `None` skips replication and quorum checks.
     own: Option<Addr<Bucket>>,
-    raft_packets: RaftPackets,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
     commit_timer: CommitTimer,
@@ -172,7 +170,6 @@ impl Bucket {
             memory: MemoryMeter::default(),
             worker: None,
             own: None,
-            raft_packets: RaftPackets::default(),
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
             commit_timer: CommitTimer::default(),
@@ -261,9 +258,7 @@ impl Bucket {
         for (partition, order) in out.snapshot_requests.drain(..) {
             router.send_to_snapshot_store(partition, order);
         }
-        if !out.raft.is_empty() {
-            self.raft_packets.push(out.raft.drain(..), raft_sender(&router));
-        }
+        send_raft_messages(&router, &mut out.raft);
         for member in out.members.drain(..) {
             if let Some(link) = router.link(member.node()) {
                 link.do_send(Seen(member.generation()));
@@ -311,11 +306,28 @@ impl Bucket {
     }
 }
 
-/// Returns the function that sends a packet of raft messages to a node.
-fn raft_sender(router: &Router) -> impl Fn(NodeId, Vec<(PartitionId, ByteBuf)>) {
-    |node, messages| {
+/// Sends the raft messages as one packet per node, preserving their order.
+fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
+    if messages.is_empty() {
+        return;
+    }
+    let mut counts: SmallVec<[(NodeId, usize); 4]> = SmallVec::new();
+    for (to, ..) in messages.iter() {
+        match counts.iter_mut().find(|(node, _)| node == to) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((*to, 1)),
+        }
+    }
+    let parts = counts.into_iter().map(|(node, count)| (node, Vec::with_capacity(count)));
+    let mut parts: SmallVec<[_; 4]> = parts.collect();
+    for (to, partition, message) in messages.drain(..) {
+        if let Some((_, part)) = parts.iter_mut().find(|(node, _)| *node == to) {
+            part.push((partition, serde_bytes::ByteBuf::from(message)));
+        }
+    }
+    for (node, part) in parts {
         if let Some(peer) = router.peer(node) {
-            peer.do_send(SendPacket(Packet::Raft(messages)));
+            peer.do_send(SendPacket(Packet::Raft(part)));
         }
     }
 }
@@ -352,13 +364,6 @@ impl Actor for Bucket {
                 if bucket.core.memory.is_evicting() {
                     task.waker().wake_by_ref();
                 }
-            }
-        });
-        // This timer follows the flush, whose appends start it.
-        let is_throttled = |bucket: &Bucket| bucket.raft_packets.is_throttled();
-        run_interval_while(ctx, SPARE_INTERVAL, is_throttled, |bucket, _| {
-            if let Some(worker) = &bucket.worker {
-                bucket.raft_packets.end_interval(raft_sender(&worker.router));
             }
         });
     }

@@ -64,7 +64,6 @@
 //! | `setup`, `recover` | Configuration and startup |
 //! | `step`, `wire`, `propose` | Incoming messages and proposals |
 //! | `ready`, `output` | `Ready` handling and its output |
-//! | `ranking` | The followers that a quorum does not need |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
 //! | `quiescence` | Stopping the timers of an idle group |
 //! | `log`, `catch_up` | The in-memory log and reads from disk |
@@ -88,7 +87,6 @@ mod members;
 mod output;
 mod propose;
 mod quiescence;
-mod ranking;
 mod ready;
 mod recover;
 mod replace;
@@ -239,8 +237,6 @@ pub struct Group {
     /// The latest time passed in by the caller.
     now: Now,
     held: VecDeque<HeldReady>,
-    /// The voters that have acknowledged entries of this term, the most advanced first. See [`ranking`].
-    ranking: Vec<ReplicaId>,
     fetches: Fetches,
     /// Messages that were held for a disk write that is now durable. The next drive sends them.
     released: Vec<Message>,
@@ -536,7 +532,6 @@ impl Group {
             self.has_reached_leader |= term_and_role.1 == StateRole::Leader;
             self.wake();
             self.lease.reset();
-            self.ranking.clear();
             self.fetches = Fetches::default();
             self.clock_reports.reset(self.ticks.count());
         }

@@ -45,9 +45,6 @@ pub struct Envelope {
     pub to: ReplicaId,
     /// The encoded message.
     pub bytes: Bytes,
-    /// Whether this is an append that no commit is expected to wait for. The caller may delay it by a few
-    /// milliseconds, but no later message to the receiver may overtake it.
-    pub is_spare: bool,
 }
 
 /// A batch of writes to make durable and then report to

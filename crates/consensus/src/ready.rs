@@ -306,7 +306,7 @@ impl Group {
                 let (index, token) = (snapshot.get_metadata().index, snapshot.data.clone());
                 out.snapshots.push(OutgoingSnapshot { to, index, token, message: bytes });
             } else {
-                out.messages.push(Envelope { to, bytes, is_spare: self.is_spare(&message) });
+                out.messages.push(Envelope { to, bytes });
             }
         }
     }

@@ -81,7 +81,6 @@ impl Group {
             commit_wait: (0, 0),
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),
-            ranking: Vec::new(),
             fetches: Fetches::default(),
             released: Vec::new(),
             members,

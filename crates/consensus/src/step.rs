@@ -118,7 +118,6 @@ impl Group {
                     && self.latest_members().votes(from) =>
             {
                 self.clock_reports.reported(from, &context);
-                self.rank(from);
             }
             _ => {}
         }

@@ -327,8 +327,7 @@ impl World {
         assert!(out.fatal.is_none(), "{:?}", out.fatal);
         self.complete(node, index, out.completed);
         let from = Actor::Bucket(node, index);
-        for (partition, envelope) in out.raft {
-            let (to, message) = (envelope.to.node(), envelope.bytes);
+        for (to, partition, message) in out.raft {
             let to = self.home(usize::from(to.0) - 1, partition);
             self.send(from, to, Message::Raft(partition, message));
         }

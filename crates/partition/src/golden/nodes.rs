@@ -170,8 +170,7 @@ impl Script {
                 self.wake_client(&waiter);
             }
         }
-        for (of, envelope) in out.raft {
-            let (to, message) = (envelope.to.node(), envelope.bytes);
+        for (to, of, message) in out.raft {
             let cut_off = self.node(id)?.cut_off;
             let Some(there) = self.nodes.get_mut(&to) else { continue };
             if !cut_off && !there.cut_off && !there.stopped {
