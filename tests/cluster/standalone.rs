@@ -161,6 +161,20 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
     assert!(code == Some(2) && error.contains("set QUORATE_SECRET"), "{error}");
 }
 
+/// A leader with a policy of its own would evict keys from all replicas.
+#[test]
+fn node_refuses_an_eviction_policy_from_its_environment() {
+    let temporary = TempDir::new().unwrap();
+    let (config, log) = (temporary.path().join("cluster.yaml"), temporary.path().join("log"));
+    fs::write(&config, include_str!("../../cluster.yaml")).unwrap();
+    let args = ["node", "--id", "1", "--config", config.to_str().unwrap()];
+    let mut node = Process::start_customised(&args, &log, |command| {
+        command.current_dir(temporary.path()).env("QUORATE_MAXMEMORY_POLICY", "allkeys-lru");
+    });
+    wait_for(&log, "QUORATE_MAXMEMORY_POLICY would apply to one node only");
+    assert_eq!(node.wait().code(), Some(2));
+}
+
 /// A stopping node waits up to 5 s for a client's host to receive its replies. On a Unix socket, replies
 /// that the client has not read look the same to the kernel, although closing cannot destroy them.
 #[test]
