@@ -6,11 +6,14 @@
 use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, is_call};
 use super::tally::CommandTally;
 use super::transaction::is_transaction;
-use super::{CALLS_PER_DEADLINE_CHECK, Evaluator, RetryReason, RunContext};
+use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::Redis;
 use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
+
+/// The maximum number of calls between two deadline checks, however short the calls are.
+const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 impl Evaluator {
     /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
@@ -64,7 +67,9 @@ impl Evaluator {
             replies.end();
             calls += 1;
             let checks_deadline = is_expensive || calls.is_multiple_of(CALLS_PER_DEADLINE_CHECK);
-            if site.is_full(&replies) || checks_deadline && context.is_late(false) {
+            if replies.bytes.len() > site.reply_bytes_max()
+                || checks_deadline && context.is_late(false)
+            {
                 break;
             }
         }

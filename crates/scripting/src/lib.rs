@@ -95,9 +95,6 @@ use std::time::Duration;
 /// thread.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of calls between two deadline checks, however short the calls are.
-const CALLS_PER_DEADLINE_CHECK: usize = 32;
-
 /// The maximum number of users whose parsed permissions are cached.
 const CALLERS_MAX: usize = 256;
 
@@ -155,6 +152,8 @@ pub struct Evaluator {
     buffers: HostBuffers,
     /// The parsed permissions of recent callers, keyed by their ACL rules.
     callers: BTreeMap<Vec<u8>, Arc<Rights>>,
+    /// Set when a call ends without effect, for example at a limit. A script's own error does not set it.
+    has_refused: bool,
 }
 
 impl Evaluator {
@@ -171,8 +170,17 @@ impl Evaluator {
     ) -> Evaluator {
         let interpreter = Interpreter::new(limits.memory, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
-        let (buffers, callers) = Default::default();
-        Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
+        let (buffers, callers, has_refused) = Default::default();
+        Evaluator {
+            interpreter,
+            workspace,
+            slot_map,
+            hasher,
+            limits,
+            buffers,
+            callers,
+            has_refused,
+        }
     }
 
     /// Replaces the routes for later runs.
@@ -316,6 +324,7 @@ impl Evaluator {
     /// Appends the error reply for a call that had no effect.
     fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<(), RetryReason> {
         self.buffers.tally.clear();
+        self.has_refused = true;
         Reply::new(out, false).error_bytes(error);
         Ok(())
     }

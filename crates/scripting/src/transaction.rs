@@ -13,7 +13,7 @@ use super::call::{
 };
 use super::job::Job;
 use super::tally::CommandTally;
-use super::{CALLS_PER_DEADLINE_CHECK, Evaluator, RetryReason, RunContext};
+use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::source::KeySource;
@@ -23,22 +23,30 @@ use quorate_commands::scripts::{CALL, READ_ONLY_CALL};
 use quorate_partition::bucket::InPlace;
 use quorate_store::tables::Access;
 use quorate_txn::protocol::Watched;
+use std::collections::BTreeSet;
 
-/// Returns the request that runs a transaction in `table` on the leader of `partition`. It includes the
-/// scripts' sources if `with_text` is set.
+/// The size in bytes above which a transaction runs under locks. A request is copied several times on its way.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// Returns the request that runs a transaction in `table` on the leader of `partition`. It includes each
+/// script's source once if `with_text` is set. Returns `None` if the request would be too large.
 pub fn request(
     (partition, table): (PartitionId, TableIndex),
     calls: &CallList,
     watched: &[(PartitionId, Watched)],
     with_text: bool,
-) -> Batch {
+) -> Option<Batch> {
     let (mut inner, mut encoded, mut batch) = (Batch::new(), Vec::new(), Batch::new());
+    let (mut sent, mut bytes) = (BTreeSet::new(), calls.ops().bytes());
     for (index, op) in calls.ops().iter().enumerate() {
-        CallList::push_with_source(
-            &op,
-            if with_text { calls.text(index) } else { b"" },
-            &mut inner,
-        );
+        let needs_text =
+            with_text && ScriptCall::read(&op).is_some_and(|call| sent.insert(call.sha));
+        let text = if needs_text { calls.text(index) } else { b"" };
+        bytes += text.len();
+        if bytes > REQUEST_BYTES_MAX {
+            return None;
+        }
+        CallList::push_with_source(&op, text, &mut inner);
     }
     inner.encode(&mut encoded);
     batch.push_arg(b"");
@@ -49,7 +57,7 @@ pub fn request(
     }
     let code = if Job::access(calls) == Access::Write { CALL } else { READ_ONLY_CALL };
     batch.push(OpHead { table, ..OpHead::without_keys(code, partition) }, []);
-    batch
+    Some(batch)
 }
 
 /// The result of a [`request`].
@@ -114,7 +122,7 @@ impl Evaluator {
     /// the workspace.
     ///
     /// A call that exceeds a limit must be undone alone, and a lack of memory must abort all calls. Only the path
-    /// with locks can do that, so it takes over after any error reply, and if the replies are large.
+    /// with locks can do that, so it takes over in these cases, and if the replies are large.
     #[inline(never)]
     pub(super) fn run_transaction(
         &mut self,
@@ -134,16 +142,19 @@ impl Evaluator {
         }
         let (mut tally, mut answer) = (CommandTally::default(), Vec::new());
         replies.bytes.push(EXECUTED);
-        for (count, call) in (1_usize..).zip(calls.iter()) {
+        self.has_refused = false;
+        for call in calls.iter() {
             answer.clear();
             self.run(&call, ScriptCall::text(&call), site, context, &mut answer)?;
-            push_length_prefixed(&answer, &mut replies.bytes);
-            if matches!(CallResult::read(&answer), CallResult::Reply([b'-', ..], _))
-                || site.is_full(replies)
-                || count.is_multiple_of(CALLS_PER_DEADLINE_CHECK) && context.is_late(false)
+            let lacks_memory = matches!(CallResult::read(&answer), CallResult::Reply(reply, _) if reply.starts_with(b"-OOM"));
+            if self.has_refused
+                || lacks_memory
+                || replies.bytes.len() + answer.len() > site.reply_bytes_max()
+                || context.is_late(false)
             {
                 return Err(RetryReason::TimedOut);
             }
+            push_length_prefixed(&answer, &mut replies.bytes);
             self.buffers.tally.iter().for_each(|(spec, counts)| tally.add(spec, counts));
         }
         self.buffers.tally = tally;

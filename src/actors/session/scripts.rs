@@ -525,12 +525,10 @@ impl Session {
         let watched: Vec<_> = self.state.watching.watched().collect();
         if let Some(home) = home.filter(|home| watched.iter().all(|(id, _)| id == home)) {
             for with_text in [false, true] {
-                let batch = transaction::request(
-                    (home, self.state.client.table),
-                    &calls,
-                    &watched,
-                    with_text,
-                );
+                let target = (home, self.state.client.table);
+                let Some(batch) = transaction::request(target, &calls, &watched, with_text) else {
+                    break;
+                };
                 let destination = self.worker.router.route(home);
                 let (_, replies, _) =
                     self.executor.attempt(destination, batch, Replies::default()).await?;

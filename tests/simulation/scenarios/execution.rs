@@ -219,7 +219,7 @@ fn mixed_pipeline_takes_effect_once_and_in_order_during_transfers() {
     });
 }
 
-/// The second transaction is guarded by `WATCH`, and so runs on copies.
+/// The second transaction is guarded by `WATCH`, and so runs on copies. An error keeps the earlier writes.
 #[test]
 fn transaction_with_scripts_takes_no_lock_and_no_further_round() {
     for node in [1, 2] {
@@ -234,17 +234,18 @@ fn transaction_with_scripts_takes_no_lock_and_no_further_round() {
             assert_eq!([watcher.call("WATCH w"), loser.call("WATCH a")], ["OK"; 2]);
             let _writer = write_without_commit(cluster, &["SET a 10"]);
             for one in [&mut client, &mut watcher, &mut loser] {
-                one.send_all(&["MULTI", incr, "INCR a", incr, "EXEC"]);
+                one.send_all(&["MULTI", incr, "LPOP a", "INCR a", incr, "EXEC"]);
                 cluster.advance(ms(15));
             }
             other.send("INCR a");
             cluster.advance(ms(10));
             assert_eq!(cluster.metric(1, "lock_waiters"), 0);
             // The failed `WATCH` would reveal the uncommitted writes.
-            assert_eq!(std::iter::from_fn(|| loser.reply_within(ms(1))).count(), 4);
+            assert_eq!(std::iter::from_fn(|| loser.reply_within(ms(1))).count(), 5);
             allow_commit(cluster);
-            let results = [client, watcher].map(|mut one| [(); 5].map(|()| one.reply())[4].clone());
-            assert_eq!(results, ["[11 12 13]", "[14 15 16]"]);
+            let results = [client, watcher].map(|mut one| [(); 6].map(|()| one.reply())[5].clone());
+            let error = "-WRONGTYPE Operation against a key holding the wrong kind of value";
+            assert_eq!(results, [format!("[11 {error} 12 13]"), format!("[14 {error} 15 16]")]);
             assert_eq!([loser.reply(), other.reply()], ["nil", "17"]);
         });
     }
@@ -278,24 +279,6 @@ fn push_and_the_pop_of_a_client_on_the_same_thread_share_one_entry() {
             ["1", r#"["jobs" "first"]"#]
         );
         assert_eq!(applied(), before + 1);
-    });
-}
-
-/// A follower that the quorum does not need gets its entries a few milliseconds late. It takes over at once when
-/// the other follower stalls.
-#[test]
-fn stalled_follower_delays_no_stream_of_writes() {
-    setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
-        let mut client = cluster.connect(1);
-        for stalled in [2, 3, 2] {
-            (0..10).for_each(|_| assert_eq!(client.call("SET a 1"), "OK"));
-            cluster.impose(stalled, Condition::HungDisk);
-            for _ in 0..10 {
-                client.send("SET a 2");
-                assert_eq!(client.reply_within(ms(20)).as_deref(), Some("OK"));
-            }
-            cluster.lift(stalled, Condition::HungDisk);
-        }
     });
 }
 

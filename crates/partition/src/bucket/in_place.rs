@@ -157,10 +157,10 @@ impl<M: StateMachine> InPlace<'_, M> {
         }
     }
 
-    /// Returns whether the replies exceed the batch's size limit. The remaining scripts are then
-    /// left for the sender to resubmit.
-    pub fn is_full(&self, replies: &Replies) -> bool {
-        replies.bytes.len() > self.bucket.reply_bytes_max
+    /// Returns the size of a batch's replies above which the remaining scripts are left for the sender to
+    /// resubmit.
+    pub fn reply_bytes_max(&self) -> usize {
+        self.bucket.reply_bytes_max
     }
 
     /// Finishes the batch with the replies of the scripts that ran, and parks it if any reply waits
