@@ -209,14 +209,15 @@ impl Bucket {
         self.core.maintenance.set_events_enabled(&mut self.core.partitions, needs_events);
     }
 
-    /// Wakes this thread's blocked clients while the entries are still open, so that a push and the pop that it
-    /// enables share one entry. A message would end the wait for further requests before the client has run.
-    fn wake_own_clients(&mut self) {
+    /// Wakes the blocked clients of this thread whose turn has come, and returns whether there were any. The
+    /// flush wakes the clients of other threads.
+    fn wake_own_clients(&mut self) -> bool {
         let Some(worker) = self.worker.as_ref().filter(|worker| worker.blocked.waiting() > 0)
         else {
-            return;
+            return false;
         };
         self.core.wake_clients(self.now(), &mut self.out);
+        let before = self.out.effects.len();
         self.out.effects.retain(|effect| match effect {
             PartitionEffect::Wake(waiter) if worker.blocked.is_own(waiter) => {
                 worker.blocked.wake(waiter);
@@ -224,6 +225,7 @@ impl Bucket {
             }
             _ => true,
         });
+        self.out.effects.len() < before
     }
 
     /// Flushes the partitions and dispatches their effects. Runs once each time the mailbox is
@@ -357,9 +359,8 @@ impl Actor for Bucket {
         });
         let mut linger = Linger::default();
         run_when_drained(ctx, move |bucket, _, task| {
-            if linger.waits(bucket.core.partitions.has_open_entry(), task) {
-                bucket.wake_own_clients();
-            } else {
+            let proposes = bucket.core.partitions.has_open_entry();
+            if !linger.waits(proposes, || bucket.wake_own_clients(), task) {
                 bucket.flush();
                 if bucket.core.memory.is_evicting() {
                     task.waker().wake_by_ref();

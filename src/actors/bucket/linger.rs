@@ -2,27 +2,36 @@
 //!
 //! An entry costs two appends and three syncs regardless of its size. So before the Bucket closes
 //! its open entries, the thread polls its sockets without blocking, and newly arrived requests join
-//! the same entries. A flush is deferred at most once.
+//! the same entries.
+//!
+//! If these requests unblock clients of this thread, the flush is deferred once more, so that a push and its pop
+//! share an entry. The clients are woken after the poll, because a client that has disconnected must not pop.
 
 use std::pin::pin;
 use std::task::Context;
 
-/// Tracks whether the current flush has already been deferred.
+/// Counts how often the current flush has been deferred.
 #[derive(Debug, Default)]
 pub(super) struct Linger {
-    has_waited: bool,
+    waits: u8,
 }
 
 impl Linger {
-    /// Returns whether to defer the flush, so that newly arrived requests can join the open raft
-    /// entries. Defers only if the flush `proposes` entries, and never twice in a row. The task is
+    /// Returns whether to defer the flush, so that further requests can join the open raft entries. Defers only
+    /// if the flush `proposes` entries. `wake_clients` returns whether it has woken a blocked client. The task is
     /// woken after the sockets have been polled.
-    pub(super) fn waits(&mut self, proposes: bool, task: &mut Context<'_>) -> bool {
+    pub(super) fn waits(
+        &mut self,
+        proposes: bool,
+        wake_clients: impl FnOnce() -> bool,
+        task: &mut Context<'_>,
+    ) -> bool {
+        let expects_more = proposes && (self.waits == 0 || self.waits == 1 && wake_clients());
         // The first poll of `yield_now` registers the waker with the runtime, so the future can
         // then be dropped.
-        self.has_waited =
-            proposes && !self.has_waited && pin!(tokio::task::yield_now()).poll(task).is_pending();
-        self.has_waited
+        let waits = expects_more && pin!(tokio::task::yield_now()).poll(task).is_pending();
+        self.waits = if waits { self.waits + 1 } else { 0 };
+        waits
     }
 }
 
@@ -36,8 +45,18 @@ mod tests {
     #[test]
     fn flush_is_deferred_once_and_only_when_proposing() {
         let (mut linger, mut task) = (Linger::default(), Context::from_waker(Waker::noop()));
-        let waits = [false, true, true, true, false].map(|open| linger.waits(open, &mut task));
+        let waits =
+            [false, true, true, true, false].map(|open| linger.waits(open, || false, &mut task));
         assert_eq!(waits, [false, true, false, true, false]);
+    }
+
+    #[test]
+    fn woken_clients_defer_a_flush_once_more() {
+        let (mut linger, mut task) = (Linger::default(), Context::from_waker(Waker::noop()));
+        assert_eq!(
+            [(); 4].map(|()| linger.waits(true, || true, &mut task)),
+            [true, true, false, true]
+        );
     }
 
     #[test]
@@ -45,7 +64,7 @@ mod tests {
         actix_rt::System::new().block_on(async {
             let turn = actix_rt::spawn(async {
                 let (mut linger, other) = (Linger::default(), actix_rt::spawn(async {}));
-                let turn = poll_fn(|task| match linger.waits(true, task) {
+                let turn = poll_fn(|task| match linger.waits(true, || false, task) {
                     true => Poll::Pending,
                     false => Poll::Ready(other.is_finished()),
                 });
