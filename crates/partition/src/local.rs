@@ -87,7 +87,8 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Gives a partition with a log the kind that its tables need.
+    /// Changes a replicated partition to a leader-only one if `is_leader_only` is set, and to an eventual one if it
+    /// holds an eventual table. Partitions of other kinds stay as they are.
     pub(crate) fn set_kind(&mut self, is_leader_only: bool) {
         self.kind = match std::mem::replace(&mut self.kind, Kind::InMemory) {
             Kind::Replicated(log) if is_leader_only => Kind::LeaderOnly(log),

@@ -83,6 +83,8 @@ struct Wait {
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
     backoff: BlockedBackoff,
+    /// The wait of an attempt for a leader. The attempts after the command's timeout share it.
+    budget: RetryBudget,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -94,7 +96,6 @@ impl Session {
         let late = until.map(|until| Box::pin(sleep_until(until)));
         call.set_waiter(self.worker.blocked.new_waiter(&self.entry.waker, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
-        self.executor.budget = None;
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
@@ -246,11 +247,11 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
-        // The attempts after the command's timeout share one wait for a leader.
-        self.executor.budget =
-            self.executor.budget.filter(|_| call.is_expired()).or(Some(RetryBudget::default()));
+        if !call.is_expired() {
+            wait.budget = RetryBudget::default();
+        }
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call).await?;
+        let (reply, left) = self.run_once(call, &mut wait.budget).await?;
         self.note_last(begun);
         if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
@@ -269,6 +270,7 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
+        budget: &mut RetryBudget,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.worker.logins.are_users_confirmed() {
@@ -286,7 +288,7 @@ impl Session {
             Pop::One(partition, batch, at) => {
                 let limit = if reads { ReplyLimit::Each } else { ReplyLimit::None };
                 let count = batch.len();
-                let replies = executor.execute(partition, batch, limit).await?;
+                let replies = executor.execute(partition, (batch, at), limit, budget).await?;
                 let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 return Ok((out, has_left.then_some(partition)));
             }

@@ -24,7 +24,7 @@ use quorate_batch::admission::ClientAllowance;
 use quorate_batch::in_flight::{InFlight, op_keys, pipeline_key};
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::retry::RetryBudget;
-use quorate_batch::{Batch, OpHead, Replies};
+use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
 use quorate_commands::argv::Argv;
 use quorate_commands::latency::SlowArgs;
@@ -76,8 +76,6 @@ pub(super) struct Executor {
     pub allowance: ClientAllowance,
     /// The share of the node's budget that large replies hold until they are written.
     pub share: Option<Share>,
-    /// The time that has been spent waiting for leaders, if several batches have one deadline.
-    pub budget: Option<RetryBudget>,
 }
 
 /// The way in which the size of replies is limited.
@@ -160,7 +158,7 @@ enum BatchState {
     Redirected(Redirected, Duration, Instant),
 }
 
-type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies, RetryBudget)>>>>;
+type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies)>>>>;
 
 /// A transaction in progress.
 struct RunningTxn {
@@ -182,10 +180,9 @@ struct TxnReplyInfo {
 
 impl Executor {
     pub(super) fn new(worker: Rc<WorkerState>, client: Option<Rc<ClientEntry>>) -> Executor {
-        let destinations = worker.router.destinations();
         Executor {
-            round: InFlight::new(destinations, HELD_BYTES_MAX),
-            batches: (0..destinations).map(|_| BatchState::Here).collect(),
+            round: InFlight::new(0, HELD_BYTES_MAX),
+            batches: Vec::new(),
             allowance: worker.setup.allowance(),
             worker,
             client,
@@ -194,7 +191,6 @@ impl Executor {
             running: Vec::new(),
             slot: Rc::default(),
             share: None,
-            budget: None,
         }
     }
 
@@ -288,22 +284,33 @@ impl Executor {
         Ok(())
     }
 
-    /// Executes a batch on a partition's leader, without recording statistics.
+    /// Executes a batch on a partition's leader, without recording statistics. Resends the batch while the read at
+    /// index `at` waits for room for its reply.
     pub(super) async fn execute(
         &mut self,
         partition: PartitionId,
-        batch: Batch,
+        (mut batch, at): (Batch, usize),
         limit: ReplyLimit,
+        budget: &mut RetryBudget,
     ) -> io::Result<Replies> {
-        let (lane, mut replies) = (self.lane_of(partition), Replies::with_capacity(batch.len()));
-        self.round.ops(lane, &batch);
-        // The arguments may be large, and the round has its own copy.
-        drop(batch);
-        self.run(limit, Recorder::Nothing, |_, reply| replies.push(reply)).await?;
-        Ok(replies)
+        let mut allowance = if limit == ReplyLimit::None { 0 } else { self.allowance.reply };
+        loop {
+            let (lane, mut replies) =
+                (self.worker.router.route(partition), Replies::within(allowance));
+            (batch, replies, _) = self.attempt(lane, batch, replies).await?;
+            if !replies.not_leader.is_empty() {
+                (batch, replies) =
+                    retry_on_leader(batch, replies, allowance, &self.worker, budget).await?;
+            }
+            // A blocked client replans a longer batch that has stopped for a reason other than size.
+            if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
+                return Ok(replies);
+            }
+            allowance = Box::pin(self.admit(replies.needed)).await?;
+        }
     }
 
-    /// Sends a batch of script calls once, because the caller decides how to continue after a call that needs
+    /// Sends a batch once, for a caller that decides how to continue, such as after a script that needs
     /// locks. Returns the batch with its replies and the time that it took.
     pub(super) async fn attempt(
         &mut self,
@@ -540,11 +547,7 @@ impl Executor {
                 BatchState::Redirected(redirected, took, since) => {
                     match redirected.as_mut().poll(context) {
                         Poll::Pending => return Poll::Pending,
-                        Poll::Ready(resolved) => {
-                            let (batch, replies, spent) = resolved?;
-                            self.budget = self.budget.map(|_| spent);
-                            (Ok((batch, replies)), *took, since.elapsed())
-                        }
+                        Poll::Ready(resolved) => (resolved, *took, since.elapsed()),
                     }
                 }
             };
@@ -561,12 +564,9 @@ impl Executor {
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
         let allowance = self.round.allowance(destination);
-        let (worker, mut budget) = (self.worker.clone(), self.budget.unwrap_or_default());
-        let redirected = async move {
-            let (batch, replies) =
-                retry_on_leader(batch, replies, allowance, &worker, &mut budget).await?;
-            Ok((batch, replies, budget))
-        };
+        let (worker, mut budget) = (self.worker.clone(), RetryBudget::default());
+        let redirected =
+            async move { retry_on_leader(batch, replies, allowance, &worker, &mut budget).await };
         self.batches[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }

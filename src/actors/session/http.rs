@@ -15,6 +15,7 @@ use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
 use quorate_batch::admission::ShareSize;
+use quorate_batch::retry::RetryBudget;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::{self, Plan};
@@ -202,7 +203,8 @@ async fn execute_within_budgets(
         true => worker.setup.budgets.requests.acquire(size, memory_alarm(worker)).await,
         false => None,
     };
-    let replies = executor.execute(partition, batch, ReplyLimit::Each).await.ok()?;
+    let budget = &mut RetryBudget::default();
+    let replies = executor.execute(partition, (batch, 0), ReplyLimit::Each, budget).await.ok()?;
     Some((replies.bytes, executor.share))
 }
 

@@ -4,9 +4,9 @@
 //! obtains the share before it reads the rest of a large request, and returns it after the reply. A share also
 //! expires after a lease, for example if a partition is unavailable.
 
-use super::State;
 use super::executor::{Executor, memory_alarm};
 use super::request::GATHER_BYTES_MAX;
+use super::{State, node_query};
 use crate::actors::budgets::Share;
 use crate::actors::worker::{ClientEntry, WorkerState};
 use bytes::BufMut;
@@ -126,7 +126,9 @@ impl Input {
         worker: &WorkerState,
         context: &mut Context<'_>,
     ) -> io::Result<bool> {
-        while self.buffer.len() < self.limits.request_bytes {
+        // The limit may change while the client is blocked.
+        while self.buffer.is_empty() || self.buffer.len() < node_query::limits(worker).request_bytes
+        {
             if self.buffer.spare_capacity_mut().is_empty() {
                 self.buffer.reserve(READ_BYTES);
             }

@@ -18,8 +18,6 @@ pub(super) enum Recorder<'a> {
     Commands(&'a State),
     /// They are parts of one command, such as `DBSIZE`, which is timed and counted as a whole.
     Parts(&'a State),
-    /// The caller records everything.
-    Nothing,
 }
 
 impl Recorder<'_> {
@@ -32,7 +30,7 @@ impl Recorder<'_> {
         took: Duration,
         waited: Duration,
     ) {
-        let (Recorder::Commands(state) | Recorder::Parts(state)) = self else { return };
+        let (Recorder::Commands(state) | Recorder::Parts(state)) = self;
         if let Recorder::Commands(_) = self {
             worker.statistics.note_batch(took, waited, batch, replies);
         }
