@@ -35,8 +35,9 @@ use tokio::time::Instant;
 /// The number of raft ticks between heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
 
-/// The number of bytes by which a segment is preallocated at a time.
-const STEP_BYTES: u64 = 4 << 20;
+/// The number of bytes by which a segment is preallocated at a time. Writes wait meanwhile, and all replicas
+/// reach the end of a step together.
+const STEP_BYTES: u64 = 256 << 10;
 
 /// The number of bytes of log that are read and applied at a time.
 const REPLAY_BYTES: usize = 1 << 20;

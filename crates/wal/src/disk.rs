@@ -92,8 +92,7 @@ pub trait File {
     /// Extends the file with zeros, so that later writes to the range allocate nothing and cannot
     /// hit a full disk.
     ///
-    /// `fallocate` is not used, because the first write to an unwritten extent changes metadata
-    /// that the next sync must also flush.
+    /// Unlike [`File::reserve`], this also spares the later syncs from flushing metadata.
     fn preallocate(&self, from: u64, to: u64) -> io::Result<()> {
         let mut at = from;
         while at < to {
@@ -102,6 +101,12 @@ pub trait File {
             at += step as u64;
         }
         Ok(())
+    }
+
+    /// Extends the file, so that later writes to the range cannot hit a full disk. The range reads as zeros, but
+    /// they need not be written.
+    fn reserve(&self, from: u64, to: u64) -> io::Result<()> {
+        self.preallocate(from, to)
     }
 
     /// Reads the bytes in `from..to`, stopping at the end of the file.
@@ -294,6 +299,14 @@ impl File for fs::File {
 
     fn length(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn reserve(&self, from: u64, to: u64) -> io::Result<()> {
+        use nix::fcntl::{FallocateFlags, fallocate};
+        // Some file systems lack the call. If the disk is full, writing zeros fails too.
+        fallocate(self, FallocateFlags::empty(), from as libc::off_t, (to - from) as libc::off_t)
+            .or_else(|_| self.preallocate(from, to))
     }
 }
 

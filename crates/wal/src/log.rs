@@ -4,7 +4,8 @@
 //!
 //! - **Group commit.** All pending records form one batch and share one sync.
 //! - **Preallocation.** Segments are filled with zeros in steps, and dropped segments are reused. A
-//!   sync then flushes only data, with no change of length or extents.
+//!   sync then flushes only data, with no change of length or extents. Large batches need no zeros,
+//!   because writing them would take longer than flushing the metadata.
 //! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
 //!   `frame`), so a sync only flushes the disk's cache. The page cache would help little, because
 //!   the log is read only on restart or for a lagging follower.
@@ -76,7 +77,7 @@ impl Options {
     pub fn new(owner: Identity) -> Options {
         let segment_bytes = 64 << 20;
         let retain_bytes = 3 * segment_bytes;
-        let (step_bytes, direct) = (4 << 20, true);
+        let (step_bytes, direct) = (256 << 10, true);
         Options {
             owner,
             segment_bytes,
@@ -165,6 +166,10 @@ pub struct SegmentLog<D: Disk = NodeDisk> {
     broken: Option<String>,
     usage: Usage,
 }
+
+/// The size in bytes from which a batch extends its segment without writing zeros first. On ext4, a sync of 4 KiB
+/// took up to twice as long without the zeros, and a sync of 256 KiB took a third less.
+const LARGE_BATCH_BYTES: u64 = 32 << 10;
 
 /// The current segment becomes eligible for collection once it holds the segment size divided by
 /// this value.
@@ -325,7 +330,8 @@ impl<D: Disk> SegmentLog<D> {
     }
 
     /// Limits the log to a quarter of the disk's free space. The snapshots that replace a log can be as
-    /// large as the log, so a longer one might never be released.
+    /// large as the log, so a longer one might never be released. The limit includes the segments that are
+    /// retained for followers, which could otherwise keep a disk alarm raised after keys have been deleted.
     pub fn set_free_space(&mut self, bytes: u64) {
         self.free_bytes = bytes;
     }
@@ -374,7 +380,8 @@ impl<D: Disk> SegmentLog<D> {
         let is_current = number == self.current;
         let is_short =
             oldest.end - FIRST_BATCH < self.options.segment_bytes / CURRENT_SEGMENT_DIVISOR;
-        if is_current && is_short || self.usage().bytes <= self.options.retain_bytes {
+        let retain_bytes = self.options.retain_bytes.min(self.free_bytes / 4);
+        if is_current && is_short || self.usage().bytes <= retain_bytes {
             return Ok(collected);
         }
         // Do not copy in bulk from the current segment, whose live data is still growing.
@@ -571,13 +578,19 @@ impl<D: Disk> SegmentLog<D> {
         if needed <= length {
             return Ok(());
         }
-        let to = self.preallocated_length(needed);
+        let is_large = bytes >= LARGE_BATCH_BYTES;
+        let to = if is_large {
+            needed.next_multiple_of(BLOCK as u64)
+        } else {
+            self.preallocated_length(needed)
+        };
+        let extend = if is_large { File::reserve } else { File::preallocate };
         let path = segment::path(&self.dir, self.current);
         let file = open_file(&self.segments[&self.current]);
-        write_direct_or_cached(&mut self.direct, file, |file| file.preallocate(length, to))
+        write_direct_or_cached(&mut self.direct, file, |file| extend(file, length, to))
             .map_err(write_failed(&path, to - length))?;
         self.current_mut().length = to;
-        self.usage.preallocated += to - length;
+        self.usage.preallocated += if is_large { 0 } else { to - length };
         Ok(())
     }
 

@@ -508,3 +508,20 @@ fn idle_log_shrinks() {
     assert_eq!(group(&recovered, BUSY), (20, vec![21]));
     assert_eq!(group(&recovered, IDLE), (0, vec![1]));
 }
+
+#[test]
+fn large_batches_extend_a_real_file_without_zeros() {
+    let (dir, disk) = (tempfile::tempdir().expect("a directory"), crate::disk::RealDisk);
+    let options = Options { step_bytes: 8 << 10, ..Options::new(owner()) };
+    let (mut log, _) = SegmentLog::open(disk, dir.path(), options.clone()).expect("a log");
+    let sizes = [100_000, 10, 40_000, 9_000, 200_000];
+    for (index, size) in (1..).zip(sizes) {
+        log.write(&entry(BUSY, index, &vec![7; size])).expect("written");
+        log.sync().expect("synced");
+    }
+    assert!(log.usage().preallocated < 40_000, "{:?}", log.usage());
+    drop(log);
+    let (log, _) = SegmentLog::open(disk, dir.path(), options).expect("the same log");
+    let entries = log.read_entries(BUSY, 1, 9, usize::MAX).expect("the entries");
+    assert!(entries.iter().map(|(_, entry)| entry.len()).eq(sizes));
+}
