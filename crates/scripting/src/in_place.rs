@@ -7,8 +7,8 @@ use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, is_call};
 use super::tally::CommandTally;
 use super::transaction::is_transaction;
 use super::{Evaluator, RetryReason, RunContext};
-use quorate_base::ids::Now;
-use quorate_batch::{Batch, OpHead, Replies};
+use quorate_base::ids::{Now, TableSet};
+use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
 
@@ -38,16 +38,19 @@ impl Evaluator {
                     false => break,
                 }
             }
-            // Only a transaction reports writes to other tables, which `WAIT` has to count. The
-            // table may have closed since the call was routed.
-            let can_commit = |one: OpHead| one.table == op.head.table && !one.partition.is_closed();
             let ran = match is_transaction(&op) {
                 true => self.run_transaction(&op, &mut site, context, &mut replies),
-                false => {
-                    self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes)
-                }
+                false => self
+                    .run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes)
+                    .map(|_| TableSet::from_iter([op.head.table])),
             };
-            if ran.is_err() || !self.workspace.effects().heads().all(can_commit) {
+            // `WAIT` has to count a script's writes to other tables, which only the path with locks reports. A
+            // table may also have closed since the call was routed.
+            let can_commit = |tables: TableSet| {
+                let mut effects = self.workspace.effects().heads();
+                effects.all(|one| tables.contains(one.table) && !one.partition.is_closed())
+            };
+            if !ran.is_ok_and(can_commit) {
                 replies.discard_partial();
                 self.workspace.clear();
                 // Only the first call reports why it failed. A later call may have failed merely because

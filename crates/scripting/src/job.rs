@@ -237,7 +237,7 @@ impl Job {
             evaluator.workspace.clear();
             match ran {
                 _ if !fits => return JobStep::Abort(Refusal::CostLimit),
-                Ok(()) if !exceeds_growth_limit && !context.is_late(is_guessing) => {}
+                Ok(_) if !exceeds_growth_limit && !context.is_late(is_guessing) => {}
                 Err(RetryReason::TimedOut) if !is_guessing && index == first => {
                     return JobStep::MoreTime;
                 }

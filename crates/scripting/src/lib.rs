@@ -152,8 +152,15 @@ pub struct Evaluator {
     buffers: HostBuffers,
     /// The parsed permissions of recent callers, keyed by their ACL rules.
     callers: BTreeMap<Vec<u8>, Arc<Rights>>,
-    /// Set when a call ends without effect, for example at a limit. A script's own error does not set it.
-    has_refused: bool,
+}
+
+/// The way in which a call has got its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CallOutcome {
+    /// The call ran to its end, or to an error of its own. Its writes stay.
+    Executed,
+    /// The call had no effect, for example because it exceeded a limit.
+    Refused,
 }
 
 impl Evaluator {
@@ -170,17 +177,8 @@ impl Evaluator {
     ) -> Evaluator {
         let interpreter = Interpreter::new(limits.memory, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
-        let (buffers, callers, has_refused) = Default::default();
-        Evaluator {
-            interpreter,
-            workspace,
-            slot_map,
-            hasher,
-            limits,
-            buffers,
-            callers,
-            has_refused,
-        }
+        let (buffers, callers) = Default::default();
+        Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
     }
 
     /// Replaces the routes for later runs.
@@ -232,7 +230,7 @@ impl Evaluator {
         source: &mut dyn KeySource,
         context: &mut dyn RunContext,
         out: &mut Vec<u8>,
-    ) -> Result<(), RetryReason> {
+    ) -> Result<CallOutcome, RetryReason> {
         let Some(call) = ScriptCall::read(op) else {
             return self.fail(b"ERR malformed script call", out);
         };
@@ -291,7 +289,7 @@ impl Evaluator {
                 call::Notice::Changed(key).write(&mut notices);
             }
             call::prepend_notices(&notices, out, begun);
-            return Ok(());
+            return Ok(CallOutcome::Executed);
         };
         out.truncate(begun);
         self.workspace.clear();
@@ -322,11 +320,10 @@ impl Evaluator {
     }
 
     /// Appends the error reply for a call that had no effect.
-    fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<(), RetryReason> {
+    fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<CallOutcome, RetryReason> {
         self.buffers.tally.clear();
-        self.has_refused = true;
         Reply::new(out, false).error_bytes(error);
-        Ok(())
+        Ok(CallOutcome::Refused)
     }
 }
 

@@ -13,8 +13,8 @@ use super::call::{
 };
 use super::job::Job;
 use super::tally::CommandTally;
-use super::{Evaluator, RetryReason, RunContext};
-use quorate_base::ids::{PartitionId, TableIndex};
+use super::{CallOutcome, Evaluator, RetryReason, RunContext};
+use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
@@ -119,7 +119,7 @@ fn decode(op: &Op<'_>) -> Option<(Batch, Vec<Watched>)> {
 
 impl Evaluator {
     /// Runs the calls of a transaction, and appends its result. As after [`Evaluator::run`], its effects stay in
-    /// the workspace.
+    /// the workspace. Returns the tables in which the calls have started, which differ after a `SELECT`.
     ///
     /// A call that exceeds a limit must be undone alone, and a lack of memory must abort all calls. Only the path
     /// with locks can do that, so it takes over in these cases, and if the replies are large.
@@ -130,24 +130,23 @@ impl Evaluator {
         site: &mut InPlace<'_, Redis>,
         context: &mut dyn RunContext,
         replies: &mut Replies,
-    ) -> Result<(), RetryReason> {
+    ) -> Result<TableSet, RetryReason> {
         let has_memory = site.memory_budget(op.head.table) > 0;
         let (calls, watched) = decode(op).filter(|_| has_memory).ok_or(RetryReason::MissingKeys)?;
         for key in &watched {
             if !site.is_unchanged(key).ok_or(RetryReason::MissingKeys)? {
                 self.buffers.tally.clear();
                 replies.bytes.push(WATCH_FAILED);
-                return Ok(());
+                return Ok(TableSet::default());
             }
         }
         let (mut tally, mut answer) = (CommandTally::default(), Vec::new());
         replies.bytes.push(EXECUTED);
-        self.has_refused = false;
         for call in calls.iter() {
             answer.clear();
-            self.run(&call, ScriptCall::text(&call), site, context, &mut answer)?;
+            let outcome = self.run(&call, ScriptCall::text(&call), site, context, &mut answer)?;
             let lacks_memory = matches!(CallResult::read(&answer), CallResult::Reply(reply, _) if reply.starts_with(b"-OOM"));
-            if self.has_refused
+            if outcome == CallOutcome::Refused
                 || lacks_memory
                 || replies.bytes.len() + answer.len() > site.reply_bytes_max()
                 || context.is_late(false)
@@ -158,6 +157,6 @@ impl Evaluator {
             self.buffers.tally.iter().for_each(|(spec, counts)| tally.add(spec, counts));
         }
         self.buffers.tally = tally;
-        Ok(())
+        Ok(calls.heads().map(|head| head.table).collect())
     }
 }

@@ -13,7 +13,7 @@ use super::batches::BatchRun;
 use super::{Bucket, Executed, Outbox};
 use crate::Partition;
 use crate::op::OpWaiter;
-use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -149,11 +149,12 @@ impl<M: StateMachine> InPlace<'_, M> {
     }
 
     /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
-    /// They count towards the table of the first of its `effects`.
+    /// They count towards each table of its `effects` in full, because the share of each is unknown.
     #[inline]
     pub fn reserve_memory(&mut self, effects: &Batch, bytes: usize) {
-        if bytes > 0 && !effects.is_empty() {
-            self.bucket.memory.budget.reserve(effects.head(0).table, bytes);
+        if bytes > 0 {
+            let tables: TableSet = effects.heads().map(|head| head.table).collect();
+            tables.iter().for_each(|table| self.bucket.memory.budget.reserve(table, bytes));
         }
     }
 
