@@ -43,6 +43,7 @@ mod transaction;
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
+use self::barrier::Barrier;
 use self::executor::Executor;
 use self::guard::Guard;
 use self::input::Input;
@@ -248,6 +249,9 @@ impl Session {
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
                     && Box::pin(self.begin_round(&next)).await?;
+                if let Next::Run(Barrier::Exec(..) | Barrier::ScriptedExec(_)) = next {
+                    self.keep_queued_replies();
+                }
                 self.answer_round().await?;
                 if self.executor.calls() > 0 {
                     Box::pin(self.call_scripts()).await?;

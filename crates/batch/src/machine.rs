@@ -91,8 +91,9 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether the operation's reply is a random choice, as for `SRANDMEMBER`.
-    fn is_random(_: OpCode) -> bool {
+    /// Returns whether a read must not be repeated merely because its reply is large. That would bias the choice
+    /// of `SRANDMEMBER`, and register a `WATCH` twice.
+    fn must_run_once(_: OpCode) -> bool {
         false
     }
 

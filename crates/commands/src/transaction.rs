@@ -29,13 +29,13 @@
 use super::argv::{Argv, ArgvBuf, table_index};
 use super::call::KEY_BYTES_MAX;
 use super::command::client::Client;
-use super::command::{Data, Merge, Spec, Split, TableScope};
+use super::command::{Data, Merge, Run, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
 use super::plan::{Plan, plan};
 use super::reply::{Reply, integer_reply};
 use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
 use super::server::flushes;
-use super::spec::{Redis, full_name, is_client_subcommand};
+use super::spec::{Redis, full_name, is_client_subcommand, lookup};
 use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
 use super::{codes, eventual, session};
@@ -46,6 +46,7 @@ use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::lock_requests::merge;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, Watched};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
@@ -61,12 +62,23 @@ pub struct WatchedKeys {
     bytes: usize,
     /// The revision of the cluster map when the first key was watched.
     revision: u64,
+    pending: Option<Box<PendingWatch>>,
+}
+
+/// A `WATCH` whose versions have been requested.
+#[derive(Debug)]
+struct PendingWatch {
+    /// The command's position among the commands in flight.
+    position: usize,
+    table: TableIndex,
+    /// Each key with its partition, in ascending order.
+    keys: Vec<(Vec<u8>, PartitionId)>,
 }
 
 impl WatchedKeys {
-    /// Returns whether no key is watched.
+    /// Returns whether no key is watched, or about to be.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.keys.is_empty() && !self.is_pending()
     }
 
     /// Returns the number of watched keys.
@@ -98,11 +110,62 @@ impl WatchedKeys {
         self.keys.insert((table, key.to_vec()), (partition, version));
     }
 
-    /// Records the revision of the cluster map at a `WATCH`, unless keys are already watched.
-    pub fn begin(&mut self, revision: u64) {
+    /// Records that the command at `position` requests the versions of `argv`, which is a result of
+    /// [`WatchedKeys::unwatched`]. `revision` is that of the cluster map.
+    pub fn begin(
+        &mut self,
+        position: usize,
+        argv: Argv<'_>,
+        place: &RoutingContext<'_>,
+        revision: u64,
+    ) {
         if self.keys.is_empty() {
             self.revision = revision;
         }
+        let keys = argv.from(1).map(|key| (key.to_vec(), place.partition_of(key))).collect();
+        self.pending = Some(Box::new(PendingWatch { position, table: place.table, keys }));
+    }
+
+    /// Returns whether a `WATCH` is waiting for its versions.
+    #[inline]
+    pub fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns whether a request may be sent together with the pending `WATCH`, as in `WATCH a b` and `MGET a b`.
+    ///
+    /// A read that overtook the `WATCH` could miss a change that `EXEC` does not notice either. The read must
+    /// therefore have exactly the same keys. `GET c` could go to another node, and `GET a` could run while the
+    /// `WATCH` waits for a lock on `b`.
+    pub fn may_accompany(&self, argv: Argv<'_>) -> bool {
+        let is_read = |spec: &&Spec| {
+            matches!(spec.run, Run::Data(data) if data.visit_keys.is_none())
+                && spec.access() == Access::Read
+                && spec.accepts_arity(argv.len())
+        };
+        lookup(argv.name()).filter(is_read).zip(self.pending.as_ref()).is_some_and(
+            |(spec, watch)| {
+                let keys: BTreeSet<_> =
+                    spec.keys.positions(argv.len()).map(|at| argv.get(at)).collect();
+                keys.into_iter().eq(watch.keys.iter().map(|(key, _)| &key[..]))
+            },
+        )
+    }
+
+    /// Returns the client's reply for the command at `position`. That is `reply` itself, unless it has the versions
+    /// for the pending `WATCH`.
+    pub fn on_reply<'a>(&mut self, position: usize, reply: &'a [u8]) -> &'a [u8] {
+        let Some(watch) = self.pending.take_if(|watch| watch.position == position) else {
+            return reply;
+        };
+        let Some(versions) = read_versions(reply).filter(|all| all.len() == watch.keys.len())
+        else {
+            return reply;
+        };
+        for ((key, partition), version) in watch.keys.iter().zip(versions) {
+            self.watch(watch.table, key, *partition, version);
+        }
+        b"+OK\r\n"
     }
 
     /// Makes `EXEC` fail if a watched table has been closed since the first `WATCH`, because its keys
@@ -324,12 +387,16 @@ impl Queue {
         }
         // Connection commands run after the commit, but affect the commands queued after them:
         // `SELECT` changes the table. Simulate them on a copy of the client.
-        let mut client = client.clone();
+        let mut client = Cow::Borrowed(client);
         let is_all_or_nothing = self.has_checkpoint();
-        let mut draft = ExecBuilder { is_all_or_nothing, ..ExecBuilder::default() };
+        let counts_keys =
+            self.commands().any(|(spec, _)| spec.data().is_some_and(|data| data.split == COUNTS));
+        let mut draft = ExecBuilder { is_all_or_nothing, counts_keys, ..ExecBuilder::default() };
         for (spec, argv_buf) in self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
-            session::dry_run(spec, &mut client, stats, argv_buf.argv());
+            if spec.data().is_none() {
+                session::dry_run(spec, client.to_mut(), stats, argv_buf.argv());
+            }
             let step = draft.draft(spec, argv_buf, &place);
             if is_all_or_nothing && let Some(reason) = step.obstacle_to_rollback() {
                 return Exec::Rejected(
@@ -349,10 +416,11 @@ struct ExecBuilder {
     /// The data commands in unsplit form, used if the transaction has to run as a
     /// read-modify-write.
     unsplit: Batch,
-    locks: BTreeMap<PartitionId, Vec<LockRequest>>,
     steps: Vec<DraftStep>,
     writes: bool,
     gathers: bool,
+    /// Whether the transaction has a `DBSIZE`, for which the written keys must be tracked.
+    counts_keys: bool,
     /// Whether a failed command rolls back the transaction.
     is_all_or_nothing: bool,
     /// A copy of the operations on whole partitions, which the partitions run even in a
@@ -474,20 +542,10 @@ impl ExecBuilder {
             self.touched.touch_tables(spec, argv, place.table);
         }
         self.unsplit.push(place.head_of(spec, &data, argv), argv.from(1));
-        let op = self.unsplit.op(self.unsplit.len() - 1);
-        let (lock_requests, touched) = (&mut self.locks, &mut self.touched);
-        Redis::keys(&op, &mut |table, key| {
-            let partition = place.slot_map.partition_of_key(table, key);
-            let lock_key = LockKey::Key(table, key.to_vec());
-            lock_requests
-                .entry(partition)
-                .or_default()
-                .push(LockRequest { key: lock_key, access: spec.access() });
-            // An all-or-nothing transaction has no `DBSIZE` to correct.
-            if spec.access() == Access::Write && !self.is_all_or_nothing {
-                touched.touch(exists(table, key, place), key);
-            }
-        });
+        if self.counts_keys && spec.access() == Access::Write {
+            let op = self.unsplit.op(self.unsplit.len() - 1);
+            Redis::keys(&op, &mut |table, key| self.touched.touch(exists(table, key, place), key));
+        }
         match planned {
             Plan::One(head) => {
                 let batch = &mut self.parts.entry(head.partition).or_default().batch;
@@ -574,12 +632,20 @@ impl ExecBuilder {
         watching: &WatchedKeys,
         slot_map: &SlotMap,
     ) -> BTreeMap<PartitionId, TxnPart> {
+        let mut locks: BTreeMap<PartitionId, Vec<LockRequest>> = BTreeMap::new();
+        for op in self.unsplit.iter() {
+            let access = Redis::access(op.head.code);
+            Redis::keys(&op, &mut |table, key| {
+                let request = LockRequest { key: LockKey::Key(table, key.to_vec()), access };
+                locks.entry(slot_map.partition_of_key(table, key)).or_default().push(request);
+            });
+        }
         for (id, watched) in watching.watched() {
             let key = LockKey::Key(watched.table, watched.key);
-            self.locks.entry(id).or_default().push(LockRequest { key, access: Access::Read });
+            locks.entry(id).or_default().push(LockRequest { key, access: Access::Read });
         }
         let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
-        for (id, locks) in std::mem::take(&mut self.locks) {
+        for (id, locks) in locks {
             let locks = locks
                 .into_iter()
                 .flat_map(|one| in_swapped_tables(one, &self.touched.swapped, slot_map));

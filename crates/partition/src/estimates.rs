@@ -64,11 +64,11 @@ impl ReplySizeEstimator {
 }
 
 /// Returns whether an operation only reads keys, so that its reply may be dropped and the operation
-/// deferred. Dropping the large results of a random choice would bias it.
+/// deferred.
 pub(crate) fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
     M::access(head.code) == Access::Read
         && M::scope(head.code) == Scope::Keys
-        && !M::is_random(head.code)
+        && !M::must_run_once(head.code)
 }
 
 /// Returns [`ExecuteStatus::Oversized`] if a read that has to wait for the log would exceed

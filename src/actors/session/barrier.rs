@@ -1,7 +1,7 @@
 //! Executes the commands that run alone, after all earlier commands have been answered.
 //!
 //! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
-//! commands that follow the commit of an `EXEC`, and the requests behind `WATCH` and `SYNC`.
+//! commands that follow the commit of an `EXEC`, and the requests behind `SYNC`.
 
 use super::transaction::write_result;
 use super::{Session, catalog, killed, place};
@@ -27,8 +27,6 @@ pub(super) enum Barrier {
     Query(NodeQuery),
     /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
     Scan(ClusterScan),
-    /// `WATCH`, with the keys not yet watched and the plan for reading their versions.
-    Watch(ArgvBuf, Plan),
     /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
     /// changes the connection.
     Exec(TxnRequest, ExecReplyPlan),
@@ -41,7 +39,7 @@ pub(super) enum Barrier {
 impl Session {
     /// Runs a barrier, writes its reply and records its duration.
     pub(super) async fn run_barrier(&mut self, barrier: Barrier) -> io::Result<()> {
-        let begun = Instant::now();
+        let (begun, start) = (Instant::now(), self.out.len());
         let (mut buffer, mut pages) = (std::mem::take(&mut self.out), Vec::new());
         let out = &mut buffer;
         match barrier {
@@ -60,7 +58,6 @@ impl Session {
                 self.update_info();
             }
             Barrier::Scan(scan) => pages = Box::pin(self.scan_in_pages(scan, out)).await?,
-            Barrier::Watch(keys, plan) => self.watch(keys, plan, out).await?,
             Barrier::Exec(work, plan) => self.exec(work, plan, out).await?,
             Barrier::ScriptedExec(queue) => Box::pin(self.exec_scripted(queue, out)).await?,
             Barrier::Ping(spec, args) => {
@@ -69,7 +66,7 @@ impl Session {
             }
         }
         self.out = buffer;
-        self.write_out().await?;
+        self.write_out_from(start).await?;
         for page in pages {
             self.write(&page).await?;
             // Yield, so that a fast reader does not monopolise the thread.

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Ready replies are written once they reach this many bytes, or after the delay in the next
-/// constant.
+/// constant. That delay outlasts a usual commit, so that most pipelines are answered in one write.
 const WRITE_BYTES: usize = 64 << 10;
-const WRITE_DELAY_MAX: Duration = Duration::from_millis(1);
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// A client that has read none of its pending replies for this long counts as not reading. Its
 /// further requests are then executed despite the backlog, to avoid a deadlock.
@@ -42,7 +42,10 @@ impl Session {
         }
         self.executor.seal(ReplyLimit::Each);
         loop {
-            self.executor.round.collect_into(&mut self.out);
+            match self.state.watching.is_pending() {
+                true => self.collect_versions(),
+                false => self.executor.round.collect_into(&mut self.out),
+            }
             if self.executor.round.is_done() {
                 break;
             }
@@ -81,6 +84,30 @@ impl Session {
         Ok(())
     }
 
+    /// Collects the replies of a round with a `WATCH`, and stores its versions.
+    #[inline(never)]
+    fn collect_versions(&mut self) {
+        self.executor.round.collect(|position, reply, is_wanted| {
+            let reply = self.state.watching.on_reply(position, reply);
+            self.out.extend_from_slice(if is_wanted { reply } else { &[] });
+        });
+        self.state.client.usage.watched = self.state.watching.len();
+    }
+
+    /// Keeps the round's replies for the write that follows an `EXEC`, if they are only its `+OK` and `+QUEUED`. A
+    /// client that pipelines a transaction then wakes once instead of twice.
+    pub(super) fn keep_queued_replies(&mut self) {
+        const QUEUED: &[u8] = b"+QUEUED\r\n";
+        let round = &mut self.executor.round;
+        let queued = round.immediate().strip_prefix(b"+OK\r\n");
+        if queued.is_some_and(|all| all.chunks(QUEUED.len()).all(|one| one == QUEUED))
+            && round.is_answered()
+        {
+            round.collect_into(&mut self.out);
+            self.executor.clear();
+        }
+    }
+
     /// Writes the earlier replies, and waits until the next one, of `needed` bytes, may be fetched.
     async fn make_room(&mut self, needed: u32) -> io::Result<()> {
         if !self.out.is_empty() {
@@ -114,12 +141,17 @@ impl Session {
 
     /// Writes the reply of a command that ran alone, and frees its buffers.
     pub(super) async fn write_out(&mut self) -> io::Result<()> {
-        let out = std::mem::take(&mut self.out);
-        self.worker.statistics.note_reply(self.state.client.last, &out);
+        self.write_out_from(0).await
+    }
+
+    /// Like [`Session::write_out`], for a reply that follows `start` bytes of earlier replies.
+    pub(super) async fn write_out_from(&mut self, start: usize) -> io::Result<()> {
+        self.worker.statistics.note_reply(self.state.client.last, &self.out[start..]);
+        if self.mute {
+            self.out.truncate(start);
+        }
         // Write even if the reply is suppressed, to release the push messages held behind it.
-        self.write(if self.mute { &[] } else { &out }).await?;
-        self.out = out;
-        self.out.clear();
+        self.write_collected().await?;
         self.recycle();
         Ok(())
     }

@@ -80,10 +80,13 @@ impl Session {
                     break;
                 }
             };
-            if calls > 0
-                && let Executor { calls: Some(calls), round, .. } = &self.executor
-                && !calls.accepts(argv, round, &self.state, &self.worker)
-            {
+            let must_wait = match &self.executor.calls {
+                Some(gathered) if calls > 0 => {
+                    !gathered.accepts(argv, &self.executor.round, &self.state, &self.worker)
+                }
+                _ => self.state.watching.is_pending() && !self.state.watching.may_accompany(argv),
+            };
+            if must_wait {
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
                 break;
@@ -227,8 +230,11 @@ fn plan_control(
     worker: &WorkerState,
     executor: &mut Executor,
 ) -> Option<Next> {
+    if matches!(control, Control::Watch(_)) && state.queue.is_none() {
+        return plan_watch(spec, argv, state, worker, executor);
+    }
     let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
-    match control_transaction(control, spec, argv, state, worker, &mut reply) {
+    match control_transaction(control, state, worker, &mut reply) {
         Some(Barrier::Exec(work, plan)) if can_pipeline_exec(&work, &plan) => {
             state.info_changed = true;
             executor.add_transaction(work, Finish::Exec(plan), spec, argv, state.client.resp3);
@@ -237,6 +243,37 @@ fn plan_control(
         Some(barrier) => Some(Next::Run(barrier)),
         None => answered_untimed(spec, argv, &state.client, worker, executor),
     }
+}
+
+/// Adds a request for the versions of the newly watched keys to the round.
+fn plan_watch(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    executor: &mut Executor,
+) -> Option<Next> {
+    let (place, position) = (place(&state.client, worker), executor.round.len());
+    let new = match state.watching.unwatched(argv, place.table) {
+        Ok(new) => new,
+        Err(error) => return fail(spec, &error, worker, executor),
+    };
+    match (new.argv().len() > 1).then(|| plan::plan(spec, new.argv(), &place)) {
+        Some(Plan::One(head)) => {
+            executor.round.op(worker.routes.of(head.partition), head, new.argv().from(1))
+        }
+        Some(Plan::MultiPartition { work, layout }) => {
+            executor.add_transaction(work, Finish::One(layout), spec, argv, place.resp3)
+        }
+        Some(Plan::Rejected(error)) => return fail(spec, &error, worker, executor),
+        Some(_) => return fail(spec, "ERR these keys cannot be watched", worker, executor),
+        None => {
+            Reply::new(executor.round.immediate(), false).ok();
+            return answered_untimed(spec, argv, &state.client, worker, executor);
+        }
+    }
+    state.watching.begin(position, new.argv(), &place, worker.router.map().revision);
+    None
 }
 
 /// Plans a command that may block, or an append to a stream. Continues if the command needs no

@@ -148,7 +148,7 @@ impl Calls {
             RequestKind::Command(head) => Some(head.partition),
         });
         let Some(home) = home.filter(|_| earlier.is_empty()) else { return false };
-        spec.data().is_some()
+        matches!(spec.run, Run::Data(_))
             && spec.flags & BLOCKING == 0
             && spec.scope() == Scope::Keys
             && matches!(

@@ -9,11 +9,10 @@ use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
-use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::{self, Plan};
+use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Spec};
-use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step, read_versions};
+use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step};
 use quorate_commands::{Redis, refusal_text};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
@@ -55,34 +54,6 @@ impl Session {
             }
         } else {
             write_exec_result(ended, &mut Reply::new(out, self.state.client.resp3), |_, _| {});
-        }
-        Ok(())
-    }
-
-    /// Executes `WATCH`: reads the versions of the keys, stores them for the next `EXEC` to
-    /// compare, and appends the reply.
-    pub(super) async fn watch(
-        &mut self,
-        argv_buf: ArgvBuf,
-        plan: Plan,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let keys = || argv_buf.argv().from(1);
-        let mut response = Vec::new();
-        self.state.watching.begin(self.worker.router.map().revision);
-        self.execute(plan, argv_buf.argv(), &mut response).await?;
-        match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
-            Some(versions) => {
-                let table = self.state.client.table;
-                let slot_map = &self.worker.setup.slot_map;
-                for (key, version) in keys().zip(versions) {
-                    let partition = slot_map.partition_of_key(table, key);
-                    self.state.watching.watch(table, key, partition, version);
-                }
-                self.state.client.usage.watched = self.state.watching.len();
-                Reply::new(out, false).ok();
-            }
-            None => out.append(&mut response),
         }
         Ok(())
     }
@@ -143,12 +114,10 @@ pub(super) fn enqueue(
     }
 }
 
-/// Handles `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`. Returns a barrier if the command must
-/// wait for earlier replies, and otherwise writes its reply.
+/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns a barrier if the command
+/// must wait for earlier replies, and otherwise writes its reply.
 pub(super) fn control_transaction(
     control: Control,
-    spec: &Spec,
-    argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
     reply: &mut Reply<'_>,
@@ -171,17 +140,7 @@ pub(super) fn control_transaction(
             forget_watched(state, worker);
             reply.ok();
         }
-        Control::Watch(_) if state.queue.is_some() => {
-            reply.error("ERR WATCH inside MULTI is not allowed");
-        }
-        Control::Watch(_) => match state.watching.unwatched(argv, place.table) {
-            Err(error) => reply.error(&error),
-            Ok(argv_buf) if argv_buf.argv().len() == 1 => reply.ok(),
-            Ok(argv_buf) => match plan::plan(spec, argv_buf.argv(), &place) {
-                Plan::Rejected(error) => reply.error(&error),
-                plan => return Some(Barrier::Watch(argv_buf, plan)),
-            },
-        },
+        Control::Watch(_) => reply.error("ERR WATCH inside MULTI is not allowed"),
         Control::Exec => {
             let Some(queue) = state.queue.take() else {
                 reply.error("ERR EXEC without MULTI");

@@ -241,12 +241,13 @@ fn transaction_with_scripts_takes_no_lock_and_no_further_round() {
             cluster.advance(ms(10));
             assert_eq!(cluster.metric(1, "lock_waiters"), 0);
             // The failed `WATCH` would reveal the uncommitted writes.
-            assert_eq!(std::iter::from_fn(|| loser.reply_within(ms(1))).count(), 5);
+            assert_eq!(loser.reply_within(ms(5)), None);
             allow_commit(cluster);
             let results = [client, watcher].map(|mut one| [(); 6].map(|()| one.reply())[5].clone());
             let error = "-WRONGTYPE Operation against a key holding the wrong kind of value";
             assert_eq!(results, [format!("[11 {error} 12 13]"), format!("[14 {error} 15 16]")]);
-            assert_eq!([loser.reply(), other.reply()], ["nil", "17"]);
+            assert_eq!([(); 6].map(|()| loser.reply())[5], "nil");
+            assert_eq!(other.reply(), "17");
         });
     }
 }
@@ -343,5 +344,94 @@ fn write_that_changes_nothing_is_not_logged() {
             ["nil", "nil", "0"]
         );
         assert_eq!(cluster.metric(1, "log_syncs"), syncs);
+    });
+}
+
+#[test]
+fn transaction_with_scripts_and_select_takes_no_lock() {
+    setup().run(|cluster| {
+        let incr = "EVAL return(redis.call('INCR',KEYS[1])) 1 a";
+        let (mut client, mut other) = (cluster.connect(1), cluster.connect(1));
+        assert_eq!(client.call(incr), "1");
+        let _writer = write_without_commit(cluster, &["SET a 10"]);
+        client.send_all(&["MULTI", incr, "SELECT 1", incr, "EXEC"]);
+        cluster.advance(ms(20));
+        other.send("INCR a");
+        cluster.advance(ms(20));
+        assert_eq!(cluster.metric(1, "lock_waiters"), 0);
+        allow_commit(cluster);
+        assert_eq!([(); 5].map(|()| client.reply())[4], "[11 OK 1]");
+        assert_eq!([other.reply(), client.call("GET a")], ["12", "\"1\""]);
+    });
+}
+
+/// The reply to `WATCH` is held behind an uncommitted write, but the read does not wait for that reply.
+#[test]
+fn read_of_the_watched_keys_travels_with_its_watch() {
+    setup().run(|cluster| {
+        let mut client = cluster.connect(2);
+        let mut other = cluster.connect(1);
+        let _writer = write_without_commit(cluster, &["SET a 1"]);
+        client.send_all(&["WATCH b a", "MGET a b", "MULTI", "SET b 1", "EXEC"]);
+        cluster.advance(ms(20));
+        other.send("SET a 2");
+        cluster.advance(ms(20));
+        allow_commit(cluster);
+        assert_eq!([(); 5].map(|()| client.reply()), ["OK", r#"["1" nil]"#, "OK", "QUEUED", "nil"]);
+    });
+}
+
+/// An application may guard several keys with one version key.
+#[test]
+fn read_of_another_key_does_not_overtake_a_watch() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let (version, data) = (cluster.key_on(2, "version"), cluster.key_on(1, "data"));
+        let mut client = cluster.connect(1);
+        cluster.pause(2);
+        client.send_all(&[format!("WATCH {version}"), format!("GET {data}")]);
+        cluster.advance(ms(20));
+        assert_eq!(cluster.call(1, &format!("SET {data} new")), "OK");
+        cluster.resume(2);
+        assert_eq!([client.reply(), client.reply()], ["OK", "\"new\""]);
+    });
+}
+
+/// Each follower hangs in turn, so the leader has to fall back on the spare one. Heartbeats would take 100 ms.
+#[test]
+fn write_hardly_waits_when_the_follower_in_the_quorum_hangs() {
+    let setup = setup().timing(|timing| (timing.latency, timing.disk_ms) = (ms(1), 0));
+    setup.run(|cluster| {
+        let mut clients = [(); 8].map(|()| cluster.connect(1));
+        for id in [2, 3, 2, 3] {
+            for (count, client) in clients.iter_mut().enumerate() {
+                if count == 6 {
+                    cluster.impose(id, Condition::HungDisk);
+                }
+                client.send("INCR a");
+                cluster.advance(ms(1));
+            }
+            assert!(clients.iter_mut().all(|client| client.reply_within(ms(15)).is_some()));
+            cluster.lift(id, Condition::HungDisk);
+            cluster.advance(ms(20));
+        }
+    });
+}
+
+/// The transactions before the `WATCH` leave little room for its reply. A repeated `WATCH` would count twice.
+#[test]
+fn watch_with_a_large_reply_is_released_by_one_unwatch() {
+    Setup::new().nodes(1).with("partitions: 3").run(|cluster| {
+        let mut client = cluster.connect(1);
+        let keys: String = (0..6_000).map(|number| format!(" {{t}}{number}")).collect();
+        let mut lines = vec!["MGET a b c d".to_owned(); 120];
+        lines.push(format!("WATCH a b{keys}"));
+        // The blocking command lets the whole pipeline arrive before it is parsed.
+        lines.insert(0, "BLPOP absent 0.1".to_owned());
+        assert_eq!(client.pipeline(&lines)[121], "OK");
+        assert_eq!(client.info("total_watched_keys"), "6002");
+        assert_eq!(client.call("UNWATCH"), "OK");
+        cluster.wait_for("no key is watched", TIMEOUT, || {
+            (client.info("total_watched_keys") == "0").then_some(())
+        });
     });
 }

@@ -94,9 +94,9 @@ impl StateMachine for Redis {
         by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
     }
 
-    fn is_random(code: OpCode) -> bool {
-        use crate::codes::{HRANDFIELD, SRANDMEMBER, ZRANDMEMBER};
-        [HRANDFIELD, SRANDMEMBER, ZRANDMEMBER].contains(&code)
+    fn must_run_once(code: OpCode) -> bool {
+        use crate::codes::{HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER};
+        [HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER].contains(&code)
     }
 
     fn uses_clock(op: &Op<'_>) -> bool {

@@ -146,7 +146,7 @@ impl Leader {
         let mut dropped = 0;
         if lock.mode == Mode::Read
             && (1..replies.bytes.len()).contains(&(lock.allowance as usize))
-            && !lock.part.batch.heads().any(|head| M::is_random(head.code))
+            && !lock.part.batch.heads().any(|head| M::must_run_once(head.code))
         {
             dropped = std::mem::take(&mut replies).bytes.len() as u32;
         }
