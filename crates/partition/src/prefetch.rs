@@ -1,9 +1,9 @@
 //! Prefetching of the keys of several operations, so that their cache misses overlap.
 
 use quorate_batch::machine::StateMachine;
-use quorate_batch::{OpCode, OpHead};
+use quorate_batch::{Op, OpCode, OpHead};
 use quorate_store::table::Lookahead;
-use quorate_store::tables::Keyspace;
+use quorate_store::tables::{Keyspace, Tables};
 use smallvec::SmallVec;
 
 /// The number of keys whose prefetches overlap. A processor has fewer misses in flight than this.
@@ -30,4 +30,28 @@ pub(crate) fn prefetch<'a, M: StateMachine>(mut ops: impl Iterator<Item = (&'a K
         }
         keys.clear();
     }
+}
+
+/// Prefetches the keys that follow the first one of each operation, such as `b` in `MSET a 1 b 2`. They must be
+/// hashed first. Stops at an operation with only one key, so that a pipeline of such operations pays for one check.
+#[inline(never)]
+pub(crate) fn prefetch_further_keys<'a, M: StateMachine>(
+    ops: impl Iterator<Item = (&'a Tables, Op<'a>)>,
+) {
+    let mut further = SmallVec::<[(&Keyspace, OpHead); 2 * KEYS_MAX]>::new();
+    for (tables, op) in ops {
+        let (before, mut is_first) = (further.len(), true);
+        M::keys(&op, &mut |table, key| {
+            if !std::mem::take(&mut is_first) && further.len() < further.inline_size() {
+                further.push((
+                    &tables.keyspace,
+                    OpHead { table, hash: tables.hasher().hash(key), ..op.head },
+                ));
+            }
+        });
+        if further.len() == before {
+            break;
+        }
+    }
+    prefetch::<M>(further.iter().copied());
 }

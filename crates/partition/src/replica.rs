@@ -32,7 +32,7 @@ pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
 
-use crate::prefetch::prefetch;
+use crate::prefetch::{prefetch, prefetch_further_keys};
 use crate::record::{Entry, Section};
 use finished::FinishedTxns;
 use locked::LockedHashes;
@@ -610,6 +610,7 @@ impl<M: StateMachine> Replica<M> {
         for from in (0..ops.len()).step_by(PREFETCHED_OPS) {
             let to = ops.len().min(from + PREFETCHED_OPS);
             self.prefetch(ops, from);
+            prefetch_further_keys::<M>((from..to).map(|index| (&self.tables, ops.op(index))));
             for index in from..to {
                 let op = ops.op(index);
                 if !leads {

@@ -11,7 +11,7 @@ use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
 use crate::op::{ExecuteStatus, OpWaiter, Parked};
-use crate::prefetch::prefetch;
+use crate::prefetch::{prefetch, prefetch_further_keys};
 use quorate_base::ids::Now;
 use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
@@ -78,6 +78,9 @@ impl<M: StateMachine> Bucket<M> {
     ) -> Executed {
         if batch.len() > 1 {
             self.prefetch(batch.heads());
+            let tables = |op: Op<'_>| Some(self.partition(op.head.partition)?.replica().tables());
+            let ops = batch.iter().take_while(|op| op.args.len() > 1);
+            prefetch_further_keys::<M>(ops.map_while(|op| Some((tables(op)?, op))));
         }
         let mut run = self.begin_batch(&replies);
         for op in batch.iter() {
