@@ -10,6 +10,7 @@ mod linger;
 mod membership;
 mod memory;
 mod quorum;
+mod raft_packets;
 mod replication;
 mod report;
 mod scripts;
@@ -23,6 +24,7 @@ use self::leader_history::LeaderHistory;
 use self::linger::Linger;
 use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
+use self::raft_packets::{RaftPackets, SPARE_INTERVAL};
 use self::table_counts::TableCounts;
 use self::workload::LargeKeyScan;
 use super::drained::run_when_drained;
@@ -33,7 +35,7 @@ use crate::actors::messages::bucket::{
     AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, Connect, CutOff, DeliverMessages,
     DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions, Granted, HandOver,
     Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, PubSubAck, Raft,
-    ResolveReplicas, RunHttpCommand, Serve, SetMetrics, SetReadiness, SetSettings, SetStats,
+    ResolveReplicas, RunHttpCommand, SetMetrics, SetReadiness, SetSettings, SetStats,
     SnapshotEvent, Wake,
 };
 use crate::actors::messages::coordinator::ForStartup;
@@ -48,18 +50,17 @@ use crate::actors::worker::{TICK, WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
-use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_consensus::Arena;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
 use quorate_pubsub::updates::UpdateRecipient;
-use quorate_wire::Packet;
-use smallvec::SmallVec;
+use quorate_wire::{Packet, RaftMessage, RaftMessages};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -88,6 +89,9 @@ pub struct Bucket {
     /// This Bucket's address, for tasks that report the replies of other replicas. Set only if the
     /// Bucket holds replicas of eventual tables; `None` skips replication and quorum checks.
     own: Option<Addr<Bucket>>,
+    raft_packets: RaftPackets,
+    /// The memory of short incoming raft messages.
+    arena: Arena,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
     commit_timer: CommitTimer,
@@ -170,6 +174,8 @@ impl Bucket {
             memory: MemoryMeter::default(),
             worker: None,
             own: None,
+            arena: Arena::default(),
+            raft_packets: RaftPackets::default(),
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
             commit_timer: CommitTimer::default(),
@@ -260,7 +266,9 @@ impl Bucket {
         for (partition, order) in out.snapshot_requests.drain(..) {
             router.send_to_snapshot_store(partition, order);
         }
-        send_raft_messages(&router, &mut out.raft);
+        if !out.raft.is_empty() {
+            self.raft_packets.push(out.raft.drain(..), raft_sender(&router));
+        }
         for member in out.members.drain(..) {
             if let Some(link) = router.link(member.node()) {
                 link.do_send(Seen(member.generation()));
@@ -308,28 +316,11 @@ impl Bucket {
     }
 }
 
-/// Sends the raft messages as one packet per node, preserving their order.
-fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
-    if messages.is_empty() {
-        return;
-    }
-    let mut counts: SmallVec<[(NodeId, usize); 4]> = SmallVec::new();
-    for (to, ..) in messages.iter() {
-        match counts.iter_mut().find(|(node, _)| node == to) {
-            Some((_, count)) => *count += 1,
-            None => counts.push((*to, 1)),
-        }
-    }
-    let parts = counts.into_iter().map(|(node, count)| (node, Vec::with_capacity(count)));
-    let mut parts: SmallVec<[_; 4]> = parts.collect();
-    for (to, partition, message) in messages.drain(..) {
-        if let Some((_, part)) = parts.iter_mut().find(|(node, _)| *node == to) {
-            part.push((partition, serde_bytes::ByteBuf::from(message)));
-        }
-    }
-    for (node, part) in parts {
+/// Returns the function that sends a packet of raft messages to a node.
+fn raft_sender(router: &Router) -> impl Fn(NodeId, RaftMessages) {
+    |node, messages| {
         if let Some(peer) = router.peer(node) {
-            peer.do_send(SendPacket(Packet::Raft(part)));
+            peer.do_send(SendPacket(Packet::Raft(messages)));
         }
     }
 }
@@ -353,6 +344,8 @@ impl Actor for Bucket {
                 worker.tick();
             }
         });
+        // The submissions precede the raft timer, because they may have to restart it.
+        run_when_drained(ctx, |bucket, _, task| bucket.serve_submissions(task));
         let needs_ticks = |bucket: &Bucket| bucket.core.partitions.needs_raft_ticks();
         run_interval_while(ctx, RAFT_TICK, needs_ticks, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
@@ -365,6 +358,13 @@ impl Actor for Bucket {
                 if bucket.core.memory.is_evicting() {
                     task.waker().wake_by_ref();
                 }
+            }
+        });
+        // This timer follows the flush, whose appends start it.
+        let is_throttled = |bucket: &Bucket| bucket.raft_packets.is_throttled();
+        run_interval_while(ctx, SPARE_INTERVAL, is_throttled, |bucket, _| {
+            if let Some(worker) = &bucket.worker {
+                bucket.raft_packets.end_interval(raft_sender(&worker.router));
             }
         });
     }
@@ -404,11 +404,11 @@ async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Buck
     execute.answer.send(execute.batch, replies);
 }
 
-impl Handler<Serve> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: Serve, _: &mut Context<Self>) {
-        let Some(worker) = self.worker.clone() else { return };
+impl Bucket {
+    /// Executes the batches that this thread's Sessions have submitted. The next submission wakes `task`.
+    fn serve_submissions(&mut self, task: &std::task::Context<'_>) {
+        let worker = self.worker.as_ref().filter(|worker| worker.submissions.poll(task).is_ready());
+        let Some(worker) = worker.cloned() else { return };
         let now = self.refresh_budget();
         worker.clock.set_now(self.setup.steady_at(self.epoch + now.mono));
         let mut submissions = worker.submissions.swap(std::mem::take(&mut self.submissions));
@@ -474,8 +474,14 @@ impl Handler<Raft> for Bucket {
 
     fn handle(&mut self, raft: Raft, _: &mut Context<Self>) {
         let now = self.now();
-        for (partition, message) in &raft.messages {
-            if let Err(reason) = self.core.raft(*partition, message, now) {
+        for (partition, message) in raft.messages {
+            let message = match message {
+                RaftMessage::Short(bytes) => {
+                    self.arena.build(bytes.len(), |out| out.extend_from_slice(&bytes))
+                }
+                RaftMessage::Shared(bytes) => bytes,
+            };
+            if let Err(reason) = self.core.raft(partition, &message, now) {
                 let from = raft.from;
                 log::error!(target: "raft", "partition {partition}, from node {from}: {reason}");
             }

@@ -2,7 +2,7 @@
 //!
 //! A client that does not pipeline produces batches of one command. But many Sessions read in the
 //! same turn of the event loop, and their batches can be served together. Each Session submits its
-//! batch, the first one notifies the Bucket, and the Bucket takes the whole queue. This saves a
+//! batch, the first one wakes the Bucket, and the Bucket takes the whole queue. This saves a
 //! message and a channel per command, and lets the cache misses of fifty single commands overlap as
 //! in one long batch.
 //!
@@ -10,7 +10,7 @@
 //! nodes are sent as [`Execute`](crate::actors::messages::execute::Execute).
 
 use quorate_batch::{Batch, Replies};
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -19,6 +19,8 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub struct SubmissionQueue {
     submitted: RefCell<Vec<Submitted>>,
+    /// The waker of the Bucket's task.
+    bucket: OnceCell<Waker>,
 }
 
 /// A batch in the queue.
@@ -53,13 +55,22 @@ pub struct Slot {
 }
 
 impl SubmissionQueue {
-    /// Queues a batch. Returns true if the queue was empty, in which case the caller must notify
-    /// the Bucket.
+    /// Queues a batch, and wakes the Bucket if the queue was empty.
     #[inline]
-    pub fn submit(&self, submitted: Submitted) -> bool {
+    pub fn submit(&self, submitted: Submitted) {
         let mut all = self.submitted.borrow_mut();
         all.push(submitted);
-        all.len() == 1
+        if let Some(bucket) = self.bucket.get().filter(|_| all.len() == 1) {
+            bucket.wake_by_ref();
+        }
+    }
+
+    /// Returns whether a batch is queued. Only the Bucket may call this, because the first caller's task is the
+    /// one that all submissions wake.
+    #[inline]
+    pub fn poll(&self, context: &Context<'_>) -> Poll<()> {
+        self.bucket.get_or_init(|| context.waker().clone());
+        if self.submitted.borrow().is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Takes all queued batches, and reuses `empty` as the new queue.
@@ -97,19 +108,6 @@ impl Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_first_submission_notifies_bucket() {
-        let submissions = SubmissionQueue::default();
-        let slot = Rc::new(Slot::default());
-        let submit = || {
-            let (batch, replies) = (Batch::new(), Replies::default());
-            submissions.submit(Submitted { batch, replies, slot: slot.clone() })
-        };
-        assert_eq!([submit(), submit(), submit()], [true, false, false]);
-        assert_eq!(submissions.swap(Vec::new()).len(), 3);
-        assert!(submit(), "a push to an empty queue wakes the consumer");
-    }
 
     #[test]
     fn slot_yields_result_once() {

@@ -14,7 +14,7 @@
 use super::drained::run_when_drained;
 use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::messages::bucket::{BucketAddress, Fetched, Persisted, Pinned};
+use crate::actors::messages::bucket::{BucketAddress, Fetched, PersistNumbers, Persisted, Pinned};
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::metrics::LogCounts;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
@@ -106,9 +106,9 @@ pub struct WalWriter {
 struct PendingAcks {
     /// Empty buffers to return to the Bucket. If one thread allocated them and the other freed
     /// them, the kernel would have to zero their pages repeatedly.
-    spares: Vec<Records>,
-    written: Vec<(PartitionId, u64)>,
-    synced: Vec<(PartitionId, u64)>,
+    spares: SmallVec<[Records; 2]>,
+    written: PersistNumbers,
+    synced: PersistNumbers,
 }
 
 impl PendingAcks {
@@ -136,7 +136,7 @@ pub struct Append {
     records: Records,
     /// For each partition: the highest persist number, and whether its acknowledgement requires a
     /// sync.
-    numbers: Vec<(PartitionId, u64, bool)>,
+    numbers: SmallVec<[(PartitionId, u64, bool); 2]>,
     /// Whether any of the records requires a sync.
     sync: bool,
 }
@@ -423,7 +423,7 @@ impl WalWriter {
     }
 
     /// Sends the Buckets the acknowledgements in the selected list.
-    fn acknowledge(&mut self, select: fn(&mut PendingAcks) -> &mut Vec<(PartitionId, u64)>) {
+    fn acknowledge(&mut self, select: fn(&mut PendingAcks) -> &mut PersistNumbers) {
         for (bucket, waiting) in self.buckets.iter().zip(&mut self.waiting) {
             let numbers = std::mem::take(select(waiting));
             if !numbers.is_empty() {
@@ -763,7 +763,7 @@ impl WalHandle {
     }
 
     /// Stores returned buffers for reuse.
-    pub fn recycle(&mut self, spares: Vec<Records>) {
+    pub fn recycle(&mut self, spares: impl IntoIterator<Item = Records>) {
         let remaining = SPARES_MAX.saturating_sub(self.spares.len());
         self.spares.extend(spares.into_iter().take(remaining));
     }
@@ -774,19 +774,19 @@ impl WalHandle {
             let entries = persist.entries.iter();
             entries.map(|entry| entry.head.len() + entry.data.len()).sum::<usize>()
         };
-        let mut left = persists.drain(..).peekable();
-        while left.peek().is_some() {
-            let (mut taken, mut length) = (SmallVec::<[(_, Persist); 4]>::new(), 0);
-            while length < RECORDS_BYTES_MAX
-                && let Some((partition, persist)) = left.next()
-            {
-                length += bytes(&persist);
-                taken.push((partition, persist));
+        let mut rest = &persists[..];
+        while !rest.is_empty() {
+            let (mut count, mut length) = (0, 0);
+            while length < RECORDS_BYTES_MAX && count < rest.len() {
+                length += bytes(&rest[count].1);
+                count += 1;
             }
-            let mut records = self.spares.pop().unwrap_or_default();
+            let (taken, mut records) = (&rest[..count], self.spares.pop().unwrap_or_default());
             records.reserve((taken.iter().map(|(_, one)| one.entries.len()).sum(), length));
-            self.log.do_send(encode(self.bucket, &self.durability, records, &taken));
+            self.log.do_send(encode(self.bucket, &self.durability, records, taken));
+            rest = &rest[count..];
         }
+        persists.clear();
     }
 
     /// Logs that durable snapshots cover the partitions up to these indexes, so that their earlier
@@ -797,7 +797,7 @@ impl WalHandle {
         }
         let mut records = Records::default();
         covered.drain(..).for_each(|(partition, index)| records.covered(partition, index));
-        let append = Append { bucket: self.bucket, records, numbers: Vec::new(), sync: false };
+        let append = Append { bucket: self.bucket, records, numbers: SmallVec::new(), sync: false };
         self.log.do_send(append);
     }
 
@@ -827,7 +827,7 @@ fn encode(
     mut records: Records,
     persists: &[(PartitionId, Persist)],
 ) -> Append {
-    let mut numbers: Vec<(PartitionId, u64, bool)> = Vec::with_capacity(persists.len());
+    let mut numbers = SmallVec::<[(PartitionId, u64, bool); 2]>::with_capacity(persists.len());
     for (partition, persist) in persists {
         let partition = *partition;
         let mut sync = false;
@@ -910,7 +910,7 @@ mod tests {
             Append {
                 bucket: 0,
                 records,
-                numbers: vec![(PartitionId(1), number, false)],
+                numbers: smallvec::smallvec![(PartitionId(1), number, false)],
                 sync: false,
             }
         };

@@ -53,13 +53,12 @@ use self::slow::SlowCommands;
 use self::stats::Statistics;
 use self::tracking::{Trackers, Tracking};
 use self::workload::{HotKeys, client_summary, slow_command};
-use crate::actors::messages::bucket::{BucketAddress, Serve};
+use crate::actors::messages::bucket::BucketAddress;
 use crate::actors::messages::metrics::MetricsAddress;
 use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
-use crate::actors::submission::{SubmissionQueue, Submitted};
+use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
-use actix::Recipient;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
@@ -85,8 +84,6 @@ pub struct WorkerState {
     pub setup: WorkerSetup,
     /// This thread's Bucket.
     pub bucket: BucketAddress,
-    /// The same Bucket. A `Recipient` takes fewer instructions to call than an address.
-    serve: Recipient<Serve>,
     /// The queue of batches for this thread's Bucket.
     pub submissions: SubmissionQueue,
     /// The actor that provides node-wide statistics.
@@ -146,7 +143,6 @@ impl WorkerState {
         let (shared_setup, clients) = (Rc::new(setup.clone()), Rc::new(Clients::default()));
         let outputs = Rc::new(Outputs::new(shared_setup.clone(), &clients, router.buckets.len()));
         Rc::new(WorkerState {
-            serve: bucket.recipient(),
             submissions: SubmissionQueue::default(),
             metrics: RefCell::default(),
             full_tables: Cell::default(),
@@ -219,14 +215,6 @@ impl WorkerState {
     pub fn register(self: &Rc<WorkerState>, client: &Client) -> ClientRegistration {
         let entry = self.clients.add(client);
         ClientRegistration { worker: self.clone(), client: client.id, entry }
-    }
-
-    /// Queues a batch for this thread's Bucket, and notifies the Bucket if it is the first.
-    #[inline(always)]
-    pub fn submit(&self, submitted: Submitted) {
-        if self.submissions.submit(submitted) {
-            self.serve.do_send(Serve);
-        }
     }
 
     /// Returns whether a table is strong and replicated.

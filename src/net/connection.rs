@@ -7,11 +7,10 @@
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
-use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_consensus::is_heartbeat;
 use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
-use quorate_wire::Packet;
+use quorate_wire::{Packet, RaftMessages};
 use std::pin::pin;
 use std::task::{Context, Poll};
 use std::{fmt, io};
@@ -120,7 +119,7 @@ impl Connection {
                 self.outgoing.push(packet, PIECES_BYTES_MAX)
             }
             Packet::Raft(messages) if follows || is_long(messages) => {
-                let (heartbeats, rest): (Vec<_>, Vec<_>) =
+                let (heartbeats, rest): (RaftMessages, RaftMessages) =
                     messages.iter().cloned().partition(|(_, message)| is_heartbeat(message));
                 if !heartbeats.is_empty() {
                     frame::push(&Packet::Raft(heartbeats), &mut self.out)?;
@@ -281,7 +280,7 @@ impl Connection {
     }
 }
 
-fn is_long(messages: &[(PartitionId, serde_bytes::ByteBuf)]) -> bool {
+fn is_long(messages: &RaftMessages) -> bool {
     messages.iter().map(|(_, message)| message.len()).sum::<usize>() > PIECE_BYTES
 }
 
@@ -322,6 +321,7 @@ impl From<&str> for Closed {
 #[cfg(not(feature = "simulation"))]
 mod tests {
     use super::*;
+    use quorate_base::ids::PartitionId;
     use quorate_batch::Replies;
     use std::future::poll_fn;
     use tokio::net::{TcpListener, TcpStream};
@@ -348,7 +348,7 @@ mod tests {
     /// connection. Panics unless the Raft packets arrive within a few backlogs of replies.
     async fn replicate_beside_replies(reply_bytes: usize) {
         let [mut sender, mut receiver] = connected().await;
-        let raft = |bytes| Packet::Raft(vec![(PartitionId(0), vec![0; bytes].into())]);
+        let raft = |bytes| Packet::Raft([(PartitionId(0), vec![0; bytes][..].into())].into());
         let (mut missing, mut replied_bytes) = (2_001, 0);
         sender.push(&raft(2 * PIECE_BYTES)).unwrap();
         (1..missing).for_each(|_| sender.push(&raft(100)).unwrap());

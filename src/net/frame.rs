@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn ordered_packets_keep_order_when_interleaved() {
-        let raft = |bytes: usize| Packet::Raft(vec![(PartitionId(0), vec![7; bytes].into())]);
+        let raft =
+            |bytes: usize| Packet::Raft([(PartitionId(0), vec![7; bytes][..].into())].into());
         let (long, short, reply) = (raft(6 * CHUNK_BYTES), raft(1), executed(1, CHUNK_BYTES));
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
         outgoing.push_in_order(&long).unwrap();

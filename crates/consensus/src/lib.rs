@@ -64,6 +64,8 @@
 //! | `setup`, `recover` | Configuration and startup |
 //! | `step`, `wire`, `propose` | Incoming messages and proposals |
 //! | `ready`, `output` | `Ready` handling and its output |
+//! | `spare` | The follower that a quorum does not need |
+//! | `arena` | Shared allocations for small entries and messages |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
 //! | `quiescence` | Stopping the timers of an idle group |
 //! | `log`, `catch_up` | The in-memory log and reads from disk |
@@ -77,6 +79,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_macros, reason = "a test may print its findings"))]
 
+mod arena;
 mod bridge;
 mod catch_up;
 mod clock_reports;
@@ -93,6 +96,7 @@ mod replace;
 mod replay;
 mod rules;
 mod setup;
+mod spare;
 mod step;
 mod timers;
 mod unsafe_recovery;
@@ -103,6 +107,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub use self::arena::Arena;
 pub use self::clock_reports::ReportedTime;
 pub use self::lease::ReadIndexTicket;
 pub use self::log::EntryHeader;
@@ -237,6 +242,9 @@ pub struct Group {
     /// The latest time passed in by the caller.
     now: Now,
     held: VecDeque<HeldReady>,
+    speeds: spare::Speeds,
+    /// Whether this leader has appended entries that the next drive must send to the followers.
+    has_unsent_entries: bool,
     fetches: Fetches,
     /// Messages that were held for a disk write that is now durable. The next drive sends them.
     released: Vec<Message>,
@@ -532,6 +540,7 @@ impl Group {
             self.has_reached_leader |= term_and_role.1 == StateRole::Leader;
             self.wake();
             self.lease.reset();
+            (self.speeds, self.has_unsent_entries) = Default::default();
             self.fetches = Fetches::default();
             self.clock_reports.reset(self.ticks.count());
         }

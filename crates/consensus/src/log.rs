@@ -11,6 +11,7 @@
 //! of that log beyond the snapshot's index, and their own index and term do not identify them as
 //! stale. Recovery detects them because they do not chain to the snapshot's last term.
 
+use super::output::LoggedEntries;
 use super::rules::{GroupRule, enabled};
 use super::{IncomingSnapshot, LoggedEntry, Members, SnapshotMeta};
 use bytes::Bytes;
@@ -21,6 +22,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// The memory overhead per entry in bytes, counted towards the size limits.
 const ENTRY_OVERHEAD: u64 = 48;
+
+/// The most vectors that a log keeps for reuse, and the most entries for which each has room.
+const BUFFERS_MAX: usize = 2;
+const BUFFER_ENTRIES_MAX: usize = 8;
 
 /// The size of a [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term
 /// (8).
@@ -118,6 +123,8 @@ pub(crate) struct Log {
     /// The replicas that needed a snapshot when no usable one was offered. A `RefCell`, because the
     /// raft crate requests snapshots through a shared reference.
     wanted: RefCell<BTreeSet<u64>>,
+    /// Empty vectors for the raft crate's next reads of entries.
+    buffers: RefCell<Vec<Vec<Entry>>>,
 }
 
 /// Returns the number of bytes that an entry counts towards the size limits.
@@ -140,6 +147,7 @@ impl Log {
             forced: 0,
             offer: None,
             wanted: RefCell::default(),
+            buffers: RefCell::default(),
         }
     }
 
@@ -287,13 +295,23 @@ impl Log {
     }
 
     /// Appends `entries`, and pushes their on-disk form to `logged`.
-    pub(crate) fn append(&mut self, entries: Vec<Entry>, logged: &mut Vec<LoggedEntry>) {
+    pub(crate) fn append(&mut self, entries: Vec<Entry>, logged: &mut LoggedEntries) {
         for entry in entries {
             let before = self.term_at(entry.index - 1);
             assert!(before.is_some(), "entry {} follows {}", entry.index, self.last());
             let head = head(&entry, before.unwrap_or_default());
             logged.push(LoggedEntry { index: entry.index, head, data: entry.data.clone() });
             self.push(entry);
+        }
+    }
+
+    /// Keeps a vector that [`Storage::entries`] has returned, for a later call.
+    #[inline]
+    pub(crate) fn recycle(&mut self, mut entries: Vec<Entry>) {
+        let buffers = self.buffers.get_mut();
+        if (1..=BUFFER_ENTRIES_MAX).contains(&entries.capacity()) && buffers.len() < BUFFERS_MAX {
+            entries.clear();
+            buffers.push(entries);
         }
     }
 
@@ -383,7 +401,9 @@ impl Storage for Log {
             first || size <= most
         };
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
-        Ok(self.since(low).take(count).take_while(fits).cloned().collect())
+        let mut entries = self.buffers.borrow_mut().pop().unwrap_or_default();
+        entries.extend(self.since(low).take(count).take_while(fits).cloned());
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

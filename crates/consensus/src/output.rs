@@ -45,6 +45,9 @@ pub struct Envelope {
     pub to: ReplicaId,
     /// The encoded message.
     pub bytes: Bytes,
+    /// Whether this is an append that no commit is expected to wait for. The caller may delay it by a few
+    /// milliseconds, but no later message to the receiver may overtake it.
+    pub is_spare: bool,
 }
 
 /// A batch of writes to make durable and then report to
@@ -63,8 +66,10 @@ pub struct Persist {
     pub changes_vote: bool,
     /// The entries to append. An entry whose index is already in the log replaces the existing
     /// entry and all later ones.
-    pub entries: Vec<LoggedEntry>,
+    pub entries: LoggedEntries,
 }
+
+pub(crate) type LoggedEntries = smallvec::SmallVec<[LoggedEntry; 1]>;
 
 /// An entry to write to disk. Its payload is `head` followed by `data`.
 #[derive(Clone, Debug)]
@@ -151,6 +156,8 @@ pub struct Output {
     pub snapshots: Vec<OutgoingSnapshot>,
     /// Replicas that need a snapshot, because none is offered or the offered one is too old.
     pub wants_snapshot: Vec<ReplicaId>,
+    /// The memory of the encoded messages.
+    pub(crate) arena: super::Arena,
 }
 
 impl Output {

@@ -24,19 +24,16 @@ impl Group {
     /// takes effect. In particular, a follower does not forward it as raft normally would, because
     /// it could not learn the outcome.
     pub fn propose(&mut self, data: Bytes) -> Option<Position> {
-        if !self.is_serving() || data.is_empty() || data.len() > PROPOSAL_BYTES_MAX {
+        if data.is_empty() || data.len() > PROPOSAL_BYTES_MAX {
             return None;
         }
-        self.append(Entry { data, ..Entry::default() })
+        self.append(data)
     }
 
     /// Appends an empty entry and returns its position, if this replica is a serving leader. The
     /// acknowledgements show how fast each follower writes to its disk.
     pub fn propose_empty(&mut self) -> Option<Position> {
-        if !self.is_serving() {
-            return None;
-        }
-        self.append(Entry::default())
+        self.append(Bytes::new())
     }
 
     /// Sends the commit index to the replica on `node` now, instead of with the next entry, so that
@@ -108,21 +105,36 @@ impl Group {
     }
 
     fn append_change(&mut self, data: Bytes) -> Option<Position> {
-        self.append(Entry { entry_type: EntryType::EntryConfChangeV2, data, ..Entry::default() })
+        self.wake();
+        let entry = Entry { entry_type: EntryType::EntryConfChangeV2, data, ..Entry::default() };
+        let (msg_type, entries) = (MessageType::MsgPropose, vec![entry].into());
+        let appended = self.raw.raft.step(Message {
+            msg_type,
+            from: self.id.0,
+            entries,
+            ..Message::default()
+        });
+        self.after_raft_call();
+        appended.ok().map(|()| self.last_position())
     }
 
-    fn append(&mut self, entry: Entry) -> Option<Position> {
+    /// Appends an ordinary entry, if this replica is a serving leader that is not transferring its leadership.
+    ///
+    /// `MsgPropose` would send the entry at once, in a new vector for each follower. The next drive instead sends it
+    /// from our log, which reuses its vectors.
+    fn append(&mut self, data: Bytes) -> Option<Position> {
+        if !self.is_serving() || self.is_transferring() {
+            return None;
+        }
         self.wake();
-        self.fit_window(entry.data.len());
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id.0;
-        message.mut_entries().push(entry);
-        let appended = self.raw.raft.step(message);
-        self.after_raft_call();
-        appended.ok()?;
-        let raft = &self.raw.raft;
-        Some(Position { term: raft.term, index: raft.raft_log.last_index() })
+        self.fit_window(data.len());
+        let is_appended = self.raw.raft.append_entry(&mut [Entry { data, ..Entry::default() }]);
+        self.has_unsent_entries |= is_appended;
+        is_appended.then(|| self.last_position())
+    }
+
+    fn last_position(&self) -> Position {
+        Position { term: self.term(), index: self.last_index() }
     }
 
     /// Limits the in-flight appends per follower so that they fit in `window_bytes`, assuming that

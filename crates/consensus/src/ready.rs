@@ -20,6 +20,9 @@ use raft::{Ready, StateRole};
 /// up.
 const APPLY_AHEAD_DIVISOR: u64 = 4;
 
+/// The number of messages for which an empty buffer keeps room.
+const RETAINED_MESSAGES: usize = 4;
+
 /// A `Ready` whose messages are held until its writes, and all earlier ones, are durable.
 pub(super) struct HeldReady {
     pub(super) number: u64,
@@ -39,11 +42,17 @@ impl Group {
     /// Appends all pending work to `out`. Call this after any method that changes the group.
     pub fn drive(&mut self, now: Now, out: &mut Output) {
         self.advance_clock(now);
+        self.compare_own_disk();
         self.send_deferred_read_index();
-        self.send_released(out);
+        self.send_all(|group| &mut group.released, out);
         while self.raw.has_ready() {
             let ready = self.raw.ready();
             self.handle_ready(ready, out);
+            // A leader's messages wait for no write, so they need no further `Ready`.
+            if std::mem::take(&mut self.has_unsent_entries) {
+                self.raw.raft.bcast_append();
+                self.send_all(|group| &mut group.raw.raft.msgs, out);
+            }
         }
         self.commit_ahead(out);
         out.fetches.append(&mut self.fetches.pending);
@@ -89,7 +98,7 @@ impl Group {
 
     fn handle_ready(&mut self, mut ready: Ready, out: &mut Output) {
         let number = ready.number();
-        self.send(ready.take_messages(), out);
+        self.send(&mut ready.take_messages(), out);
         let mut messages = ready.take_persisted_messages();
         let mut persist = Persist { number, ..Persist::default() };
         if !ready.snapshot().is_empty() {
@@ -101,19 +110,19 @@ impl Group {
         }
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries, &mut persist.entries);
-        let committed = ready.take_committed_entries();
+        let mut committed = ready.take_committed_entries();
         persist.state = self.state_to_persist(persist.changes_vote, &committed);
         let reads = ready.take_read_states();
         self.raw.advance_append_async(ready);
 
         if !enabled(GroupRule::AcknowledgeAfterSync) {
-            self.send(std::mem::take(&mut messages), out);
+            self.send(&mut messages, out);
         }
         let has_writes =
             persist.snapshot.is_some() || persist.state.is_some() || !persist.entries.is_empty();
         if !has_writes && self.held.is_empty() {
             self.raw.on_persist_ready(number);
-            self.send(std::mem::take(&mut messages), out);
+            self.send(&mut messages, out);
         } else {
             let snapshot = persist.snapshot.as_ref().map(|incoming| incoming.meta.index);
             let bytes = persist.entries.iter().map(|entry| entry.data.len() as u64).sum();
@@ -131,13 +140,14 @@ impl Group {
             let confirmed = self.lease.confirm(ReadIndexTicket(ticket), self.now, transferring);
             out.confirmed = confirmed.max(out.confirmed);
         }
-        for entry in committed {
+        for entry in committed.drain(..) {
             self.raft_emitted_index = entry.index;
             if entry.index > self.emitted_index {
                 self.emitted_index = entry.index;
                 self.commit(entry, out);
             }
         }
+        self.raw.mut_store().recycle(committed);
         self.advance_raft_applied();
         self.after_raft_call();
     }
@@ -233,6 +243,7 @@ impl Group {
             installed = held.snapshot.or(installed);
             self.released.extend(held.messages);
         }
+        self.released.dedup_by(merge_acknowledgements);
         if let Some(last) = last {
             self.raw.on_persist_ready(last);
         }
@@ -271,13 +282,17 @@ impl Group {
         self.finish_member_change();
     }
 
-    fn send_released(&mut self, out: &mut Output) {
-        let released = std::mem::take(&mut self.released);
-        self.send(released, out);
+    /// Sends the messages in one of the group's buffers, and keeps that buffer unless it has grown large.
+    #[inline(always)]
+    fn send_all(&mut self, buffer: fn(&mut Group) -> &mut Vec<Message>, out: &mut Output) {
+        let mut messages = std::mem::take(buffer(self));
+        self.send(&mut messages, out);
+        messages.shrink_to(RETAINED_MESSAGES);
+        *buffer(self) = messages;
     }
 
-    fn send(&mut self, messages: Vec<Message>, out: &mut Output) {
-        for mut message in messages {
+    fn send(&mut self, messages: &mut Vec<Message>, out: &mut Output) {
+        for mut message in messages.drain(..) {
             let to = ReplicaId(message.to);
             match message.msg_type {
                 MessageType::MsgAppend => message.context = self.clock_reports.request(),
@@ -294,7 +309,7 @@ impl Group {
             if hands_over && enabled(GroupRule::TransferEndsLease) {
                 self.lease.hand_over();
             }
-            let bytes = match wire::write(&message) {
+            let bytes = match wire::write(&message, &mut out.arena) {
                 Ok(bytes) => bytes,
                 Err(e) => {
                     ::log::error!(target: "raft", "replica {}: cannot encode message to {to}: {e}", self.id);
@@ -306,8 +321,23 @@ impl Group {
                 let (index, token) = (snapshot.get_metadata().index, snapshot.data.clone());
                 out.snapshots.push(OutgoingSnapshot { to, index, token, message: bytes });
             } else {
-                out.messages.push(Envelope { to, bytes });
+                out.messages.push(Envelope { to, bytes, is_spare: self.is_spare(&message) });
+                self.raw.mut_store().recycle(message.entries.into_vec());
             }
         }
     }
+}
+
+/// Replaces an acknowledgement with the `next` message if that implies it, and returns whether it did. For example,
+/// a follower that has synced entries 7 to 9 together acknowledges only entry 9.
+fn merge_acknowledgements(next: &mut Message, earlier: &mut Message) -> bool {
+    let accepts = |one: &Message| one.msg_type == MessageType::MsgAppendResponse && !one.reject;
+    let is_implied = accepts(earlier)
+        && accepts(next)
+        && (earlier.to, earlier.term) == (next.to, next.term)
+        && earlier.index <= next.index;
+    if is_implied {
+        std::mem::swap(next, earlier);
+    }
+    is_implied
 }

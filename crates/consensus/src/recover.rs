@@ -81,6 +81,8 @@ impl Group {
             commit_wait: (0, 0),
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),
+            speeds: Default::default(),
+            has_unsent_entries: false,
             fetches: Fetches::default(),
             released: Vec::new(),
             members,

@@ -99,6 +99,7 @@ impl Group {
             MessageType::MsgHeartbeat => Some(message.index),
             _ => None,
         };
+        let is_only_candidate = self.is_only_candidate(&message);
         let stepped = self.raw.step(message);
         self.has_reached_leader |= of_term == self.term()
             && leader_commit.is_some_and(|index| index <= self.commit_index());
@@ -111,6 +112,7 @@ impl Group {
             MessageType::MsgHeartbeat if !context.is_empty() => {
                 self.accept_invitation(from, of_term)
             }
+            MessageType::MsgRequestPreVote if is_only_candidate => self.campaign(),
             MessageType::MsgAppend => self.clock_reports.on_request(from, &context),
             MessageType::MsgAppendResponse
                 if self.raw.raft.state == StateRole::Leader
@@ -118,6 +120,7 @@ impl Group {
                     && self.latest_members().votes(from) =>
             {
                 self.clock_reports.reported(from, &context);
+                self.compare_followers(from);
             }
             _ => {}
         }

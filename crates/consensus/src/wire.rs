@@ -9,9 +9,9 @@
 //! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a
 //! protobuf message.
 
-use super::{Members, ReplicaId};
+use super::{Arena, Members, ReplicaId};
 use bytes::Bytes;
-use protobuf::Message as _;
+use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::{Message, MessageType};
 
 /// The exclusive upper bound on terms and indexes from peers, which prevents overflow in sums.
@@ -99,11 +99,17 @@ impl CompactHeartbeat {
 }
 
 /// Encodes a message.
-pub(crate) fn write(message: &Message) -> Result<Bytes, String> {
-    match CompactHeartbeat::of(message) {
-        Some(CompactHeartbeat(bytes)) => Ok(Bytes::copy_from_slice(&bytes)),
-        None => message.write_to_bytes().map(Bytes::from).map_err(|e| e.to_string()),
+pub(crate) fn write(message: &Message, arena: &mut Arena) -> Result<Bytes, String> {
+    if let Some(CompactHeartbeat(bytes)) = CompactHeartbeat::of(message) {
+        return Ok(arena.build(bytes.len(), |out| out.extend_from_slice(&bytes)));
     }
+    let mut written = Ok(());
+    // The stream would double a vector that it has filled exactly.
+    let bytes = arena.build(message.compute_size() as usize + 1, |out| {
+        let mut stream = CodedOutputStream::vec(out);
+        written = message.write_to_with_cached_sizes(&mut stream).and_then(|()| stream.flush());
+    });
+    written.map(|()| bytes).map_err(|e| e.to_string())
 }
 
 /// Returns whether `bytes` is a plain heartbeat or heartbeat response, which may overtake other
@@ -234,6 +240,10 @@ fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn write(message: &Message) -> Result<Bytes, String> {
+        super::write(message, &mut Arena::default())
+    }
 
     fn heartbeat(msg_type: MessageType) -> Message {
         Message { msg_type, to: 7, from: 9, term: 3, commit: 1 << 40, ..Message::default() }

@@ -62,7 +62,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::topology::Topology;
-use quorate_consensus::{Fetch, Persist, ReplicaId};
+use quorate_consensus::{Envelope, Fetch, Persist, ReplicaId};
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::protocol::{Ticket, ToPartition};
@@ -79,7 +79,7 @@ pub struct Outbox {
     /// clients.
     pub effects: Vec<PartitionEffect>,
     /// Raft messages for replicas on other nodes.
-    pub raft: Vec<(NodeId, PartitionId, Bytes)>,
+    pub raft: Vec<(PartitionId, Envelope)>,
     /// Writes for the node's WAL. Report their completion with [`Bucket::persisted`].
     pub persists: Vec<(PartitionId, Persist)>,
     /// Reads from the node's WAL. Deliver their results with [`Bucket::fetched`].
@@ -409,8 +409,7 @@ impl<M: StateMachine> Bucket<M> {
             }
             _ => true,
         });
-        out.raft
-            .extend(turn.messages.drain(..).map(|message| (message.to.node(), id, message.bytes)));
+        out.raft.extend(turn.messages.drain(..).map(|message| (id, message)));
         out.persists.extend(turn.persists.drain(..).map(|persist| (id, persist)));
         out.fetches.extend(turn.fetches.drain(..).map(|fetch| (id, fetch)));
         out.snapshot_requests.extend(turn.snapshot_requests.drain(..).map(|order| (id, order)));

@@ -82,6 +82,9 @@ pub(crate) enum Completion {
     },
 }
 
+/// The completions of one entry, in the order of its mutations.
+pub(crate) type Completions = smallvec::SmallVec<[Completion; 1]>;
+
 impl Completion {
     /// Returns the single operations that wait for the mutation.
     pub(crate) fn waiters(&self) -> impl Iterator<Item = OpWaiter> {
@@ -101,7 +104,7 @@ impl Completion {
 pub(crate) struct ProposedEntry {
     position: Position,
     since: u64,
-    pub(crate) completions: Vec<Completion>,
+    pub(crate) completions: Completions,
     pub(crate) markers: Vec<OutcomeMarker>,
     /// The keyspace events of the entry's writes.
     pub(crate) events: Vec<KeyEvent>,
@@ -116,7 +119,7 @@ impl ProposedEntry {
     fn new(
         position: Position,
         since: u64,
-        completions: Vec<Completion>,
+        completions: Completions,
         markers: Vec<OutcomeMarker>,
     ) -> Self {
         let (events, executed) = (Vec::new(), None);
@@ -145,8 +148,8 @@ pub(crate) enum ReadMode {
 pub struct ProposalPipeline {
     group: Group,
     writer: EntryWriter,
-    /// The completions of the open entry, in the order of its mutations.
-    completions: Vec<Completion>,
+    /// The completions of the open entry.
+    completions: Completions,
     /// The keyspace events of the open entry.
     events: Vec<KeyEvent>,
     /// The start of the open entry's writes in the undo log.
@@ -195,7 +198,7 @@ impl ProposalPipeline {
         ProposalPipeline {
             group,
             writer: EntryWriter::new(),
-            completions: Vec::new(),
+            completions: Completions::new(),
             events: Vec::new(),
             savepoint: Savepoint::default(),
             is_undo_large: false,
@@ -332,7 +335,7 @@ impl ProposalPipeline {
 
     /// Returns the completions and the events of the last entry, whether it is open or proposed.
     #[inline]
-    fn latest_entry(&mut self) -> (&mut Vec<Completion>, &mut Vec<KeyEvent>) {
+    fn latest_entry(&mut self) -> (&mut Completions, &mut Vec<KeyEvent>) {
         match self.in_flight.back_mut().filter(|_| self.writer.is_empty()) {
             Some(entry) => (&mut entry.completions, &mut entry.events),
             None => (&mut self.completions, &mut self.events),
@@ -400,9 +403,9 @@ impl ProposalPipeline {
         if self.markers.is_empty() || !self.leads {
             return;
         }
-        let entry = EntryWriter::new().take_with_markers(&self.markers, timestamp);
+        let entry = self.writer.markers_only(&self.markers, timestamp);
         if let Some(position) = self.group.propose(entry) {
-            let (completions, markers) = (Vec::new(), std::mem::take(&mut self.markers));
+            let (completions, markers) = (Completions::new(), std::mem::take(&mut self.markers));
             self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
         }
     }
@@ -462,16 +465,16 @@ impl ProposalPipeline {
         tables: &mut Tables,
         timestamp: Millis,
         mono: u64,
-    ) -> Vec<Completion> {
+    ) -> Completions {
         self.is_undo_large = tables.undo.bytes() > limit(UNDO_BYTES_MAX, 1 << 10);
         if self.must_wait() {
-            return Vec::new();
+            return Completions::new();
         }
         if self.writer.is_empty() {
             if self.markers_are_due() {
                 self.propose_markers(timestamp, mono);
             }
-            return Vec::new();
+            return Completions::new();
         }
         let mut markers = Vec::new();
         if enabled(Rule::OutcomeBeforeNextWrite) {
@@ -493,7 +496,7 @@ impl ProposalPipeline {
         let executed = tables.eventual().is_none().then_some(self.savepoint);
         let entry = ProposedEntry::new(position, mono, completions, markers);
         self.in_flight.push_back(ProposedEntry { events, executed, ..entry });
-        Vec::new()
+        Completions::new()
     }
 
     /// Undoes the writes of all uncommitted entries, because this replica no longer leads. If an entry
@@ -594,7 +597,7 @@ impl ProposalPipeline {
     }
 
     /// Discards the open entry after the loss of leadership, and returns its completions.
-    pub(crate) fn step_down(&mut self) -> Vec<Completion> {
+    pub(crate) fn step_down(&mut self) -> Completions {
         self.leads = false;
         self.writer = EntryWriter::new();
         self.markers.clear();

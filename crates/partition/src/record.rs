@@ -29,6 +29,7 @@ use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
+use quorate_consensus::Arena;
 use quorate_store::pages::Damaged;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
 use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
@@ -104,6 +105,7 @@ pub struct EntryWriter {
     synced: bool,
     /// The first and the latest timestamp that was set for the mutations.
     times: Option<(Millis, Millis)>,
+    arena: Arena,
 }
 
 /// Returns whether an entry must be synced before it is acknowledged, even if its table does not
@@ -258,21 +260,32 @@ impl EntryWriter {
         let timestamp = self.times.take().map_or(timestamp, |(first, _)| first);
         let markers_bytes = markers.len() * MARKER_BYTES;
         let section_bytes = if markers.is_empty() { 0 } else { SECTION_BYTES + markers_bytes };
-        let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
         let synced = std::mem::take(&mut self.synced) || markers.iter().any(|mark| mark.synced);
-        entry.push(if synced { VERSION | SYNCED } else { VERSION });
-        entry.extend_from_slice(&timestamp.0.to_le_bytes());
-        if !markers.is_empty() {
-            entry.push(SectionKind::CommitMarkers as u8);
-            entry.extend_from_slice(&(markers_bytes as u32).to_le_bytes());
-            markers.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.decision));
-        }
-        entry.extend_from_slice(&self.sections);
+        let mut arena = std::mem::take(&mut self.arena);
+        let entry = arena.build(self.bytes() + section_bytes, |entry| {
+            entry.push(if synced { VERSION | SYNCED } else { VERSION });
+            entry.extend_from_slice(&timestamp.0.to_le_bytes());
+            if !markers.is_empty() {
+                entry.push(SectionKind::CommitMarkers as u8);
+                entry.extend_from_slice(&(markers_bytes as u32).to_le_bytes());
+                markers.iter().for_each(|mark| put_outcome(entry, mark.txn, mark.decision));
+            }
+            entry.extend_from_slice(&self.sections);
+            self.close_runs_into(entry);
+        });
         self.sections.clear();
         self.sections.shrink_to(BUFFER_BYTES_RETAINED);
-        self.close_runs_into(&mut entry);
-        self.mutations = 0;
-        Bytes::from(entry)
+        (self.arena, self.mutations) = (arena, 0);
+        entry
+    }
+
+    /// Returns an entry with only `markers`. The appended mutations stay for the next entry.
+    pub(crate) fn markers_only(&mut self, markers: &[OutcomeMarker], timestamp: Millis) -> Bytes {
+        let mut empty =
+            EntryWriter { arena: std::mem::take(&mut self.arena), ..EntryWriter::new() };
+        let entry = empty.take_with_markers(markers, timestamp);
+        self.arena = empty.arena;
+        entry
     }
 
     fn section(&mut self, kind: SectionKind, content: impl FnOnce(&mut Vec<u8>)) {

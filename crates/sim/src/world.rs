@@ -327,7 +327,8 @@ impl World {
         assert!(out.fatal.is_none(), "{:?}", out.fatal);
         self.complete(node, index, out.completed);
         let from = Actor::Bucket(node, index);
-        for (to, partition, message) in out.raft {
+        for (partition, envelope) in out.raft {
+            let (to, message) = (envelope.to.node(), envelope.bytes);
             let to = self.home(usize::from(to.0) - 1, partition);
             self.send(from, to, Message::Raft(partition, message));
         }

@@ -18,6 +18,10 @@
 
 #![forbid(unsafe_code)]
 
+mod raft;
+
+pub use self::raft::{RaftMessage, RaftMessages};
+
 use quorate_acl::lease::UsersGossip;
 use quorate_base::eviction::AlarmScope;
 use quorate_base::ids::TABLES;
@@ -86,7 +90,7 @@ pub enum Packet {
         /// Whether this is the last chunk.
         last: bool,
     },
-    /// A message of the commit protocol for a partition. A prepare needs a proof of catch_ups, so
+    /// A message of the commit protocol for a partition. A prepare needs a proof of freshness, so
     /// that the receiver can tell whether its Coordinator still waits for the vote.
     Partition(PartitionId, ToPartition, Option<FreshnessProof>),
     /// A message of the commit protocol for the Coordinator.
@@ -94,8 +98,8 @@ pub enum Packet {
     /// A message of the commit protocol for a node that the sender cannot reach. The receiver
     /// forwards it as its own, if it can reach that node.
     Relay(NodeId, Relayed),
-    /// Raft messages, each with its partition. They are opaque to this crate.
-    Raft(Vec<(PartitionId, serde_bytes::ByteBuf)>),
+    /// Raft messages, which are opaque to this crate.
+    Raft(#[serde(deserialize_with = "raft::deserialize_messages")] RaftMessages),
     /// The given node leads the partition in this term. Sent by the leader itself, or by a node
     /// that corrects the receiver's stale routing.
     Leads(PartitionId, NodeId, Term),
@@ -628,7 +632,7 @@ mod tests {
             replicas(PartitionId(0)),
             // The sender may have a later map, with a node that the receiver does not know.
             Packet::Leads(PartitionId(1), NodeId(9), Term(7)),
-            Packet::Raft(vec![(PartitionId(0), serde_bytes::ByteBuf::new())]),
+            Packet::Raft([(PartitionId(0), b""[..].into())].into()),
             Packet::Relay(NodeId(3), Relayed::Partition(PartitionId(1), decide(1, 0))),
         ] {
             assert_eq!(check(&packet), Ok(()), "{packet:?}");
@@ -665,7 +669,7 @@ mod tests {
             relay(3, some, query),
             Packet::Verified(vec![some, none]),
             replicas(none),
-            Packet::Raft(vec![(none, serde_bytes::ByteBuf::new())]),
+            Packet::Raft([(none, b""[..].into())].into()),
             Packet::Coordinator(ToCoordinator::Rejected {
                 txn: txn(1),
                 refusal: Refusal::AppliedReplyTooLarge,

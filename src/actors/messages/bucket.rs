@@ -32,6 +32,7 @@ use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
 use quorate_wal::Records;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
@@ -42,14 +43,9 @@ address! {
     ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteCacheRooms,
-    ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, Serve, SetMap, SetMetrics,
+    ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
-
-/// A notification that the submission queue has batches from this thread's Sessions.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Serve;
 
 /// Commit protocol messages for this Bucket's partitions, in the order sent.
 #[derive(Message)]
@@ -69,7 +65,7 @@ pub struct Raft {
     /// The sending node.
     pub from: NodeId,
     /// The messages with their partitions, in the order sent.
-    pub messages: Vec<(PartitionId, Bytes)>,
+    pub messages: quorate_wire::RaftMessages,
 }
 
 /// A notification that the lock manager has granted a request.
@@ -396,10 +392,13 @@ pub struct ReportWorkload;
 #[rtype(result = "()")]
 pub struct Persisted {
     /// The partitions and their persist numbers.
-    pub numbers: Vec<(PartitionId, u64)>,
+    pub numbers: PersistNumbers,
     /// Empty buffers for reuse.
-    pub spares: Vec<Records>,
+    pub spares: SmallVec<[Records; 2]>,
 }
+
+/// Partitions, each with the number of one of its writes to the log.
+pub type PersistNumbers = SmallVec<[(PartitionId, u64); 2]>;
 
 /// The entries read for a fetch.
 #[derive(Message)]

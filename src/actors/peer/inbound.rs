@@ -12,7 +12,6 @@ use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use crate::net::connection::Closed;
 use actix::{AsyncContext, Context};
-use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
@@ -23,8 +22,7 @@ use quorate_partition::PREPARE_LATE_MS;
 use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_txn::protocol::ToPartition;
-use quorate_wire::{Packet, Relayed};
-use smallvec::SmallVec;
+use quorate_wire::{Packet, RaftMessages, Relayed};
 use std::sync::Arc;
 use std::task;
 
@@ -217,20 +215,16 @@ impl Peer {
     }
 
     /// Forwards raft messages to the Buckets that hold their partitions.
-    fn on_raft(
-        &mut self,
-        messages: Vec<(PartitionId, serde_bytes::ByteBuf)>,
-        router: &Arc<Router>,
-    ) {
-        let mut parts: SmallVec<[Vec<(PartitionId, Bytes)>; 4]> =
-            router.buckets.iter().map(|_| Vec::new()).collect();
-        for (partition, message) in messages {
-            parts[router.bucket_of(partition)].push((partition, message.into_vec().into()));
-        }
-        for (bucket, messages) in router.buckets.iter().zip(parts) {
-            if !messages.is_empty() {
-                bucket.do_send(bucket::Raft { from: self.other, messages });
+    fn on_raft(&self, mut messages: RaftMessages, router: &Router) {
+        while let Some((first, _)) = messages.first() {
+            let (bucket, mut rest) = (router.bucket_of(*first), RaftMessages::new());
+            let is_included = |(id, _): &(PartitionId, _)| router.bucket_of(*id) == bucket;
+            // If both nodes have equally many workers, a packet is for one Bucket.
+            if !messages.iter().all(is_included) {
+                (messages, rest) = messages.into_iter().partition(is_included);
             }
+            router.buckets[bucket].do_send(bucket::Raft { from: self.other, messages });
+            messages = rest;
         }
     }
 }

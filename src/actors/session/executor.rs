@@ -427,7 +427,7 @@ impl Executor {
     #[inline(always)]
     fn send(&self, destination: usize, batch: Batch, replies: Replies) -> BatchState {
         if self.worker.routes.is_own(destination) {
-            self.worker.submit(Submitted { batch, replies, slot: self.slot.clone() });
+            self.worker.submissions.submit(Submitted { batch, replies, slot: self.slot.clone() });
             return BatchState::Here;
         }
         BatchState::Sent(self.worker.router.execute(destination, batch, replies), Instant::now())

@@ -112,7 +112,7 @@ fn forgeries(known: &Hello) -> Vec<Vec<u8>> {
         Packet::Leads(PartitionId(0), NodeId(u16::MAX), Term(1 << 40)),
         Packet::Leads(PartitionId(0), known.node, Term(u64::MAX >> 16)),
         Packet::Leads(PartitionId(u16::MAX), known.node, Term(1)),
-        Packet::Raft(Vec::new()),
+        Packet::Raft(Default::default()),
         Packet::Verified(vec![PartitionId(u16::MAX)]),
         Packet::VerifyNonce(known.nonce),
         Packet::NonceVerified(known.nonce, true),

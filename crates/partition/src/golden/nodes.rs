@@ -170,7 +170,8 @@ impl Script {
                 self.wake_client(&waiter);
             }
         }
-        for (to, of, message) in out.raft {
+        for (of, envelope) in out.raft {
+            let (to, message) = (envelope.to.node(), envelope.bytes);
             let cut_off = self.node(id)?.cut_off;
             let Some(there) = self.nodes.get_mut(&to) else { continue };
             if !cut_off && !there.cut_off && !there.stopped {

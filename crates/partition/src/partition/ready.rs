@@ -5,7 +5,7 @@ use super::Partition;
 use crate::commit::Leader;
 use crate::effect::PartitionEffect;
 use crate::op::{OpOutcome, OpWaiter};
-use crate::proposals::{Completion, ProposalPipeline, ProposedEntry};
+use crate::proposals::{Completion, Completions, ProposalPipeline, ProposedEntry};
 use crate::record::OutcomeMarker;
 use crate::replica::{Applied, ApplyResults};
 use crate::snapshots::ToSnapshotStore;
@@ -326,7 +326,7 @@ impl<M: StateMachine> Partition<M> {
     #[cold]
     fn step_down(&mut self, now: Now, effects: &mut Vec<PartitionEffect>, turn: &mut ReadyOutput) {
         let Some(leader) = self.leader.take() else { return };
-        let mut unproposed = Vec::new();
+        let mut unproposed = Completions::new();
         if let Some(pipeline) = self.local.kind.pipeline_mut() {
             pipeline.undo(self.local.replica.tables_mut());
             unproposed = pipeline.step_down();
@@ -346,7 +346,7 @@ impl<M: StateMachine> Partition<M> {
     #[cold]
     fn reject_unproposed(
         &mut self,
-        completions: Vec<Completion>,
+        completions: Completions,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,

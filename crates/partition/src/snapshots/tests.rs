@@ -119,7 +119,9 @@ impl Nodes {
                     persisted = true;
                 }
                 let sent = node.out.raft.drain(..);
-                messages.extend(sent.map(|(to, id, bytes)| (at, usize::from(to.0) - 1, id, bytes)));
+                messages.extend(
+                    sent.map(|(id, one)| (at, usize::from(one.to.node().0) - 1, id, one.bytes)),
+                );
             }
             messages.retain(|(from, to, ..)| {
                 ![from, to].iter().any(|node| self.cut_off.contains(node))

@@ -144,7 +144,8 @@ impl Cluster {
             if sent.iter().all(|(raft, persisted)| raft.is_empty() && *persisted == 0) {
                 return;
             }
-            for (to, id, message) in sent.into_iter().flat_map(|(raft, _)| raft) {
+            for (id, envelope) in sent.into_iter().flat_map(|(raft, _)| raft) {
+                let (to, message) = (envelope.to.node(), envelope.bytes);
                 self.messages += 1;
                 if let Some(bucket) =
                     self.buckets.get_mut(&to).filter(|_| self.unresponsive != Some(to))

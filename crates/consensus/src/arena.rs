@@ -1,0 +1,53 @@
+//! A source of small [`Bytes`] that share their allocations.
+//!
+//! A `Bytes` of its own costs one allocation for the data, and a second for the reference count. An unpipelined
+//! write needs three of them: its entry, and an append for each follower.
+
+use bytes::{Bytes, BytesMut};
+
+/// The size of a shared allocation in bytes.
+const CHUNK_BYTES: usize = 4 << 10;
+
+/// The size in bytes above which a value gets its own allocation. At most an eighth of a chunk is thus wasted.
+const SHARED_BYTES_MAX: usize = CHUNK_BYTES / 8;
+
+/// An allocator for values that are dropped in about the order of their creation, such as log entries. One value
+/// keeps its whole chunk alive.
+#[derive(Debug, Default)]
+pub struct Arena {
+    chunk: BytesMut,
+    scratch: Vec<u8>,
+}
+
+impl Arena {
+    /// Returns the bytes that `write` appends to an empty buffer. They should not exceed `capacity`.
+    #[inline]
+    pub fn build(&mut self, capacity: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+        if capacity > SHARED_BYTES_MAX {
+            let mut own = Vec::with_capacity(capacity);
+            write(&mut own);
+            return own.into();
+        }
+        self.scratch.clear();
+        write(&mut self.scratch);
+        if !self.chunk.try_reclaim(capacity) {
+            self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        }
+        self.chunk.extend_from_slice(&self.scratch);
+        self.chunk.split().freeze()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_keep_their_contents_and_small_ones_are_adjacent() {
+        let mut arena = Arena::default();
+        let build = |size| arena.build(size, |out| out.resize(size, size as u8));
+        let values: Vec<Bytes> = (0..2 * SHARED_BYTES_MAX).map(build).collect();
+        assert!(values.iter().enumerate().all(|(size, value)| *value == vec![size as u8; size]));
+        assert_eq!(values[10].as_ptr_range().end, values[11].as_ptr());
+    }
+}

@@ -1,0 +1,90 @@
+//! Chooses the follower that a leader of three voters does not need for its quorum.
+//!
+//! An entry commits once the leader and one follower have synced it. The other follower is *spare*: it must get
+//! the entry too, but no client waits for it. The leader marks its appends to that follower
+//! ([`Envelope::is_spare`](super::Envelope)). The caller may delay them briefly, so that the follower syncs once
+//! for several entries. Moraru and others (SOSP 2013) call this "thrifty" replication.
+//!
+//! The follower that is behind is spare. For example, node 3 is spare and node 2 stalls. Node 3 then acknowledges
+//! the delayed entries first, and the two change roles. A tie changes nothing, so the faster follower keeps its
+//! role while the group is idle.
+//!
+//! When the leader fails, the spare follower usually lacks the last entries, and cannot be elected. The other
+//! follower therefore answers its pre-vote by campaigning. Larger groups have no spare followers, because several
+//! replicas would answer in that way and split the vote.
+
+use super::{Group, ReplicaId};
+use raft::ProgressState;
+use raft::eraftpb::{Message, MessageType};
+
+/// A leader's comparison of the three replicas' speeds, in its current term.
+#[derive(Default)]
+pub(super) struct Speeds {
+    spare: Option<ReplicaId>,
+    /// An entry that a follower has acknowledged before the leader has synced it: its index, and the monotonic time
+    /// of that acknowledgement in ms.
+    overtaken: Option<(u64, u64)>,
+    /// Whether the leader's last sync ended in a later millisecond than the first acknowledgement.
+    is_disk_slow: bool,
+}
+
+impl Group {
+    /// Returns the other two voters, if this replica is one of exactly three.
+    fn other_voters(&self) -> Option<[ReplicaId; 2]> {
+        let members = Some(self.latest_members()).filter(|members| !members.is_joint())?;
+        match members.voters[..] {
+            [own, a, b] | [a, own, b] | [a, b, own] if own == self.id => Some([a, b]),
+            _ => None,
+        }
+    }
+
+    /// Updates the speeds after an acknowledgement from `follower`.
+    pub(super) fn compare_followers(&mut self, follower: ReplicaId) {
+        let Some([a, b]) = self.other_voters() else { return self.speeds = Speeds::default() };
+        let (other, raft) = (if follower == a { b } else { a }, &self.raw.raft);
+        let [index, others] =
+            [follower, other].map(|id| raft.prs().get(id.0).map_or(0, |one| one.matched));
+        if index <= others {
+            return;
+        }
+        self.speeds.spare = Some(other);
+        if index > raft.raft_log.persisted {
+            self.speeds.overtaken.get_or_insert((index, self.now.mono));
+        } else if self.speeds.overtaken.is_none() {
+            self.speeds.is_disk_slow = false;
+        }
+    }
+
+    /// Updates the speed of the leader's disk, if a follower has overtaken it.
+    #[inline]
+    pub(super) fn compare_own_disk(&mut self) {
+        if let Some((index, since)) = self.speeds.overtaken {
+            let is_synced = self.raw.raft.raft_log.persisted >= index;
+            self.speeds.is_disk_slow =
+                self.now.mono > since || self.speeds.is_disk_slow && !is_synced;
+            self.speeds.overtaken.take_if(|_| is_synced);
+        }
+    }
+
+    /// Returns whether `message` is an append of new entries that can commit without its receiver.
+    ///
+    /// A follower that is catching up is not delayed further. Neither is any follower while the leader's own disk is
+    /// slow, because the two followers can then commit without it.
+    pub(super) fn is_spare(&self, message: &Message) -> bool {
+        let (progress, log) = (self.raw.raft.prs(), &self.raw.raft.raft_log);
+        self.speeds.spare == Some(ReplicaId(message.to))
+            && message.entries.first().is_some_and(|entry| entry.index > log.committed)
+            && !self.speeds.is_disk_slow
+            && progress.get(message.to).is_some_and(|one| one.state == ProgressState::Replicate)
+    }
+
+    /// Returns whether `message` is a pre-vote of a replica with a shorter log, in a group of three that has lost its
+    /// leader. Only this replica can then win an election.
+    pub(super) fn is_only_candidate(&self, message: &Message) -> bool {
+        let raft = &self.raw.raft;
+        message.msg_type == MessageType::MsgRequestPreVote
+            && (raft.leader_id == 0 || raft.election_elapsed >= self.election_ticks)
+            && !raft.raft_log.is_up_to_date(message.index, message.log_term)
+            && self.other_voters().is_some_and(|others| others.contains(&ReplicaId(message.from)))
+    }
+}
