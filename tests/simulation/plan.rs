@@ -86,8 +86,14 @@ impl Plan {
             3..5 => 3,
             _ => pick(rng, &[3, 3, 5]),
         };
-        let shape =
-            Shape { nodes, replicas, workers: rng.usize(1..=4), partitions: pick(rng, &[2, 3, 5]) };
+        let (workers, partitions) = (rng.usize(1..=4), pick(rng, &[2, 3, 5]));
+        let partitions = if root.u8(..3) == 0 { 1 } else { partitions };
+        let shape = Shape {
+            nodes,
+            replicas,
+            workers,
+            partitions: overrides.partitions.unwrap_or(partitions),
+        };
         let timing = Timing {
             latency: Duration::from_millis(pick(rng, &[1, 3, 10, 30])),
             socket_bytes: pick(rng, &[4 << 10, 64 << 10, 1 << 20]),

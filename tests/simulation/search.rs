@@ -88,9 +88,10 @@ impl Overrides {
             (!names.is_empty()).then(|| format!(" --{option} {}", names.join(",")))
         }
         let nodes = self.nodes.map(|nodes| format!(" --nodes {nodes}"));
+        let partitions = self.partitions.map(|count| format!(" --partitions {count}"));
         let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
         let resize = self.resize.then(|| " --resize".to_owned());
-        [workloads, faults, nodes, resize].into_iter().flatten().collect()
+        [workloads, faults, nodes, partitions, resize].into_iter().flatten().collect()
     }
 }
 

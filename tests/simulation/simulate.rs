@@ -93,6 +93,9 @@ pub struct Overrides {
     /// Run this many nodes
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: Option<u16>,
+    /// Divide each storage class into this many partitions
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=60))]
+    partitions: Option<u16>,
     /// Add, drain and remove nodes, and change the number of replicas
     #[arg(long)]
     resize: bool,
