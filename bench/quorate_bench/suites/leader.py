@@ -5,9 +5,9 @@ Node 1 leads. All data is in TMPDIR, which should be on a real disk.
 
 from dataclasses import replace
 
-from .. import postgres, queues
+from .. import perf, postgres, queues
 from ..load import Load
-from ..report import at_least
+from ..report import at_least, at_most
 from ..servers import ONE_LEADER
 from ..suite import Suite, Versus, positive
 
@@ -43,6 +43,24 @@ def floor(bench):
     bench.fill(servers[:1], KEYS)
     for label, load, _ in WRITES:
         bench.compare(f"{label} {load}", servers, load)
+
+
+@suite.section(Versus.FIXED)
+def allocations(bench):
+    """The leader's heap allocations per unpipelined SET, including those of its timers."""
+    if not perf.is_usable():
+        return bench.report.note("skipped, because perf is missing or may not trace programs")
+    server = bench.fleet.start(bench.ours, ONE_LEADER)
+    bench.fill([server], KEYS)
+    with perf.allocation_events(bench.ours.path) as events:
+        for label, load, _ in WRITES[:2]:
+            def count(seed):
+                with perf.counting(server.nodes[0].process.pid, events) as counts:
+                    writes = bench.generate(server, load, seed)["ops"]
+                return {"allocations": sum(counts.values()) / writes}
+
+            bench.report.add_rounds(f"{label} {load}", {"allocations": "per op"}, *bench.interleave(count),
+                                    goals={"allocations": at_most(12)})
 
 
 @suite.section(Versus.REDIS)
