@@ -420,7 +420,7 @@ fn write_hardly_waits_when_the_follower_in_the_quorum_hangs() {
 /// The transactions before the `WATCH` leave little room for its reply. A repeated `WATCH` would count twice.
 #[test]
 fn watch_with_a_large_reply_is_released_by_one_unwatch() {
-    Setup::new().nodes(1).with("partitions: 3").run(|cluster| {
+    Setup::new().nodes(1).with("partitions: 3").with("process_memory: 128MiB").run(|cluster| {
         let mut client = cluster.connect(1);
         let keys: String = (0..6_000).map(|number| format!(" {{t}}{number}")).collect();
         let mut lines = vec!["MGET a b c d".to_owned(); 120];
