@@ -10,6 +10,7 @@ use crate::faults::FaultKind;
 use crate::plan::{CLIENT_PORT, HTTP_PORT, host};
 use crate::run::{Context, Violation};
 use crate::trace;
+use crate::workloads::Workload;
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
@@ -441,7 +442,11 @@ impl Client {
             // Contention alone can abort a transaction, but must not make a wait time out.
             let is_contention =
                 matches!(reply, Value::Error(error) if error.contains("repeated lock conflicts"));
-            let has_cause = is_contention || self.context.may_fail(self.node);
+            // The last change of a table's class can overlap the final check of progress, which then retries.
+            let is_table_change = self.context.plan.workloads.contains(&Workload::Tables)
+                && !self.context.is_running()
+                && matches!(reply, Value::Error(error) if error.contains("the table is changing"));
+            let has_cause = is_contention || is_table_change || self.context.may_fail(self.node);
             let outcome = request.classify(reply);
             let outcome = outcome.filter(|it| has_cause || matches!(it, Outcome::Answered(_)));
             last = outcome.ok_or_else(|| Violation {
