@@ -60,10 +60,15 @@ nodes:
 # resolved against the working directory. --data DIR overrides this setting.
 data: ./data
 
-# The number of partitions per storage class. Leadership is spread evenly over the nodes. The number is
-# fixed once a node has data. To change it, make a backup and restore it into a new cluster.
-# 60 spread evenly over up to 30 nodes. A cluster that stays at three nodes writes faster with 12.
-partitions: 60
+# Strong, replicated tables start with one partition, which splits and merges as the load and the data
+# require (docs/operating/partitions.md). To change these in a running cluster, run `admin apply`.
+# splits:
+#   cpu_percent: 80         # CPU usage of a thread at which its partition splits
+#   spread_above: 25%       # size at which tables spread over all nodes, or a share of a node's capacity
+#   merge_after: 300s       # time after which partitions merge if many requests span them
+
+# A fixed number of partitions per storage class, instead. Tables that cannot split have 60 by default.
+# partitions: 60
 
 # Default settings for tables 0 to 15, which clients choose with SELECT. If omitted, tables are synced
 # and have 3 replicas, or 1 in a cluster of fewer than three nodes.
@@ -91,6 +96,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # tables:
 #   - { index: 1, name: cache, replicas: 1, durability: none, failover: true, eviction: allkeys-lru, memory: 25% }
 #   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
+#   - { index: 3, name: jobs, placement: jobs }   # has its own partitions, so it can stay whole
 
 # The table for HTTP /get and /put, by name or number. /tables/TABLE/keys/KEY works on any table.
 # http_table: 0

@@ -6,6 +6,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+#[path = "../crates/cluster/src/map/sizing/model.rs"]
+mod model;
+
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex};
@@ -14,7 +17,7 @@ use quorate_batch::{Batch, Layout, OpHead};
 use quorate_cluster::map::controller::Controller;
 use quorate_cluster::map::{ClusterMap, Member, MemberState, MovePolicy, planner};
 use quorate_cluster::placement::Placement;
-use quorate_cluster::version;
+use quorate_cluster::{map, placement, version};
 use quorate_commands::spec;
 use quorate_config::{Config, Node};
 use quorate_partition::record::{Entry, EntryWriter, Section};
@@ -24,6 +27,7 @@ use quorate_store::eventual::record::Record;
 use quorate_store::item::Item;
 use quorate_store::pages::{BLOCK_BYTES, ItemsWriter, PagedItem, PagesReader};
 use quorate_store::tables::{Access, CopyPurpose, Expires, KeyHasher, Tables};
+use std::cell::RefCell;
 
 /// Number of items in the table for lookup benchmarks, chosen to exceed a CPU core's caches.
 const ITEMS: usize = 200_000;
@@ -287,7 +291,7 @@ fn planner_step(bencher: Bencher<'_, '_>, founders: u16) {
     };
     let (mut class, options) = config.schema().definition(TABLE());
     class.replicas = 3;
-    let schema = Schema::new(4_096, &vec![(class, options); TABLES]);
+    let schema = Schema::new(Some(4_096), &vec![(class, options); TABLES]);
     let ring = |first: u16| (first..first + 3).map(|at| NodeId(1 + at % founders)).collect();
     let placement = Placement::new((0..4_096).map(ring).collect());
     let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
@@ -302,4 +306,20 @@ fn planner_step(bencher: Bencher<'_, '_>, founders: u16) {
         controller
     };
     bencher.with_inputs(controller).bench_local_refs(|controller| controller.step(&map, 0));
+}
+
+/// Measures each step of the controller while a table on 200 nodes grows to 10 TiB under a daily load. The
+/// slowest sample is the longest step.
+#[divan::bench(sample_count = 2_500, sample_size = 1)]
+fn sizing_step(bencher: Bencher<'_, '_>) {
+    let (model, action) = (RefCell::new(model::SizingModel::new(200, 0)), RefCell::new(None));
+    let catch_up = || {
+        let mut model = model.borrow_mut();
+        model.bytes = (model.bytes + (6 << 30)).min(10 << 40);
+        let demand = model.daily_demand();
+        action.take().into_iter().for_each(|action| model.act(action, &demand));
+    };
+    bencher
+        .with_inputs(catch_up)
+        .bench_local_values(|()| action.replace(Some(model.borrow_mut().decide())));
 }

@@ -47,7 +47,8 @@ start_server() {
             exit 1
         fi
     done
-    "$quorate" --role local --port "$base" >"$results/server.log" 2>&1 &
+    # Each node leads one partition, so most MSETs commit across nodes.
+    QUORATE_PARTITIONS=${QUORATE_PARTITIONS:-3} "$quorate" --role local --port "$base" >"$results/server.log" 2>&1 &
     server=$!
     for node in 1 2 3; do
         until [ "$(health $((base + 200 + node)))" = 200 ]; do

@@ -41,6 +41,7 @@ mod versions;
 use generator::{Generator, Step};
 use sides::{Mismatch, Sides};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The default number of commands to compare.
 const COMMANDS: usize = 20_000;
@@ -66,6 +67,33 @@ fn replies_match_redis() {
         return;
     }
     compare(&mut Sides::start(), env_number("QUORATE_DIFFERENTIAL", COMMANDS));
+}
+
+#[test]
+fn replies_match_redis_during_splits_and_merges() {
+    if !Sides::can_start() {
+        eprintln!("SKIPPED: redis-server-8 is not installed");
+        return;
+    }
+    let cluster = harness::Cluster::start_elastic(sides::LIMITS);
+    let (repartition, is_over) = (cluster.repartitioner(), &AtomicBool::new(false));
+    let mut sides = Sides::with_cluster(cluster, sides::REDIS);
+    std::thread::scope(|scope| {
+        let _at_end = harness::StopOnDrop(is_over);
+        scope.spawn(move || {
+            while !is_over.load(Ordering::Relaxed) {
+                repartition();
+            }
+        });
+        compare_rounds(&mut sides, env_number("QUORATE_DIFFERENTIAL", COMMANDS), |generator| {
+            // A split may abort a transaction that watches keys.
+            let mut steps = generator.round(ROUND);
+            steps.iter_mut().for_each(|step| {
+                step.requests.retain(|args| !args[0].eq_ignore_ascii_case(b"watch"))
+            });
+            steps
+        });
+    });
 }
 
 /// Tests the test itself. Two Redis servers must agree, or a mismatch would not indicate a bug in

@@ -19,7 +19,7 @@ from .workloads import Measurements, Subject
 
 SYSTEMS = {"quorate": "Quorate", "redis": "Redis", "valkey": "Valkey", "etcd": "etcd"}
 SET_UPS = {
-    "quorate": f"three nodes with {SYNCED.partitions} partitions and one worker thread each; "
+    "quorate": "three nodes with default settings and one worker thread each; "
                "a write is synced on two",
     "redis": "one server; a write is synced on it (`appendfsync always`)",
     "valkey": "one server; a write is synced on it (`appendfsync always`)",
@@ -75,8 +75,8 @@ def measure(options, build):
     def start(fleet, program, will_fail):
         is_etcd = program.name == "etcd"
         server = fleet.start_etcd(program) if is_etcd else fleet.start(program, SYNCED)
-        # etcd is fastest when all clients use the leader, but then all would lose their server.
-        nodes = server.nodes[:1] if is_etcd and not will_fail else server.nodes
+        # Clients use the leader, as Sentinel tells them to, unless all would then lose their server.
+        nodes = server.nodes if will_fail else server.nodes[:1]
         command = [driver] if is_etcd else [quorate.path, "--role", "bench"]
         command += [f"--target=127.0.0.1:{node.port}" for node in nodes]
         if will_fail and program.name in ("redis", "valkey"):
@@ -98,5 +98,5 @@ def measure(options, build):
                 fleet.stop_all()
                 measurements.failover(start(fleet, program, True), fault, number)
     systems = {SYSTEMS[one.name]: f"{one.version}; {SET_UPS[one.name]}" for one in chosen}
-    measurements.save(options.output, systems, f"3 nodes, {SYNCED.partitions} partitions",
+    measurements.save(options.output, systems, "3 nodes, default settings",
                       f"All servers and the load generator share one machine: {machine}.")

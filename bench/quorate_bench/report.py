@@ -5,7 +5,6 @@ import os
 import statistics
 from dataclasses import dataclass
 
-from .servers import PARTITIONS
 
 COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "outcome", "ours", "theirs",
            "unit", "binary", "peer", "cores", "partitions", "settings"]
@@ -50,7 +49,7 @@ class Report:
 
     def __init__(self, path, settings=""):
         self.path = path
-        self.conditions = {"cores": len(os.sched_getaffinity(0)), "partitions": PARTITIONS,
+        self.conditions = {"cores": len(os.sched_getaffinity(0)), "partitions": "default",
                            "settings": settings}
         self.rows = []
         self.labels = {}

@@ -15,7 +15,6 @@ from pathlib import Path
 from . import programs, resp
 from .system import Failure, output_of, wait_until
 
-PARTITIONS = 60  # the default of cluster.yaml
 START_TIMEOUT = 180  # seconds; enough for valgrind on a busy machine
 STOP_TIMEOUT = 5  # seconds from SIGTERM to SIGKILL
 
@@ -35,7 +34,7 @@ class Topology:
     nodes: int = 3
     replicas: int = 3
     durability: str = "sync"
-    partitions: int = PARTITIONS
+    partitions: int = None  # a fixed count
     mode: str = "strong"
     workers: int = 1  # threads per node
     tls: bool = False  # adds a TLS port to each node
@@ -46,8 +45,8 @@ class Topology:
 
 IN_MEMORY = Topology(nodes=1, replicas=1, durability="none")
 SHARDED_IN_MEMORY = Topology(replicas=1, durability="none")
-SYNCED = Topology()
-ONE_LEADER = Topology(partitions=1)  # node 1, which the clients connect to, leads all keys
+SYNCED = Topology()  # one partition, led by node 1, which the clients connect to
+SPREAD = Topology(partitions=60)
 
 
 @dataclass
@@ -181,6 +180,16 @@ class Server:
                 if file.is_file():
                     sizes[file] = file.stat().st_size
         return sizes
+
+    def admin(self, *arguments):
+        """Runs Quorate's `admin` tool, and returns its output."""
+        return output_of([self.program.path, "--role", "admin", "--config", self.config, *arguments])
+
+    def ask_sentinel(self):
+        """Returns the index of the node to which Quorate's last Sentinel sends clients."""
+        sentinel = self.nodes[-1].ports["sentinel"]
+        _, port = resp.call(sentinel, "SENTINEL", "get-master-addr-by-name", "mymaster")
+        return [node.port for node in self.nodes].index(int(port))
 
     def leader_counts(self, partitions):
         """Returns how many of the default table's `partitions` each node leads."""
@@ -325,7 +334,7 @@ class Fleet:
             sentinel.wait_ready(lambda: knows_all(sentinel))
 
     def _start_quorate(self, server, topology, wrapper):
-        purposes = ["client", "peer", "http", "cluster_client"] + ["tls_client"] * topology.tls
+        purposes = ["client", "peer", "http", "sentinel", "cluster_client"] + ["tls_client"] * topology.tls
         ports = [self.reserve_ports(*purposes) for _ in range(topology.nodes)]
         self._write_config(server, topology, ports)
         for number, node_ports in enumerate(ports, 1):
@@ -340,9 +349,10 @@ class Fleet:
         if topology.mode == "strong" and topology.replicas > 1:
             # Leadership moves to the preferred nodes shortly after the first elections.
             def is_balanced():
-                counts = server.leader_counts(topology.partitions)
-                share = topology.partitions // topology.nodes
-                return sum(counts) == topology.partitions and min(counts) >= share and counts[0]
+                partitions = topology.partitions or 1
+                counts = server.leader_counts(partitions)
+                share = partitions // topology.nodes
+                return sum(counts) == partitions and min(counts) >= share and counts[0]
 
             wait_until("each node leads its share of the partitions", is_balanced, START_TIMEOUT)
 
@@ -352,7 +362,9 @@ class Fleet:
         nodes = [{"id": n, "host": host, **one} for n, one in enumerate(ports, 1)]
         defaults = {name: getattr(topology, name) for name in ("mode", "replicas", "durability")}
         settings = {"cluster": "bench", "nodes": nodes, "data": str(server.directory / "data"),
-                    "partitions": topology.partitions, "defaults": defaults}
+                    "defaults": defaults}
+        if topology.partitions:
+            settings["partitions"] = topology.partitions
         if topology.round_trip_us:
             settings["bind"] = "127.0.0.1"
         if topology.connections:

@@ -21,7 +21,6 @@ tlsSecret: ""
 
 # Further settings of cluster.yaml. Entries of `users` are added to the chart's own.
 config:
-  partitions: 60
   # Match this to the requested CPUs. By default, a node would count the cores of the whole machine.
   threads: 1
   defaults: { replicas: 3, durability: sync }

@@ -97,6 +97,7 @@ pub struct Bucket {
     commit_timer: CommitTimer,
     table_counts: TableCounts,
     large_keys: LargeKeyScan,
+    surveyor: core::Surveyor,
     /// The holds that were last reported in the log.
     holds: BTreeSet<String>,
     failpoint: Failpoint,
@@ -181,6 +182,7 @@ impl Bucket {
             commit_timer: CommitTimer::default(),
             table_counts: TableCounts::default(),
             large_keys: LargeKeyScan::default(),
+            surveyor: core::Surveyor::default(),
             holds: BTreeSet::new(),
             failpoint,
         }
@@ -265,6 +267,9 @@ impl Bucket {
         }
         for (partition, order) in out.snapshot_requests.drain(..) {
             router.send_to_snapshot_store(partition, order);
+        }
+        if !out.inheritances.is_empty() || !out.discarded.is_empty() {
+            membership::send_inheritances(&router, out);
         }
         if !out.raft.is_empty() {
             self.raft_packets.push(out.raft.drain(..), raft_sender(&router));

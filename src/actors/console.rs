@@ -11,8 +11,8 @@ use crate::actors::messages::console::{ConsoleReceived, LinkChanged, Occurred, S
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_base::schema::{Extent, Stage};
 use quorate_cluster::map::{ClusterMap, planner};
-use quorate_cluster::slots::SlotRanges;
 use quorate_config::{Config, Node, Service, TableMode};
 use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::recorder::Recorder;
@@ -122,13 +122,9 @@ impl Console {
 
 fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
     let placement = &map.placement;
-    let slot_ranges = SlotRanges::new(config.partitions());
-    let partition = |id: PartitionId| {
+    let partition = |(id, Extent { range, slots, .. }): (PartitionId, Extent)| {
         let class = config.class_of(id);
-        let slots = slot_ranges.slots_of(PartitionId(id.0 % config.partitions()));
-        let class_index = usize::from(id.0 / config.partitions());
-        let tables = config.tables().iter().map(|table| table.index);
-        let tables = tables.filter(|table| config.class_of_table(*table) == class_index);
+        let tables = config.schema().tables_of(range).iter();
         let copies = std::iter::once(id).chain(config.peer_partitions(id));
         let nodes = |copy: PartitionId| placement.replicas(copy).iter().map(move |n| (n.0, copy.0));
         let mut replicas: Vec<_> = copies.flat_map(nodes).collect();
@@ -137,7 +133,7 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
             id: id.0,
             tables: tables.map(Into::into).collect(),
             is_eventual: class.is_eventual(),
-            slots: (*slots.start(), *slots.end()),
+            slots: (slots.first, slots.last),
             replicas,
         }
     };
@@ -148,11 +144,18 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
         client: node.address(Service::Client),
         http: (node.http != 0).then(|| node.address(Service::Http)),
     };
+    let used = config
+        .used_partitions()
+        .filter(is_first)
+        .filter_map(|id| Some((id, config.schema().extent(id)?)));
+    let mut serving: Vec<_> = used.filter(|(_, one)| one.stage == Stage::Serving).collect();
+    serving.sort_by_key(|(_, one)| (one.range, one.slots));
     ClusterLayout {
         name: config.cluster().to_owned(),
         own: own.0,
+        decisions: map.decisions.iter().rev().map(|(_, sentence)| sentence.clone()).collect(),
         nodes: config.nodes().iter().map(addresses).collect(),
-        partitions: config.used_partitions().filter(is_first).map(partition).collect(),
+        partitions: serving.into_iter().map(partition).collect(),
         tables: super::layout::layout(config, placement),
         moves: serde_json::json!(planner::remaining(map)),
     }

@@ -16,17 +16,17 @@ use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{BumpIncarnation, SetMap};
 use crate::actors::messages::coordinator::{
-    Begin, BlockingAttempt, ForCoordinator, ForStartup, LeaderElected, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Report, Start, TxnEvent,
+    Begin, BeginSeal, BlockingAttempt, ForCoordinator, ForStartup, LeaderElected, NodeBusy,
+    NodeDown, NodeSuspected, NodeUp, Observe, Report, Start, TxnEvent,
 };
 use crate::actors::router::Router;
 use actix::{Actor, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Now;
-use quorate_base::ids::PartitionId;
+use quorate_base::schema::Stage;
 use quorate_batch::retry::WaitLimits;
+use quorate_cluster::placement::Placement;
 use quorate_config::{Class, Config, Durability};
-use quorate_txn::coordinator::{self, ClientId, Transactions};
-use quorate_txn::coordinator::{DurabilityLevel, Persistence};
+use quorate_txn::coordinator::{self, ClientId, DurabilityLevel, Persistence, Transactions};
 use quorate_txn::protocol::TxnResult;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,6 +169,17 @@ impl Handler<Begin> for Coordinator {
     }
 }
 
+impl Handler<BeginSeal> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, BeginSeal(Start { work, ended }): BeginSeal, _: &mut Context<Self>) {
+        self.next_client += 1;
+        let (client, now) = (ClientId(self.next_client), (self.clock)());
+        self.clients.insert(client, ended);
+        self.transactions.begin_within(client, work, WaitLimits::SEAL, now, &mut self.effects);
+    }
+}
+
 impl Handler<BlockingAttempt> for Coordinator {
     type Result = ();
 
@@ -243,22 +254,36 @@ impl Handler<SetMap> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, SetMap { map, placement, config }: SetMap, ctx: &mut Context<Self>) {
-        self.transactions.set_placement(placement);
-        set_durability_levels(&mut self.transactions, &config);
+        set_partitions(
+            &mut self.transactions,
+            placement,
+            &config,
+            (self.clock)(),
+            &mut self.effects,
+        );
         if let Some(startup) = &mut self.startup {
             startup.set_map(&map, &config, ctx);
         }
     }
 }
 
-/// Tells a Coordinator's core the durability level of each partition.
-pub fn set_durability_levels(
+/// Passes the partitions of a map to a Coordinator's core. `config` results from that map.
+pub fn set_partitions(
     transactions: &mut Transactions<quorate_commands::Redis>,
+    placement: Arc<Placement>,
     config: &Config,
+    now: Now,
+    effects: &mut Vec<coordinator::TxnEffect>,
 ) {
-    for id in (0..config.groups()).map(PartitionId) {
-        transactions.set_durability_level(id, durability_level(config.class_of(id)));
-    }
+    let sealed =
+        placement.partitions().filter(|id| config.schema().is_in(*id, Stage::Sealed)).collect();
+    transactions.set_placement(
+        placement,
+        |id| durability_level(config.class_of(id)),
+        sealed,
+        now,
+        effects,
+    );
 }
 
 /// Returns the durability level of the partitions of a storage class, for the commit protocol:

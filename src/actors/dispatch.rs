@@ -33,7 +33,11 @@ impl Dispatch {
     /// Queues a message for a partition's leader, local or remote.
     pub fn to_partition(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
         if router.topology.leader(to).is_none() {
-            return;
+            let answer =
+                message.answer_for_deleted(to).filter(|_| router.map().schema.is_deleted(to));
+            return answer
+                .into_iter()
+                .for_each(|(sender, answer)| self.to_partition(router, sender, answer));
         }
         self.to_replica(router, router.leader(to), to, message);
     }
@@ -55,10 +59,7 @@ impl Dispatch {
     /// Queues a message for the local replica of a partition. If this node has no replica, the
     /// message is dropped, not forwarded.
     pub fn to_partition_here(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
-        if to.index() < router.topology.capacity() {
-            let bucket = router.bucket_of(to);
-            self.buckets.entry(bucket).or_default().push((to, message));
-        }
+        self.buckets.entry(router.bucket_of(to)).or_default().push((to, message));
     }
 
     /// Queues a message for the Coordinator of its transaction, which is on node `to`.

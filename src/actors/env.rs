@@ -11,6 +11,8 @@ use std::path::Path;
 pub struct NodeEnv {
     /// Reads the wall clock and the monotonic clock.
     pub clock: fn() -> Now,
+    /// Returns the CPU time of the calling thread in ms, if the platform reports it.
+    pub thread_cpu_ms: fn() -> Option<u64>,
     /// Returns the process's CPU and memory usage, if the platform reports it.
     pub usage: fn() -> Option<Usage>,
     /// Returns the free and the total bytes of a directory's file system. Blocks if the disk hangs.

@@ -108,6 +108,12 @@ points! {
     FormPending,
     /// The data directory records that the cluster is formed, and the node is not serving yet.
     FormPersisted,
+    /// All nodes have created the children of a split or merge, and the seal has not been sent.
+    Sealing,
+    /// The seal has ended, and the controller has not recorded its outcome in the map.
+    SealEnded,
+    /// A parent has applied its seal, and a child on the same node has not received its keys.
+    Inheriting,
 }
 
 impl Point {

@@ -20,8 +20,7 @@ pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout>
         match layouts.iter_mut().find(|(other, layout)| (*other, layout.kind) == (class, kind)) {
             Some((_, layout)) => layout.tables.push(table.index.into()),
             None => {
-                let first = class as u16 * config.partitions();
-                let ids = (first..first + config.partitions()).map(PartitionId);
+                let ids = config.schema().ids_of(class);
                 let layout = TableLayout {
                     tables: vec![table.index.into()],
                     kind,

@@ -2,11 +2,13 @@
 //!
 //! It exchanges revisions with the other nodes. It persists each new one, and only then passes it to
 //! the node's other actors. [`changes`] creates new revisions, and [`joins`] admits nodes.
-//! [`disk_alarm`] uses the map to decide which tables are short of disk space.
+//! [`disk_alarm`] uses the map to decide which tables are short of disk space. [`seals`] runs the transactions of
+//! splits and merges.
 
 mod changes;
 mod disk_alarm;
 mod joins;
+mod seals;
 
 use self::changes::Changes;
 use self::disk_alarm::DiskMeasured;
@@ -24,8 +26,9 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use futures::future::join_all;
 use quorate_base::error::Error;
-use quorate_base::ids::{ClusterId, NodeId};
+use quorate_base::ids::{ClusterId, NodeId, PartitionId};
 use quorate_cluster::map::controller::{Controller, PollReport, ReportDetails};
+use quorate_cluster::map::repartition::{Repartition, SplitPhase};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Node};
@@ -89,8 +92,10 @@ pub struct MapStore {
     has_linked: bool,
     controller: Controller,
     changes: Changes,
-    /// The nodes whose polls are being answered.
-    polling: BTreeSet<NodeId>,
+    /// The nodes whose polls are being answered, each with whether the poll is a survey.
+    polling: BTreeSet<(NodeId, bool)>,
+    /// The first parents of the seals that are running.
+    sealing: BTreeSet<PartitionId>,
     /// The nodes whose disks are nearly full, each with the time of its last report.
     full_disks: BTreeMap<NodeId, Instant>,
     /// When this node last requested snapshots because its disk was nearly full.
@@ -134,6 +139,7 @@ impl MapStore {
             controller,
             changes: Changes::default(),
             polling: BTreeSet::new(),
+            sealing: BTreeSet::new(),
             full_disks: BTreeMap::new(),
             compacted: None,
             requests: 0,
@@ -223,7 +229,7 @@ impl MapStore {
         }
         self.published = map.revision;
         changes::log_differences(&earlier, map);
-        router.set_map(map, maps::configure(&self.setup.config, own, map));
+        self.set_map(&router, map);
         let is_drained = |map: &ClusterMap| map.members[&own].state == MemberState::Drained;
         if is_drained(map) && !is_drained(&earlier) {
             ctx.run_later(REDIRECT_TIME, move |_, _| {
@@ -289,13 +295,19 @@ impl MapStore {
     /// Requests the reports of all nodes, including this one.
     fn poll(&mut self, ctx: &mut Context<Self>) {
         self.broadcast(&MapMessage::Poll);
-        self.report_to(self.own(), ctx);
+        self.report_to(self.own(), None, ctx);
     }
 
-    fn report_to(&mut self, node: NodeId, ctx: &mut Context<Self>) {
+    fn report_to(
+        &mut self,
+        node: NodeId,
+        survey: Option<Vec<PartitionId>>,
+        ctx: &mut Context<Self>,
+    ) {
         let Some(router) = self.router.as_ref().filter(|_| self.is_formed) else { return };
         // A busy Bucket must not cause requests to pile up.
-        if !self.polling.insert(node) {
+        let poll = (node, survey.is_some());
+        if !self.polling.insert(poll) {
             return;
         }
         let members = self.known.members.keys().copied();
@@ -304,8 +316,15 @@ impl MapStore {
         let details = ReportDetails { is_drained: true, unreachable, ..ReportDetails::default() };
         let mut report = PollReport { revision: self.published, details, ..PollReport::default() };
         let parts =
-            join_all(router.buckets.iter().map(|bucket| bucket.send(ReportLeaders(router.node))));
-        let log = router.log.clone().filter(|_| router.map().table_change.is_some());
+            join_all(router.buckets.iter().map(|bucket| {
+                bucket.send(ReportLeaders { own: router.node, survey: survey.clone() })
+            }));
+        // Both changes create groups, whose first voters are named by their generations.
+        let (map, gathers) = (router.map(), |one: &Repartition| one.phase == SplitPhase::Gather);
+        let log = router
+            .log
+            .clone()
+            .filter(|_| map.table_change.is_some() || map.repartitions.iter().any(gathers));
         let parts = async move {
             let parts: Result<Vec<_>, _> = parts.await.into_iter().collect();
             let Some(log) = log else { return Some((parts.ok()?, 0)) };
@@ -314,7 +333,7 @@ impl MapStore {
             Some((parts.ok()?, log.send(ReadGeneration).await.ok()?))
         };
         ctx.spawn(parts.into_actor(self).map(move |parts, store, _| {
-            store.polling.remove(&node);
+            store.polling.remove(&poll);
             let Some((parts, generation)) = parts else { return };
             report.details.generation = generation;
             parts.into_iter().for_each(|part| report.merge(part));
@@ -323,7 +342,7 @@ impl MapStore {
             }
             match node == store.own() {
                 true => store.controller.on_report(node, report),
-                false => store.send(node, MapMessage::Report(report)),
+                false => store.send(node, MapMessage::Report(Box::new(report))),
             }
         }));
     }
@@ -403,8 +422,9 @@ impl Handler<MapReceived> for MapStore {
                 None => log::warn!(target: "map", "node {node} sent an invalid cluster map"),
             },
             MapMessage::DiskNearlyFull => self.on_full_disk(node),
-            MapMessage::Poll => self.report_to(node, ctx),
-            MapMessage::Report(report) => self.controller.on_report(node, report),
+            MapMessage::Poll => self.report_to(node, None, ctx),
+            MapMessage::Survey(oversized) => self.report_to(node, Some(oversized), ctx),
+            MapMessage::Report(report) => self.controller.on_report(node, *report),
         }
     }
 }

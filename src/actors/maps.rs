@@ -2,7 +2,7 @@
 //! configuration that results from a map.
 
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::NodeId;
 use quorate_cluster::barrier::TABLES_IN_MAP;
 use quorate_cluster::map::{ClusterMap, Member, MovePolicy, planner};
 use quorate_cluster::placement::Placement;
@@ -29,19 +29,20 @@ pub fn first(config: &Config, placement: Placement, version: u32) -> ClusterMap 
         rebuild_after_ms: config.moves.rebuild_after.as_millis() as u64,
         is_paused: false,
     };
-    ClusterMap::new(
+    let map = ClusterMap::new(
         config.nodes(),
         config.schema().clone(),
         config.catalog(),
         placement,
         moves,
         version,
-    )
+    );
+    ClusterMap { splits: config.splits, ..map }
 }
 
 /// Returns the balanced placement of a new cluster.
 pub fn new_placement(config: &Config) -> Placement {
-    let replicas = (0..config.groups()).map(|id| config.replicas_of(PartitionId(id)));
+    let replicas = config.schema().stored_ids().map(|id| config.replicas_of(id));
     planner::complete(&first(config, Placement::new(replicas.collect()), OLDEST)).placement
 }
 

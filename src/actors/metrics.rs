@@ -31,10 +31,9 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
 };
-use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES};
+use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES, TableIndex};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::map::Member;
-use quorate_cluster::slots::SlotRanges;
 use quorate_commands::client::{CLIENT_IDS_PER_NODE, client_id};
 use quorate_commands::spec;
 use quorate_commands::stats::{
@@ -347,15 +346,14 @@ impl Metrics {
 
     /// Returns the nodes as Redis Cluster clients see them.
     fn cluster(&self, details: &NodeDetails) -> Vec<NodeInfo> {
-        let slot_ranges = SlotRanges::new(self.config.partitions());
+        let partitions =
+            self.config.schema().slots_of(self.config.class_of_table(TableIndex::default()));
         let slots = |node: NodeId| {
-            let all = (0..self.config.partitions()).map(PartitionId);
-            let led = all.filter(move |id| self.router.leader(*id) == node);
             let mut runs: Vec<(u16, u16)> = Vec::new();
-            for slots in led.map(|id| slot_ranges.slots_of(id)) {
+            for (_, slots) in partitions.iter().filter(|(id, _)| self.router.leader(*id) == node) {
                 match runs.last_mut() {
-                    Some((_, last)) if *last + 1 == *slots.start() => *last = *slots.end(),
-                    _ => runs.push((*slots.start(), *slots.end())),
+                    Some((_, last)) if *last + 1 == slots.first => *last = slots.last,
+                    _ => runs.push((slots.first, slots.last)),
                 }
             }
             runs
@@ -376,12 +374,11 @@ impl Metrics {
 
     fn partitions(&self) -> Vec<PartitionInfo> {
         let placement = self.router.topology.placement();
-        let stats = |id: PartitionId| {
-            let leader = self.router.leader(id);
-            let others = placement.replicas(id).iter().filter(|node| **node != leader);
-            PartitionInfo { leader: leader.0, followers: others.map(|node| node.0).collect() }
+        let info = |id: PartitionId| PartitionInfo {
+            id: id.0,
+            replicas: placement.replicas(id).iter().map(|node| node.0).collect(),
         };
-        (0..self.config.partitions()).map(PartitionId).map(stats).collect()
+        placement.partitions().map(info).collect()
     }
 
     /// Returns the storage classes: the groups of tables with the same mode, replica count and
@@ -535,9 +532,9 @@ impl Metrics {
         readiness: &Readiness,
     ) -> serde_json::Value {
         let health = self.health(details, readiness);
-        let led = |node: NodeId| -> Vec<usize> {
+        let led = |node: NodeId| -> Vec<u32> {
             let all = self.config.used_partitions();
-            all.filter(|id| self.router.leader(*id) == node).map(PartitionId::index).collect()
+            all.filter(|id| self.router.leader(*id) == node).map(|id| id.0).collect()
         };
         let nodes = self.config.nodes().iter().map(|node| {
             json!({

@@ -5,27 +5,28 @@ use crate::actors::coordinator::{LoggedReplica, ReplicaFactory};
 use crate::actors::maps::{self, new_placement};
 use crate::actors::wal_writer::Stop;
 use quorate_base::error::{Corrupt, Error, Result};
-use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
+use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
+use quorate_base::schema::Stage;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Placement;
 use quorate_cluster::version::OLDEST;
-use quorate_commands::Redis;
+use quorate_commands::{Redis, seal};
 use quorate_config::{Class, Config, Durability};
 use quorate_consensus::{
     Group, GroupConfig, Recovered as RecoveredGroup, ReplicaId, SnapshotMeta, UnsafeRecovery,
     plan_unsafe_recovery,
 };
 use quorate_partition::Partition;
-use quorate_partition::bucket::Bucket;
-use quorate_partition::replica::Replica;
+use quorate_partition::bucket::{Bucket, Outbox};
+use quorate_partition::record::EntryWriter;
+use quorate_partition::replica::{Inheritance, Replica};
 use quorate_partition::snapshot::Restorer;
 use quorate_store::tables::KeyHasher;
 use quorate_sys::memory::release_free_memory;
 use quorate_wal::directory::{HeldReplica, Inspection, MAP, PLACEMENT};
-use quorate_wal::reserve;
 use quorate_wal::{
     Directory, Disk, GroupLog, Identity, NodeDisk, Options, ReadOnlyDisk, Records, SegmentLog,
-    Snapshot, SnapshotReader, Snapshots, Torn,
+    Snapshot, SnapshotReader, Snapshots, Torn, reserve,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -59,6 +60,10 @@ pub struct RecoveredState {
     pub incarnation: Incarnation,
     groups: BTreeMap<PartitionId, GroupLog>,
     latest: BTreeMap<PartitionId, Snapshot>,
+    /// The children of splits and merges that have entries but no snapshot, each with its parents' keys so far.
+    unsaved: BTreeMap<PartitionId, Vec<Inheritance>>,
+    /// The keys for the children that have neither.
+    inheritances: Vec<Inheritance>,
     begun: Instant,
     /// The number of log records read. `torn` describes the torn tail that was truncated, if any.
     records: u64,
@@ -113,7 +118,7 @@ fn try_open(
     let (config, placement) = (&maps::configure(config, node, &map), &map.placement);
     directory.set_held(held_replicas(config, node, &directory, &map, is_map_stored)?)?;
     let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
-    directory.release(&obsolete_logs(&map, &directory, &snapshots.all()?))?;
+    directory.release(&obsolete_logs(&map, node, &directory, &snapshots.all()?))?;
     let held = directory.held().clone();
     snapshots.remove_all(|id| !held.contains_key(&id))?;
     let latest = choose_snapshots(config, &snapshots)?;
@@ -142,8 +147,14 @@ fn try_open(
     }
     let incarnation =
         directory.mark_running(boot, clock, unsynced(config, placement, node, &held))?;
+    let is_unsaved = |id: &&PartitionId| {
+        map.origin_of(**id).is_some() && !latest.contains_key(id) && log.next_index(**id) > 1
+    };
+    let unsaved = held.keys().filter(is_unsaved).map(|id| (*id, Vec::new())).collect();
     Ok(RecoveredState {
         directory,
+        unsaved,
+        inheritances: Vec::new(),
         map: Arc::new(map),
         is_map_stored,
         log,
@@ -158,6 +169,9 @@ fn try_open(
         items: 0,
     })
 }
+
+const RECOVER_AGAIN: &str = "its split or merge is unfinished: start the node, and if `admin partitions` \
+     then lists this partition, stop the node and recover again";
 
 /// A replica that unsafe recovery will run without a majority of its group.
 pub struct ForcedReplica {
@@ -260,16 +274,34 @@ fn plan_forced_replicas<D: Disk + Clone>(
         map.placement.holds(*id, node)
             && (map.placement.is_replicated(*id) || is_moving && config.class_of(*id).is_logged())
     });
+    // A split or merge must be completed if the map or a child proves its seal. Otherwise it may have been cancelled.
+    let has_begun = |id: &PartitionId| {
+        map.schema.is_in(*id, Stage::Serving)
+            || latest.contains_key(id)
+            || groups.get(id).is_some_and(|log| !log.entries.is_empty())
+    };
+    let (sealed, unproven): (Vec<_>, Vec<_>) =
+        map.repartitions.iter().partition(|one| one.children.iter().any(has_begun));
     let mut all = Vec::new();
     for (id, held) in held {
         let log = groups.remove(&id).unwrap_or_default();
         let replica = describe(directory, id, held);
         let setup = setup(config, &map, node, &replica, Incarnation(0), KeyHasher::new(0));
+        let seal = sealed.iter().find(|one| one.parents.contains(&id)).map(|change| {
+            let mut entry = EntryWriter::new();
+            entry.run(&seal::forced(id, change.attempt).op(0));
+            entry.take(Millis(0))
+        });
         let meta = latest.get(&id).map(|snapshot| meta_of(&snapshots.read(snapshot)?)).transpose();
         let recovery = meta.map_err(|error| error.to_string()).and_then(|snapshot| {
             let (state, entries) = (log.state.map(Into::into), log.entries);
             let recovered = RecoveredGroup { state, snapshot, replayed: None, entries };
-            plan_unsafe_recovery(&setup, recovered, lost)
+            match plan_unsafe_recovery(&setup, recovered, lost, seal)? {
+                Some(_) if unproven.iter().any(|one| one.children.contains(&id)) => {
+                    Err(RECOVER_AGAIN.to_owned())
+                }
+                recovery => Ok(recovery),
+            }
         });
         all.extend(recovery.transpose().map(|recovery| ForcedReplica { id, recovery }));
     }
@@ -395,14 +427,26 @@ fn held_replicas<D: Disk>(
 
 /// Returns the in-memory partitions whose log is of no use: their move has ended, or the log lacks the
 /// keys from before the move because no snapshot has been taken yet.
+///
+/// Also returns the replicas that the map no longer has, if they cannot be rebuilt: the partition is deleted, or
+/// may be a child whose parents are.
 fn obsolete_logs(
     map: &ClusterMap,
+    node: NodeId,
     directory: &Directory,
     snapshots: &[Snapshot],
 ) -> Vec<PartitionId> {
     let is_obsolete = |(id, held): &(&PartitionId, &HeldReplica)| {
         let has_base =
             held.founders.is_empty() || snapshots.iter().any(|one| one.partition == **id);
+        let Some(assignment) = map.placement.assignment(**id) else { return true };
+        if !has_base
+            && held.since > 0
+            && held.founders.len() > 1
+            && assignment.since(node) != Some(held.since)
+        {
+            return true;
+        }
         !(map.schema.class_of(**id).is_some_and(Class::is_logged) || map.has_log(**id) && has_base)
     };
     directory.held().iter().filter(is_obsolete).map(|(id, _)| *id).collect()
@@ -444,11 +488,11 @@ fn layout(config: &Config, node: NodeId) -> Vec<(&'static str, String)> {
     let mut layout = config.layout();
     // An unreadable map is reported after the directory has been opened.
     if maps::read(config, node).is_ok_and(|map| map.is_some_and(|map| map.defines_tables)) {
-        layout.retain(|(name, _)| *name == "partitions");
+        layout.clear();
+    } else if layout.is_empty() {
+        return layout;
     }
-    if !layout.is_empty() {
-        layout.push((PLACEMENT, new_placement(config).to_string()));
-    }
+    layout.push((PLACEMENT, new_placement(config).to_string()));
     layout
 }
 
@@ -583,7 +627,8 @@ pub fn restore<D: Disk>(
 
 impl RecoveredState {
     /// Rebuilds a replica from its snapshot and log, and places it in `bucket`. The log is applied
-    /// up to its checkpoint, so only its last entries remain in memory.
+    /// up to its checkpoint, so only its last entries remain in memory. Call this in order of id, so that
+    /// the parents of a split or merge precede their children.
     ///
     /// # Errors
     /// When the snapshot cannot be restored or the log is not a valid raft log.
@@ -602,6 +647,10 @@ impl RecoveredState {
             None => None,
         };
         let (snapshot, replica) = restored.unzip();
+        let replica = replica.or(self.inherited(id, hasher)?);
+        let founders = logged.awaited_founders(&self.map).filter(|_| replica.is_none());
+        let logged =
+            &if replica.is_some() { logged.clone() } else { logged.starting_empty(&self.map) };
         let replica = replica.unwrap_or_else(|| Replica::new(id, hasher));
         self.partitions += 1;
         self.items +=
@@ -624,6 +673,7 @@ impl RecoveredState {
             let committed = recovered.replay(&setup, chunk).map_err(invalid)?;
             bucket.replay(id, &committed).map_err(invalid)?;
         }
+        self.pass_keys_on(bucket, &setup, &mut recovered).map_err(invalid)?;
         let next = recovered.applied() + 1;
         recovered.entries = self.log.read_entries(id, next, u64::MAX, usize::MAX)?;
         let snapshot = recovered.snapshot.clone().zip(latest);
@@ -631,8 +681,68 @@ impl RecoveredState {
         if let (Some((meta, latest)), Some(partition)) = (snapshot, bucket.partition_mut(id)) {
             partition.recovered_from(meta, latest.bytes);
         }
+        founders.into_iter().for_each(|voters| bucket.await_keys(id, voters));
+        for inheritance in self.inheritances.extract_if(.., |one| one.child == id) {
+            bucket.inherit(inheritance, Now::default(), &mut Outbox::default());
+        }
         release_free_memory();
         Ok(())
+    }
+
+    /// Takes the keys from a replayed partition if it is sealed, and retains the parts that its children need.
+    ///
+    /// A child's entry proves that this node had applied the seal. All entries up to the seal are then committed, even
+    /// beyond the checkpoint.
+    fn pass_keys_on(
+        &mut self,
+        bucket: &mut Bucket<Redis>,
+        setup: &GroupConfig,
+        recovered: &mut RecoveredGroup,
+    ) -> std::result::Result<(), String> {
+        let id = setup.partition;
+        let is_proven = self
+            .map
+            .repartition_of(id)
+            .is_some_and(|one| one.children.iter().any(|child| self.unsaved.contains_key(child)));
+        let (mut keys, mut chunk) = (bucket.take_recovered_keys(id, false), Vec::new().into_iter());
+        while is_proven && keys.is_empty() {
+            let next = recovered.applied() + 1;
+            if chunk.len() == 0 {
+                chunk = self
+                    .log
+                    .read_entries(id, next, u64::MAX, REPLAY_BYTES)
+                    .map_err(|error| error.to_string())?
+                    .into_iter();
+            }
+            let Some(entry) = chunk.next() else {
+                keys = bucket.take_recovered_keys(id, true);
+                break;
+            };
+            recovered.raise_checkpoint(next);
+            bucket.replay(id, &recovered.replay(setup, vec![entry])?)?;
+            keys = bucket.take_recovered_keys(id, false);
+        }
+        for part in keys.into_iter().filter(|part| !self.latest.contains_key(&part.child)) {
+            self.unsaved.get_mut(&part.child).unwrap_or(&mut self.inheritances).push(part);
+        }
+        Ok(())
+    }
+
+    /// Returns the state before the first entry of a child that has entries but no snapshot.
+    fn inherited(&mut self, id: PartitionId, hasher: KeyHasher) -> Result<Option<Replica<Redis>>> {
+        let Some((parts, extent)) = self.unsaved.remove(&id).zip(self.map.schema.extent(id)) else {
+            return Ok(None);
+        };
+        if !Inheritance::is_complete(&parts, extent.slots) {
+            let problem =
+                format!("partition {id} has no snapshot, and the keys of its parents are missing");
+            return Err(Error::Corrupt(Corrupt {
+                file: self.directory.snapshots_dir(),
+                offset: 0,
+                problem,
+            }));
+        }
+        Ok(Some(Replica::inherit(id, hasher, parts)))
     }
 
     /// Returns the replicas in the data directory.
@@ -730,7 +840,7 @@ fn setup(
     };
     let seed = [incarnation.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
     let mut setup =
-        GroupConfig::new(ReplicaId::new(node, replica.generation), voters, hasher.hash(&seed));
+        GroupConfig::new(ReplicaId::new(node, replica.generation), voters, hasher.digest(&seed));
     (setup.partition, setup.first_term) = (id, first_term);
     let timing = config.replication;
     setup.tick_ms = (timing.heartbeat.as_millis() as u64 / HEARTBEAT_TICKS as u64).max(1);
@@ -744,7 +854,10 @@ fn setup(
 /// Divides a node-wide byte limit evenly among the node's logged partitions. A node that has fewer
 /// than its share is expected to receive it.
 pub fn per_partition_limit(map: &ClusterMap, node: NodeId, bytes: u64) -> u64 {
-    let is_logged = |id| map.schema.class_of(id).is_some_and(Class::is_logged);
+    let is_logged = |id| {
+        map.schema.class_of(id).is_some_and(Class::is_logged)
+            && map.schema.is_in(id, Stage::Serving)
+    };
     let logged: Vec<_> = map.placement.iter().filter(|(id, _)| is_logged(*id)).collect();
     let held = logged.iter().filter(|(id, _)| map.placement.holds(*id, node)).count();
     let share = logged.iter().map(|(_, one)| one.replicas.len()).sum::<usize>() / map.members.len();

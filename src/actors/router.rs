@@ -9,8 +9,7 @@
 mod remotes;
 
 use self::remotes::Remotes;
-use crate::actors::messages::Accepts;
-use crate::actors::messages::bucket;
+use super::messages::map_store::ChildElected;
 use crate::actors::messages::bucket::{
     ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy, SetMap,
 };
@@ -21,15 +20,16 @@ use crate::actors::messages::lock_manager::{self, LockManagerAddress};
 use crate::actors::messages::map_store::MapStoreAddress;
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::actors::messages::users::UserStoreAddress;
+use crate::actors::messages::{Accepts, bucket};
 use crate::actors::node_memory::MemoryAlarm;
 use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate_base::ids::Term;
-use quorate_base::ids::{NodeId, PartitionId};
-use quorate_base::schema::{Schema, VirtualPartition};
+use quorate_base::ids::{NodeId, PartitionId, Term};
+use quorate_base::partition_map::PartitionMap;
+use quorate_base::schema::{Schema, Stage, VirtualPartition};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::map::ClusterMap;
@@ -43,7 +43,7 @@ use quorate_wire::{Packet, PacketBounds};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
 /// One worker thread's view of the node's actors, and its routes from partitions to them.
@@ -58,9 +58,9 @@ pub struct Router {
     /// The other actors of each worker.
     pub workers: Arc<[WorkerActors]>,
     /// The index of this router's worker.
-    worker: usize,
+    pub worker: usize,
     /// The index of the Bucket of each partition, whether or not this node has a replica.
-    placed: Arc<[u16]>,
+    placed: Arc<[AtomicU8]>,
     /// The latest map that the node has persisted, and its configuration under that map.
     map: Arc<ArcSwap<(Arc<ClusterMap>, Arc<Config>)>>,
     remotes: Arc<ArcSwap<Remotes>>,
@@ -157,12 +157,14 @@ pub struct LocalActors {
 }
 
 /// Returns the index of the Bucket that holds a partition, if the node has a replica.
-///
-/// Nodes with equally many Buckets use the same index, so raft messages arrive on the thread that
-/// handles them. The index is also the same in each storage class, so a virtual partition of eventual
-/// tables belongs to the Bucket of its replica.
-pub fn bucket_index(config: &Config, partition: PartitionId, buckets: usize) -> usize {
-    usize::from(partition.0 % config.partitions()) % buckets
+pub fn bucket_index(schema: &Schema, partition: PartitionId, buckets: usize) -> usize {
+    schema.extent(partition).map_or(0, |extent| usize::from(extent.thread) % buckets)
+}
+
+fn place_on_buckets(placed: &[AtomicU8], schema: &Schema, buckets: usize) {
+    for (id, _) in schema.extents() {
+        placed[id.index()].store(bucket_index(schema, id, buckets) as u8, Ordering::Relaxed);
+    }
 }
 
 impl Router {
@@ -175,14 +177,15 @@ impl Router {
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
         let shared = Arc::new(ArcSwap::from_pointee(SharedPartition::all(&map.schema, node)));
-        let ids = (0..topology.capacity()).map(|id| PartitionId(id as u16));
+        let placed: Arc<[_]> = (0..PartitionId::INDEXES).map(|_| AtomicU8::new(0)).collect();
+        place_on_buckets(&placed, &map.schema, buckets.len());
         let WorkerActors { coordinator, locks } = workers[0].clone();
         Arc::new(Router {
             node,
             topology,
             shared,
             worker: 0,
-            placed: ids.map(|id| bucket_index(&config, id, buckets.len()) as u16).collect(),
+            placed,
             map: Arc::new(ArcSwap::from_pointee((map, config))),
             remotes: Arc::default(),
             local: buckets.iter().map(|bucket| bucket.recipient()).collect(),
@@ -230,6 +233,7 @@ impl Router {
         if map.schema.range_count() != self.map().schema.range_count() {
             self.shared.store(Arc::new(SharedPartition::all(&map.schema, self.node)));
         }
+        place_on_buckets(&self.placed, &map.schema, self.buckets.len());
         self.map.store(Arc::new((map.clone(), config.clone())));
         self.topology.set_placement(placement.clone());
         let message = SetMap { map: map.clone(), placement, config };
@@ -244,7 +248,7 @@ impl Router {
     /// Returns the index of the Bucket that holds a partition if this node has a replica.
     #[inline]
     pub fn bucket_of(&self, partition: PartitionId) -> usize {
-        self.placed.get(partition.index()).map_or(0, |bucket| usize::from(*bucket))
+        self.placed[partition.index()].load(Ordering::Relaxed).into()
     }
 
     /// Returns whether this node holds or receives a replica of a partition.
@@ -274,7 +278,7 @@ impl Router {
     /// A log message that describes the invalid value.
     #[inline]
     pub fn check(&self, packet: &Packet) -> Result<(), String> {
-        packet.check(&PacketBounds { partitions: self.topology.capacity() })
+        packet.check(&PacketBounds { partitions: PartitionId::CLOSED.0 })
     }
 
     /// Returns the node to which a partition's requests go: its last known leader or, for a virtual
@@ -318,11 +322,9 @@ impl Router {
         self.local.len() + self.remotes.load().slots.len()
     }
 
-    /// Returns the destination index of every partition, in order of partition id.
-    pub fn routes(&self) -> impl Iterator<Item = u16> {
-        let map = self.map();
-        let all = map.schema.range_count() * usize::from(map.schema.partitions());
-        (0..all as u16).map(|id| self.route(PartitionId(id)) as u16)
+    /// Returns the destination index of every partition.
+    pub fn routes(&self) -> PartitionMap<u16> {
+        self.map().schema.extents().map(|(id, _)| (id, self.route(id) as u16)).collect()
     }
 
     /// Returns the index of the destination for a partition's operations: the local Bucket if this
@@ -360,6 +362,9 @@ impl Router {
     pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
         let has_moved = self.topology.leader(partition) != Some(node);
         if self.topology.learn(partition, node, term) {
+            if self.map.load().0.schema.is_in(partition, Stage::Planned) {
+                self.map_store.do_send(ChildElected);
+            }
             self.leader_changes.fetch_add(has_moved.into(), Ordering::Relaxed);
             self.coordinators()
                 .for_each(|one| one.do_send(coordinator::LeaderElected(partition, node, term)));

@@ -72,7 +72,13 @@ impl Sentinel {
         }
         let quorum = quorum(config, map);
         let nodes = config.nodes().iter().map(advertised).collect();
-        let view = SentinelView { name: config.sentinel_master.clone(), own, quorum, nodes };
+        let view = SentinelView {
+            name: config.sentinel_master.clone(),
+            own,
+            quorum,
+            nodes,
+            leaders: leaders(map),
+        };
         let mut availability = Availability::new(own, quorum);
         availability.apply(reconfigured(own, quorum, map));
         Some(Sentinel {
@@ -162,6 +168,10 @@ fn reconfigured(own: NodeId, quorum: usize, map: &ClusterMap) -> AvailabilityEve
     AvailabilityEvent::Reconfigured { quorum, joining, is_drained }
 }
 
+fn leaders(map: &ClusterMap) -> Vec<NodeId> {
+    map.busiest.map_or(Vec::new(), |id| map.placement.replicas(id).to_vec())
+}
+
 fn advertised(node: &Node) -> SentinelNode {
     let (host, port) = node.advertised(node.client);
     SentinelNode {
@@ -202,7 +212,12 @@ impl Handler<SetMap> for Sentinel {
     fn handle(&mut self, SetMap { map, config, .. }: SetMap, ctx: &mut Context<Self>) {
         let quorum = quorum(&config, &map);
         let nodes = config.nodes().iter().map(advertised).collect();
-        let view = SentinelView { quorum, nodes, ..SentinelView::clone(&self.view.borrow()) };
+        let view = SentinelView {
+            quorum,
+            nodes,
+            leaders: leaders(&map),
+            ..SentinelView::clone(&self.view.borrow())
+        };
         self.update_view(view);
         self.observe(reconfigured(self.own, quorum, &map), ctx);
     }

@@ -95,9 +95,7 @@ pub async fn serve(
         (stream.as_raw_fd(), worker.routes.own() as u32);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
-    if !is_sentinel {
-        worker.node.report_host(&client);
-    }
+    let _host = (!is_sentinel).then(|| worker.node.report_host(&client));
     let place = worker.register(&client);
     place.entry.set_parked(true);
     let received =

@@ -23,6 +23,7 @@ use crate::actors::wal_writer::Stop;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{PartitionId, ReplicaId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_commands::Redis;
 use quorate_partition::snapshots::{FromSnapshotStore, ToSnapshotStore};
 use quorate_store::tables::KeyHasher;
@@ -219,6 +220,25 @@ impl SnapshotStore {
         ctx.run_later(self.throttle.pause(began), |snapshot_store, _| snapshot_store.start_next());
     }
 
+    /// Returns whether a restart would rebuild a child from this sealed partition's snapshot and log. A snapshot without
+    /// the keys must not replace them until then.
+    fn needs_keys_of(&self, parent: PartitionId) -> bool {
+        let Some((node, map)) = self.router.as_ref().map(|router| (router.node, router.map()))
+        else {
+            return false;
+        };
+        let Some(change) = map.repartition_of(parent) else { return false };
+        let is_first_replica = |id| {
+            map.placement.assignment(id).and_then(|one| one.since(node)) == Some(change.attempt)
+        };
+        let saved = self.snapshots.all().unwrap_or_default();
+        change
+            .children
+            .iter()
+            .any(|id| is_first_replica(*id) && !saved.iter().any(|one| one.partition == *id))
+            && enabled(Rule::ParentsOutliveChildSnapshots)
+    }
+
     fn remove_older(&self, partition: PartitionId, index: u64) {
         if let Err(error) = self.snapshots.remove_older(partition, index) {
             // Removal is retried after the next snapshot.
@@ -331,11 +351,17 @@ impl Handler<SnapshotRequest> for SnapshotStore {
                     self.awaited.entry(partition).or_default().insert(follower);
                 }
             }
-            ToSnapshotStore::Begin { index, meta } => self.begin(partition, index, &meta),
+            ToSnapshotStore::Begin { is_keyless: true, .. } if self.needs_keys_of(partition) => {
+                self.notify(partition, FromSnapshotStore::Postponed);
+                self.abandon(partition);
+            }
+            ToSnapshotStore::Begin { index, meta, .. } => self.begin(partition, index, &meta),
             ToSnapshotStore::Piece(piece) => self.write(partition, &piece, ctx),
             ToSnapshotStore::End => self.finish(partition, ctx),
             ToSnapshotStore::Abandon => self.abandon(partition),
-            ToSnapshotStore::Send(outgoing) => self.send(partition, outgoing),
+            ToSnapshotStore::Send(outgoing, is_keyless) => {
+                self.send(partition, outgoing, is_keyless)
+            }
         }
     }
 }

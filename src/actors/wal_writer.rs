@@ -21,6 +21,7 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult}
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId, ReplicaId};
+use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::placement::Assignment;
@@ -195,7 +196,7 @@ pub struct ResetReplicas {
 /// the log. Returns false if that failed and the node must stop.
 #[derive(Message)]
 #[rtype(result = "bool")]
-pub struct ReleaseReplicas(pub Vec<PartitionId>);
+pub struct ReleaseReplicas(pub Vec<PartitionId>, pub Arc<ClusterMap>);
 
 /// Records new, empty replicas. Returns each with its generation, or `None` if the node must stop.
 #[derive(Message)]
@@ -630,7 +631,12 @@ impl Handler<ResetReplicas> for WalWriter {
 impl Handler<ReleaseReplicas> for WalWriter {
     type Result = bool;
 
-    fn handle(&mut self, ReleaseReplicas(ids): ReleaseReplicas, _: &mut Context<Self>) -> bool {
+    fn handle(
+        &mut self,
+        ReleaseReplicas(ids, map): ReleaseReplicas,
+        _: &mut Context<Self>,
+    ) -> bool {
+        self.directory.forget(|id| map.schema.is_deleted(id));
         if self.finished
             || self
                 .directory
@@ -734,7 +740,7 @@ pub struct WalHandle {
     log: Addr<WalWriter>,
     bucket: usize,
     /// The durability that is in force for each partition.
-    durability: Vec<Durability>,
+    durability: PartitionMap<Durability>,
     /// Empty buffers that the WAL writer has returned.
     spares: Vec<Records>,
     stop: Stop,
@@ -743,21 +749,28 @@ pub struct WalHandle {
 impl WalHandle {
     /// Creates the handle for the Bucket with index `bucket`.
     pub fn new(log: Addr<WalWriter>, bucket: usize, map: &ClusterMap, stop: Stop) -> WalHandle {
-        let mut handle =
-            WalHandle { log, bucket, durability: Vec::new(), spares: Vec::new(), stop };
+        let mut handle = WalHandle {
+            log,
+            bucket,
+            durability: PartitionMap::default(),
+            spares: Vec::new(),
+            stop,
+        };
         handle.set_map(map);
         handle
     }
 
     /// Puts the durability of each partition into force. A partition syncs every write as soon as it is
     /// about to become `sync`. It also does so during a move, which a replica that has lost unsynced
-    /// entries could block.
+    /// entries could block, and from just before a seal, which must never be lost.
     pub fn set_map(&mut self, map: &ClusterMap) {
         let next = map.table_change.as_ref().map_or(&map.schema, |change| &change.next);
         let in_force = |(id, assignment): (PartitionId, &Assignment)| {
             let classes = [&map.schema, next].map(|schema| schema.class_of(id));
             let strongest = classes.into_iter().flatten().map(|class| class.durability).max();
-            strongest.filter(|_| assignment.moving.is_none()).unwrap_or(Durability::Sync)
+            let is_changing = assignment.moving.is_some()
+                || map.repartition_of(id).is_some_and(|one| !one.children.is_empty());
+            (id, strongest.filter(|_| !is_changing).unwrap_or(Durability::Sync))
         };
         self.durability = map.placement.iter().map(in_force).collect();
     }
@@ -823,7 +836,7 @@ impl WalHandle {
 /// Encodes a Bucket's log writes into the empty buffer `records`, and decides which need a sync.
 fn encode(
     bucket: usize,
-    durability: &[Durability],
+    durability: &PartitionMap<Durability>,
     mut records: Records,
     persists: &[(PartitionId, Persist)],
 ) -> Append {
@@ -835,7 +848,7 @@ fn encode(
             records.reset(partition, snapshot.meta.index);
             sync = true;
         }
-        let relaxed = durability.get(partition.index()) == Some(&Durability::Interval);
+        let relaxed = durability.get(partition) == Some(&Durability::Interval);
         if let Some(state) = &persist.state {
             records.state(partition, state);
             sync |= persist.changes_vote || !relaxed;
@@ -888,8 +901,12 @@ mod tests {
         let (mut writer, read_log) = open(dir.path());
         let state = Some(std::array::from_fn(|at| at as u8));
         let vote = Persist { number: 1, state, changes_vote: true, ..Persist::default() };
-        let append =
-            encode(0, &[Durability::Interval], Records::default(), &[(PartitionId(0), vote)]);
+        let append = encode(
+            0,
+            &[(PartitionId(0), Durability::Interval)].into_iter().collect(),
+            Records::default(),
+            &[(PartitionId(0), vote)],
+        );
         assert_eq!((append.sync, &append.numbers[..]), (true, &[(PartitionId(0), 1, true)][..]));
         writer.waiting = vec![PendingAcks::default()];
         writer.handle(append, &mut Context::new());
@@ -937,7 +954,7 @@ mod tests {
         {
             waiting.add(PartitionId(partition), number, sync);
         }
-        let of = |numbers: &[(PartitionId, u64)]| -> Vec<(u16, u64)> {
+        let of = |numbers: &[(PartitionId, u64)]| -> Vec<(u32, u64)> {
             numbers.iter().map(|(partition, number)| (partition.0, *number)).collect()
         };
         assert_eq!(of(&waiting.written), [(1, 1), (1, 2)]);

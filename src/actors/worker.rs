@@ -60,6 +60,7 @@ use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
+use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::map::ClusterMap;
@@ -91,7 +92,7 @@ pub struct WorkerState {
     /// The tables that have no memory left on this node, according to this thread's Bucket.
     pub full_tables: Cell<TableSet>,
     /// Whether each partition has a log, unless it is in memory and moving.
-    logged: RefCell<Vec<bool>>,
+    logged: RefCell<PartitionMap<bool>>,
     /// The last revision of the cluster map in which each table was closed, or 0.
     pub closed_at: RefCell<[u64; quorate_base::ids::TABLES]>,
     /// The cached time.
@@ -156,7 +157,7 @@ impl WorkerState {
             pauses: Pauses::default(),
             monitors: Monitors::new(router.clone(), setup.clock),
             pubsub: PubSub::new(router.clone(), bucket.clone(), id.worker, &setup, outputs.clone()),
-            trackers: Trackers::new(setup.hasher.hash(b"tracked"), router.other_nodes()),
+            trackers: Trackers::new(setup.hasher.digest(b"tracked"), router.other_nodes()),
             scripts: Scripts::new(&setup, id),
             statistics: Statistics::default(),
             slow: SlowCommands::new(setup.clock, setup.slow.clone()),
@@ -197,6 +198,7 @@ impl WorkerState {
     pub fn set_map(&self, map: &ClusterMap) {
         self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));
+        self.blocked.notify_leader_change();
         for table in map.closed_tables().iter() {
             self.closed_at.borrow_mut()[table.index()] = map.revision;
         }
@@ -208,7 +210,7 @@ impl WorkerState {
 
     /// Returns whether a partition's storage class has a log.
     pub fn is_logged(&self, id: PartitionId) -> bool {
-        self.logged.borrow().get(id.index()).copied().unwrap_or(true)
+        self.logged.borrow().get(id).copied().unwrap_or(true)
     }
 
     /// Registers a new Session.
@@ -238,6 +240,7 @@ impl WorkerState {
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();
+        self.node.expire_hosts();
         self.pubsub.catch_up();
         let idle = self.node.idle_timeout().as_millis() as u64;
         let unread = self.node.limits().output_timeout.as_millis() as u64;
@@ -357,7 +360,7 @@ impl WorkerState {
             connected: self.clients.count() as u64,
             blocked: self.pauses.blocked() + self.blocked.waiting(),
             clients: clients.iter().map(|client| client_summary(node, now, client)).collect(),
-            ..self.hot_keys.report()
+            ..self.hot_keys.report(&self.setup.slot_map)
         }
     }
 
@@ -370,9 +373,11 @@ impl WorkerState {
     }
 }
 
-fn logged_partitions(map: &ClusterMap) -> Vec<bool> {
-    let classes = map.placement.partitions().map(|id| map.schema.class_of(id));
-    classes.map(|class| class.is_none_or(|class| class.is_logged())).collect()
+fn logged_partitions(map: &ClusterMap) -> PartitionMap<bool> {
+    map.placement
+        .partitions()
+        .map(|id| (id, map.schema.class_of(id).is_none_or(|class| class.is_logged())))
+        .collect()
 }
 
 impl Drop for ClientRegistration {

@@ -239,7 +239,7 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     let _ = write!(
         text,
         "\nAny Redis client, any node, any keys:\n  \
-         redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic write, across partitions\n  \
+         redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic, replicated write\n  \
          redis-cli -p {} mget a b c d           the same result on every node\n  \
          redis-benchmark -p {} -t set,get -P 16 -q\n\n\
          {}\n{access}\nPress Ctrl-C to stop.",

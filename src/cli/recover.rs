@@ -79,7 +79,8 @@ pub(crate) fn force_recovery(
     match skipped {
         0 => Ok(()),
         _ => Err(format!(
-            "this node cannot recover {}: if they have no leader, run the command on another node",
+            "this node cannot recover {}: if they have no leader, follow the advice above, or run \
+             the command on another node",
             format_partition_count(skipped)
         )),
     }

@@ -300,6 +300,7 @@ async fn launch(
         usage,
         disk_space: quorate_sys::process::disk_space,
         occupied_bytes,
+        thread_cpu_ms: || ThreadClock::current().ms(),
         started,
         process_id: std::process::id(),
         boot: boot_id,

@@ -3,6 +3,7 @@
 QUORATE_BINARY is the path of the binary; .ci/extended sets it.
 """
 
+import concurrent.futures
 import contextlib
 import http.client
 import itertools
@@ -13,12 +14,13 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 
 import redis
 
 NODES = 3
-PARTITIONS = 60  # the default
+PARTITIONS = 60  # so that every node leads some keys
 TIMEOUT = 20.0
 PORTS = range(10_000, 65_000)
 PORT_BLOCK = 50
@@ -103,6 +105,7 @@ class Cluster:
         kept = f"replicas: {replicas}, durability: {durability}"
         lines.append(f"defaults: {{ mode: strong, {kept} }}")
         lines.append(f'data: "{directory / "data"}"')
+        lines.append(f"partitions: {PARTITIONS}")
         self.directory = directory
         self.file = directory / "cluster.yaml"
         self.file.write_text("\n".join(lines) + "\n")
@@ -136,6 +139,31 @@ class Cluster:
         with contextlib.closing(connection):
             connection.request("GET", "/status")
             return json.load(connection.getresponse())["nodes"][node - 1]["partitions_led"]
+
+    @contextlib.contextmanager
+    def repartitioning(self):
+        """Keeps splitting and merging the partitions, by changing their count."""
+        is_over, file = threading.Event(), self.directory / "next.yaml"
+        admin = [os.environ["QUORATE_BINARY"], "--role", "admin", "--config", file]
+
+        def change(count):
+            file.write_text(self.file.read_text().replace(f"partitions: {PARTITIONS}", f"partitions: {count}"))
+            for command in (["apply"], ["moves", "wait"]):
+                subprocess.run([*admin, *command], check=True, timeout=6 * TIMEOUT)
+
+        def run():
+            while not is_over.is_set():
+                for count in (3, 2, 1):
+                    change(count)
+
+        change(1)
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            changes = pool.submit(run)
+            try:
+                yield
+            finally:
+                is_over.set()
+            changes.result()
 
     def connect(self, node, **options):
         """Returns a redis-py client that does not hide errors by retrying."""

@@ -27,7 +27,7 @@ mod tunnel;
 use network::{Network, bind_address};
 pub use ports::free_port;
 
-/// The number of partitions in a test cluster, which equals the default in `cluster.yaml`.
+/// The number of partitions in a test cluster. With the default of one, no command would span nodes.
 pub const PARTITIONS: u16 = 60;
 
 /// The default timeout for any wait in a test. It is generous, to allow for slow and busy machines.
@@ -346,6 +346,34 @@ impl Cluster {
         cluster.write("cluster.yaml", &text);
         cluster.start_all();
         cluster
+    }
+
+    /// Like [`Cluster::start_with`], but with one partition that may split.
+    pub fn start_elastic(more: &str) -> Cluster {
+        let mut cluster = Cluster::new(3);
+        let text = cluster.yaml(&cluster.name, 1).replace("partitions: 1\n", "") + more;
+        cluster.write("cluster.yaml", &text);
+        cluster.start_all();
+        cluster
+    }
+
+    /// Returns a function that splits and merges the partitions of an elastic cluster several times.
+    pub fn repartitioner(&self) -> impl Fn() + Send + use<> {
+        let (text, file) = (
+            fs::read_to_string(self.dir.path().join("cluster.yaml")).expect("a file"),
+            self.write("next.yaml", ""),
+        );
+        move || {
+            for count in [3, 2, 1] {
+                fs::write(&file, format!("{text}partitions: {count}\n")).expect("a writable file");
+                for words in [&["apply"][..], &["moves", "wait"]] {
+                    let admin =
+                        ["--role", "admin", "--config", file.to_str().expect("a UTF-8 path")];
+                    let (code, out, err) = run_within(4 * TIMEOUT, &[&admin, words].concat());
+                    assert_eq!(code, Some(0), "{out}{err}");
+                }
+            }
+        }
     }
 
     /// Starts three nodes with one in-memory replica of each partition, and waits until they are

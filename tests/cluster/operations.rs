@@ -61,3 +61,20 @@ fn admin_prints_results_to_stdout_and_progress_to_stderr() {
     let out = admin_ok(&cluster, &["restore", backup, "--force"]);
     assert!(out.starts_with("restored 3 keys"), "{out}");
 }
+
+#[test]
+fn backup_and_restore_work_during_splits_and_merges() {
+    let cluster = Cluster::start_elastic("");
+    let mut client = cluster.connect(1);
+    assert_eq!(client.call("MSET a 1 b 2 c 3"), "OK");
+    let changes = std::thread::spawn(cluster.repartitioner());
+    while !changes.is_finished() {
+        let dir = tempfile::TempDir::new().expect("a temporary directory");
+        let backup = dir.path().to_str().expect("a UTF-8 path");
+        admin_ok(&cluster, &["backup", backup]);
+        assert_eq!(client.call("FLUSHALL"), "OK");
+        admin_ok(&cluster, &["restore", backup]);
+        assert_eq!(client.call("EXISTS a b c"), "3");
+    }
+    changes.join().expect("the splits and merges succeed");
+}

@@ -32,7 +32,7 @@ fn snapshot_and_kill(cluster: &mut Cluster, key: &str) -> Snapshot {
         (now.len() == 1 && !before.contains(&now[0])).then_some(())
     });
     cluster.kill(1);
-    let latest = snapshots(cluster).latest(PartitionId(partition_of(key)));
+    let latest = snapshots(cluster).latest(PartitionId(partition_of(key).into()));
     latest.expect("a listing").expect("a snapshot")
 }
 

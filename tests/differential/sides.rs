@@ -200,6 +200,9 @@ pub fn start_server(program: &str) -> (u16, Process) {
     (port, redis)
 }
 
+/// Redis's default value and memory limits, which `CONFIG GET` reports.
+pub const LIMITS: &str = "limits: { value: 512MiB, memory: 0 }\n";
+
 impl Sides {
     /// Returns whether redis-server is installed.
     pub fn can_start() -> bool {
@@ -213,8 +216,11 @@ impl Sides {
 
     /// Starts a three-node cluster and the reference server `program`.
     pub fn start_against(program: &str) -> Sides {
-        // Match Redis's default value and memory limits, which `CONFIG GET` reports.
-        let cluster = Cluster::start_with("limits: { value: 512MiB, memory: 0 }\n");
+        Sides::with_cluster(Cluster::start_with(LIMITS), program)
+    }
+
+    /// Compares a running cluster, which must have [`LIMITS`], with the reference server `program`.
+    pub fn with_cluster(cluster: Cluster, program: &str) -> Sides {
         let ports = [1, 2, 3].map(|id| cluster.ports(id).client);
         Sides::of(ports, SystemUnderTest::Quorate(cluster), program)
     }

@@ -194,9 +194,10 @@ def supervised(cluster, directory, kills):
 
 @contextlib.contextmanager
 def begin(directory, kills):
-    """Yields a trial on a new cluster."""
+    """Yields a trial on a new cluster. Without kills, its partitions keep splitting and merging."""
     with running(replicas=3, durability="sync") as cluster, supervised(cluster, directory, kills) as trial:
-        yield trial
+        with contextlib.nullcontext() if kills else cluster.repartitioning():
+            yield trial
         assert trial.killed == (list(NODES) if kills else [])
 
 

@@ -238,6 +238,16 @@ fn list_appends_have_no_cycle() {
     run_and_check(&mut cluster, &names, |_, workload| workload.wait_for_replies(1_500));
 }
 
+#[test]
+fn list_appends_have_no_cycle_during_splits_and_merges() {
+    let names = ["a", "b", "c", "d", "e", "f"].map(String::from);
+    run_and_check(&mut Cluster::start_elastic(""), &names, |cluster, workload| {
+        cluster.repartitioner()();
+        workload.use_scripts();
+        cluster.repartitioner()();
+    });
+}
+
 /// Most of these scripts run directly on the partition leader, before their writes are committed to
 /// the log.
 #[test]

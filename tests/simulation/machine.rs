@@ -568,6 +568,7 @@ async fn serve(
         usage: || None,
         disk_space: |_| with_running(Machine::disk_space),
         occupied_bytes: |_| (0, 0),
+        thread_cpu_ms: || None,
         started: clock().wall,
         process_id: id.0.into(),
         boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),

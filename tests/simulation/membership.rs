@@ -157,7 +157,7 @@ impl<'a> Operator<'a> {
         let members: Vec<_> = ids.map(|id| (id, status_of(id))).collect();
         let Some((_, health)) = assess_statuses(&members) else { return };
         // A partition that is shrinking to one replica may lose its redundancy at any moment.
-        let placement = map["placement"].as_array().into_iter().flatten();
+        let placement = map["placement"].as_object().into_iter().flat_map(|all| all.values());
         let is_shrinking = map["classes"][0]["replicas"] == 1
             || placement
                 .map(|one| &one["moving"])
@@ -230,7 +230,7 @@ impl<'a> Operator<'a> {
             if map["version"] != NEXT && upgrades {
                 edits.push(MapEdit::Finalize(NEXT));
             }
-            let placement = map["placement"].as_array().into_iter().flatten();
+            let placement = map["placement"].as_object().into_iter().flat_map(|all| all.values());
             if edits.is_empty()
                 && map["table_change"].is_null()
                 && !placement.into_iter().any(|one| one["moving"].is_object())

@@ -209,7 +209,10 @@ fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {
         }
         writeln!(text, "  - {{ id: {id}, host: {}, {ports} }}", host(id)).unwrap();
     }
-    writeln!(text, "data: /data\nthreads: {workers}\npartitions: {partitions}").unwrap();
+    writeln!(text, "data: /data\nthreads: {workers}").unwrap();
+    if !workloads.contains(&Workload::Splits) {
+        writeln!(text, "partitions: {partitions}").unwrap();
+    }
     writeln!(text, "defaults: {{ replicas: {replicas}, durability: sync }}").unwrap();
     writeln!(text, "limits: {{ pipeline: {} }}", pick(rng, &[4, 64, 4096])).unwrap();
     text

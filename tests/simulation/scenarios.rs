@@ -41,6 +41,8 @@ mod reconnection;
 mod redundancy;
 mod scan;
 mod settings;
+mod split_faults;
+mod splits;
 mod stalls;
 mod survival;
 mod syncs;

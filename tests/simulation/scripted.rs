@@ -75,14 +75,16 @@ pub const fn seconds(seconds: u64) -> Duration {
 
 /// The cluster with which a scenario begins.
 ///
-/// Settings have their shipped defaults, with two exceptions. Each node has two worker threads on any
-/// machine, and log segments have 1 MiB because the disks are in memory.
+/// Settings have their shipped defaults, with three exceptions. Each node has two worker threads on any
+/// machine, and log segments have 1 MiB because the disks are in memory. There are 60 partitions, so that
+/// every node leads some keys.
 #[derive(Clone)]
 pub struct Setup {
     nodes: u16,
     zones: Vec<&'static str>,
     settings: String,
     is_started: bool,
+    is_elastic: bool,
     timing: Timing,
     bugs: Vec<Bug>,
 }
@@ -101,7 +103,12 @@ impl Setup {
             has_skew: false,
         };
         let (zones, settings, bugs) = Default::default();
-        Setup { nodes: 3, zones, settings, is_started: true, timing, bugs }
+        Setup { nodes: 3, zones, settings, is_started: true, is_elastic: false, timing, bugs }
+    }
+
+    /// Returns the setup of three nodes that start with one partition, which may split.
+    pub fn elastic() -> Setup {
+        Setup { is_elastic: true, ..Setup::new() }
     }
 
     pub fn nodes(self, nodes: u16) -> Setup {

@@ -21,6 +21,7 @@ mod linearizable;
 mod operator;
 mod priorities;
 mod pubsub;
+mod splits;
 mod tables;
 mod tracking;
 mod writes;
@@ -77,19 +78,22 @@ pub enum Workload {
     Functions,
     Operator,
     Tables,
+    Splits,
 }
 
-/// Chooses one to three workloads that can run together.
-pub fn choose(rng: &mut fastrand::Rng, _shape: &Shape) -> Vec<Workload> {
+/// Chooses one to three workloads that can run together. Half of the runs also split and merge.
+pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
     let mut all = Workload::value_variants().to_vec();
+    all.retain(|workload| *workload != Workload::Splits);
     // These workloads cover the most code, so they run more often.
     all.extend([Workload::Appends, Workload::Appends, Workload::Appends, Workload::Eventual]);
     rng.shuffle(&mut all);
     all.truncate(rng.usize(1..=3));
     // `FLUSHALL` would delete the keys of other workloads.
     if all.contains(&Workload::Flush) {
-        return vec![Workload::Flush];
+        all = vec![Workload::Flush];
     }
+    all.extend((shape.replicas > 1 && rng.bool()).then_some(Workload::Splits));
     let variants = Workload::value_variants().iter().copied();
     variants.filter(|workload| all.contains(workload)).collect()
 }
@@ -97,6 +101,11 @@ pub fn choose(rng: &mut fastrand::Rng, _shape: &Shape) -> Vec<Workload> {
 /// Returns the `tables` section of `cluster.yaml` that the workloads need.
 pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) -> String {
     let mut tables = Vec::new();
+    // Without a count for the whole cluster, a table that cannot split would get 60 partitions.
+    let count = match workloads.contains(&Workload::Splits) {
+        true => format!(", placement: fixed, partitions: {}", shape.partitions),
+        false => String::new(),
+    };
     if workloads.contains(&Workload::Eviction) {
         let class = match rng.u8(..3) {
             0 => ", replicas: 1, durability: none",
@@ -109,6 +118,7 @@ pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) ->
         };
         let policy = ["lru", "lfu", "random"][rng.usize(..3)];
         let budget = eviction::BUDGET;
+        let class = class.to_owned() + if class.contains("none") { &count } else { "" };
         tables.push(format!("{CACHE_TABLE}, eviction: allkeys-{policy}, memory: {budget}{class}"));
     }
     if workloads.contains(&Workload::Eventual) || workloads.contains(&Workload::Flush) {
@@ -116,7 +126,7 @@ pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) ->
         let write = rng.u16(1..=replicas.min(2));
         let durability = if rng.bool() { "sync" } else { "interval" };
         let class = format!(
-            "mode: eventual, replicas: {replicas}, durability: {durability}, write: {write}"
+            "mode: eventual, replicas: {replicas}, durability: {durability}, write: {write}{count}"
         );
         tables.push(format!("{SIBLINGS_TABLE}, {class}"));
         tables.push(format!("{MERGE_TABLE}, {class}, conflict: merge"));
@@ -148,6 +158,7 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Keyspace => keyspace::run(context).await,
         Workload::Functions => functions::run(context).await,
         Workload::Operator => operator::run(context).await,
+        Workload::Splits => splits::run(context).await,
         Workload::Tables => tables::run(context).await,
     }
 }

@@ -1,4 +1,4 @@
-// The BullMQ client of `bench/run leader`: bullmq_loop.js redis|postgres PORT...
+// The BullMQ client of `bench/run leader`: bullmq_loop.js redis|postgres PORT[/TABLE]...
 //
 // Each port gets a worker and a producer of one queue, with the default key names. They share this process,
 // so that the framework takes at most one core. The program reads a duration in seconds from standard input
@@ -25,8 +25,8 @@ async function main() {
     if (++round.done === round.added) round.finish(round.done);
   }
 
-  for (const port of ports) {
-    const connection = { host: "127.0.0.1", port: Number(port), ...login };
+  for (const [port, db] of ports.map((target) => target.split("/").map(Number))) {
+    const connection = { host: "127.0.0.1", port, db, ...login };
     queues.push(new bullmq.Queue("jobs", { connection }));
     await queues.at(-1).waitUntilReady();
     const options = { connection, concurrency: IN_FLIGHT_PER_WORKER };

@@ -13,7 +13,7 @@ from functools import partial
 from .. import perf, programs
 from ..load import Load, measure, run_generator
 from ..report import at_least, at_most
-from ..servers import ONE_LEADER, SHARDED_IN_MEMORY, SYNCED, Topology
+from ..servers import SHARDED_IN_MEMORY, SPREAD, SYNCED, Topology
 from ..suite import Suite, Versus, positive
 from ..system import Failure, output_of
 
@@ -54,8 +54,8 @@ def _goals(throughput=None, cpu=None):
 def writes(bench):
     """Synced SET, against one Redis server with appendfsync always."""
     for label, topology, goals in [
-        ("one leader", ONE_LEADER, [_goals(0.7, 2.4), _goals(1.2, 1.1), _goals(0.85, 1.3)]),
-        ("leaders spread", SYNCED, [_goals(0.75), _goals(0.9), _goals(0.75)]),
+        ("one leader", SYNCED, [_goals(0.7, 2.4), _goals(1.2, 1.1), _goals(0.85, 1.3)]),
+        ("leaders spread", SPREAD, [_goals(0.75), _goals(0.9), _goals(0.75)]),
         ("one replica", ONE_REPLICA, [_goals(1.1), _goals(2.5), _goals(1.1)]),
     ]:
         _compare(bench, label, topology, zip((50, 200, 500), (1, 16, 1), goals))
@@ -64,15 +64,15 @@ def writes(bench):
 @suite.section(Versus.REDIS)
 def interval(bench):
     """SET acknowledged from the memory of two nodes, against Redis with a replica and WAIT."""
-    _compare(bench, "one leader", replace(ONE_LEADER, durability="interval"),
+    _compare(bench, "one leader", replace(SYNCED, durability="interval"),
              [(50, 1, _goals(1.5)), (200, 16, _goals(1.8))])
-    _compare(bench, "leaders spread", Topology(durability="interval"), [(50, 1, {}), (200, 16, {})])
+    _compare(bench, "leaders spread", replace(SPREAD, durability="interval"), [(50, 1, {}), (200, 16, {})])
 
 
 @suite.section(Versus.SELF)
 def reads(bench):
     """GET under the leader's lease; baseline: an unreplicated table in memory."""
-    _compare(bench, "", ONE_LEADER, [(50, 1, _goals(0.9)), (200, 16, _goals(0.9))],
+    _compare(bench, "", SYNCED, [(50, 1, _goals(0.9)), (200, 16, _goals(0.9))],
              baseline=replace(SHARDED_IN_MEMORY, partitions=1), mix="get")
 
 
@@ -81,7 +81,7 @@ def mset(bench):
     """MSET of 2 and of 3 keys over all partitions; baseline: SET."""
     for keys, single, pipelined in [(2, _goals(0.7), _goals(0.4, 3.0)),
                                     (3, _goals(0.6), _goals(0.3, 4.5))]:
-        _compare(bench, f"{keys} keys", SYNCED, [(50, 1, single), (50, 16, pipelined)],
+        _compare(bench, f"{keys} keys", SPREAD, [(50, 1, single), (50, 16, pipelined)],
                  mix="multiput", multi=keys)
 
 
@@ -89,15 +89,15 @@ def mset(bench):
 def multi(bench):
     """MULTI of 2 SETs and 1 GET; baseline: SET."""
     key, value = f"key:{{{bench.options.keys}}}", "v" * Load.value_size
-    _compare(bench, "", SYNCED, [(50, 1, _goals(0.6)), (50, 16, _goals(0.3))],
+    _compare(bench, "", SPREAD, [(50, 1, _goals(0.6)), (50, 16, _goals(0.3))],
              command=f"MULTI ; SET {key} {value} ; SET {key} {value} ; GET {key} ; EXEC")
 
 
 @suite.section(Versus.QUORATE)
 def mset_local(bench):
     """MSET of 2 keys when the clients' node leads all partitions; baseline: SET."""
-    _compare(bench, "", SYNCED, [(50, 1, _goals(0.85)), (50, 16, _goals(0.5, 2.0))],
-             prepare=lambda server: server.move_leaders(SYNCED.partitions, 0),
+    _compare(bench, "", SPREAD, [(50, 1, _goals(0.85)), (50, 16, _goals(0.5, 2.0))],
+             prepare=lambda server: server.move_leaders(SPREAD.partitions, 0),
              mix="multiput", multi=2)
 
 
@@ -110,14 +110,14 @@ def mset_3_groups(bench):
 @suite.section(Versus.SELF)
 def latency(bench):
     """MSET of 2 keys from one client; baseline: SET."""
-    _compare(bench, "", SYNCED, [(1, 1, {"p50": at_most(1.3)})], mix="multiput", multi=2)
+    _compare(bench, "", SPREAD, [(1, 1, {"p50": at_most(1.3)})], mix="multiput", multi=2)
 
 
 @suite.section(Versus.SELF)
 def contention(bench):
     """MSET of 3 out of 8 keys, from 64 clients on all nodes."""
     load = Load("multiput", multi=3, keys=8, clients=64, all_nodes=True)
-    sides = [bench.side(server, load) for server in bench.start(SYNCED)]
+    sides = [bench.side(server, load) for server in bench.start(SPREAD)]
     bench.add_runs(str(load), *bench.interleave(*sides))
 
 
@@ -130,7 +130,7 @@ def etcd(bench):
     bench.report.set_peer(program)
     for key_size, value_size, goals in [(16, 64, _goals(12, 0.08)), (256, 1024, _goals(8, 0.12))]:
         load = _load(bench, 1000, key_size=key_size, value_size=value_size)
-        ours = [bench.side(bench.fleet.start(bench.ours, one), load) for one in (ONE_LEADER, SYNCED)]
+        ours = [bench.side(bench.fleet.start(bench.ours, one), load) for one in (SYNCED, SPREAD)]
         server = bench.fleet.start_etcd(program)
         one_leader, spread, theirs = bench.interleave(*ours, lambda seed: measure(server, partial(
             run_generator, [driver, *load.arguments(server, options.seconds, seed)])))
@@ -226,7 +226,7 @@ def group_commit(bench):
         return {name: (end - start) / count
                 for name, start, end in zip(units, before, counters(server))}
 
-    servers = bench.start(ONE_LEADER)
+    servers = bench.start(SYNCED)
     bench.fill(servers, bench.options.keys)
     for shape in [(1, 1), (10, 1), (50, 1), (200, 1), (1000, 1), (200, 16)]:
         load = _load(bench, *shape)
@@ -250,7 +250,7 @@ def costs(bench):
         return {name: sum(node[name] for node in nodes) for name in perf.EVENTS}
 
     units = dict.fromkeys(perf.EVENTS, "per 100 writes")
-    servers = bench.pair(SYNCED)
+    servers = bench.pair(SPREAD)
     bench.fill(servers, bench.options.keys)
     for shape in [(50, 1), (200, 16)]:
         load = _load(bench, *shape)
@@ -262,8 +262,8 @@ def costs(bench):
 
 @suite.section(Versus.QUORATE)
 def partitions(bench):
-    """SET over 1, 3, 48 and 240 partitions; baseline: the default of 60."""
+    """SET over 1, 3, 48 and 240 partitions; baseline: 60."""
     for count in (1, 3, 48, 240):
         goals = {"throughput": at_least(0.9)} if count == 240 else {}
         _compare(bench, f"{count} partitions", Topology(partitions=count),
-                 [(200, 1, goals), (200, 16, goals)], baseline=SYNCED)
+                 [(200, 1, goals), (200, 16, goals)], baseline=SPREAD)

@@ -1,6 +1,6 @@
-"""One partition on three synced nodes, beside Redis, PostgreSQL and the least that is possible.
+"""Three nodes with default settings, beside Redis, PostgreSQL and the least that is possible.
 
-Node 1 leads. All data is in TMPDIR, which should be on a real disk.
+Clients connect to the node that Sentinel names. All data is in TMPDIR, which should be on a real disk.
 """
 
 from dataclasses import replace
@@ -8,16 +8,17 @@ from dataclasses import replace
 from .. import perf, postgres, queues
 from ..load import Load
 from ..report import at_least, at_most
-from ..servers import ONE_LEADER
+from ..servers import SYNCED
 from ..suite import Suite, Versus, positive
+from ..system import wait_until
 
 KEYS = 100_000
 # The loads that the floor can serve too, with their throughput goals.
 WRITES = [
     ("SET", Load(clients=1, keys=KEYS), 0.55),
     ("SET", Load(clients=50, keys=KEYS), 0.9),
-    ("SET all nodes", Load(clients=200, pipeline=16, keys=KEYS, all_nodes=True), 1.25),
-    ("MSET all nodes", Load("multiput", multi=2, pipeline=16, keys=KEYS, all_nodes=True), 1.1),
+    ("SET", Load(clients=200, pipeline=16, keys=KEYS), 1.25),
+    ("MSET", Load("multiput", multi=2, pipeline=16, keys=KEYS), 1.1),
 ]
 QUEUE_GOALS = {"throughput": at_least(0.65)}
 
@@ -26,10 +27,16 @@ suite.option("--round-trip", type=positive(int), default=1000, metavar="MICROSEC
              help="between the nodes in section delay")
 
 
+def _start(bench):
+    servers = bench.pair(SYNCED)
+    wait_until("Sentinel names the node that the clients use", lambda: servers[0].ask_sentinel() == 0)
+    return servers
+
+
 @suite.section(Versus.REDIS)
 def writes(bench):
     """SET and MSET, against one Redis server with appendfsync always."""
-    servers = bench.pair(ONE_LEADER)
+    servers = _start(bench)
     bench.fill(servers, KEYS)
     for label, load, goal in WRITES:
         bench.compare(f"{label} {load}", servers, load, goals={"throughput": at_least(goal)})
@@ -38,7 +45,7 @@ def writes(bench):
 @suite.section(Versus.FIXED)
 def floor(bench):
     """The same writes, against a program that only copies and syncs the requests."""
-    servers = [bench.fleet.start(bench.ours, ONE_LEADER), bench.fleet.start_floor()]
+    servers = [bench.fleet.start(bench.ours, SYNCED), bench.fleet.start_floor()]
     bench.report.set_peer(servers[1].program)
     bench.fill(servers[:1], KEYS)
     for label, load, _ in WRITES:
@@ -50,7 +57,7 @@ def allocations(bench):
     """The leader's heap allocations per unpipelined SET, including those of its timers."""
     if not perf.is_usable():
         return bench.report.note("skipped, because perf is missing or may not trace programs")
-    server = bench.fleet.start(bench.ours, ONE_LEADER)
+    server = bench.fleet.start(bench.ours, SYNCED)
     bench.fill([server], KEYS)
     with perf.allocation_events(bench.ours.path) as events:
         for label, load, _ in WRITES[:2]:
@@ -65,9 +72,9 @@ def allocations(bench):
 
 @suite.section(Versus.REDIS)
 def bank(bench):
-    """Transfers between two accounts with WATCH and MULTI, from clients on all nodes."""
-    load = Load(workload="bank", all_nodes=True, extra=("--prefill",))
-    bench.compare(f"c={load.clients}", bench.pair(ONE_LEADER), load, goals={"throughput": at_least(0.55)})
+    """Transfers between two accounts with WATCH and MULTI."""
+    load = Load(workload="bank", extra=("--prefill",))
+    bench.compare(f"c={load.clients}", _start(bench), load, goals={"throughput": at_least(0.55)})
 
 
 def _compare_bullmq(bench, servers, goals=(None, None)):
@@ -89,7 +96,7 @@ def _compare_bullmq(bench, servers, goals=(None, None)):
 def bullmq(bench):
     """BullMQ with its default key names and three workers."""
     if queues.install(bench.report, "node", "npm"):
-        _compare_bullmq(bench, bench.pair(ONE_LEADER), (0.65, 0.4))
+        _compare_bullmq(bench, _start(bench), (0.65, 0.4))
 
 
 @suite.section(Versus.FIXED)
@@ -101,13 +108,13 @@ def postgresql(bench):
     if queues.install(bench.report, "node", "npm"):
         bench.report.set_peer(program)
         with postgres.replicated(bench.fleet, program) as theirs:
-            _compare_bullmq(bench, [bench.fleet.start(bench.ours, ONE_LEADER), theirs])
+            _compare_bullmq(bench, [bench.fleet.start(bench.ours, SYNCED), theirs])
 
 
 @suite.section(Versus.QUORATE)
 def delay(bench):
     """SET and BullMQ with a delay between the nodes; baseline: no delay."""
-    servers = bench.pair(replace(ONE_LEADER, round_trip_us=bench.options.round_trip), ONE_LEADER)
+    servers = bench.pair(replace(SYNCED, round_trip_us=bench.options.round_trip), SYNCED)
     for label, load, _ in WRITES[:2]:
         bench.compare(f"{label} {load}", servers, load)
     if queues.install(bench.report, "node", "npm"):
@@ -115,7 +122,7 @@ def delay(bench):
 
 
 def _compare_queue(bench, command):
-    servers = bench.pair(ONE_LEADER)
+    servers = _start(bench)
     rounds = [queues.start_pair(bench, command, server.port, server.port) for server in servers]
     bench.compare_actions("on the leader", servers, rounds, QUEUE_GOALS)
 

@@ -14,7 +14,7 @@ from ..load import Load
 from ..report import Goal, at_least, at_most
 from ..servers import SYNCED, Topology
 from ..suite import Suite, Versus, positive
-from ..system import REPOSITORY, Failure, output_of, wait_until
+from ..system import REPOSITORY, Failure, wait_until
 
 MIB = 1 << 20
 MOVE_TIMEOUT = 1800  # seconds
@@ -28,10 +28,6 @@ suite.option("--partitions", type=positive(int), default=60, help="number of par
 suite.option("--valkey", default="valkey-server", metavar="PATH", help="Valkey 9 or later")
 suite.option("--svg", type=Path, default=REPOSITORY / "bench/results/resize.svg", metavar="FILE",
              help="the chart of section clients")
-
-
-def _admin(server, *arguments):
-    output_of([server.program.path, "--role", "admin", "--config", server.config, *arguments])
 
 
 def _join(fleet, server):
@@ -49,7 +45,7 @@ def _join(fleet, server):
 def _wait_for_moves(server):
     for node in server.nodes:
         node.wait_ready()
-    _admin(server, "moves", "wait")
+    server.admin("moves", "wait")
 
 
 def _move_with_quorate(bench, keys, value_size):
@@ -119,14 +115,15 @@ def _filled_cluster(bench, mib):
     return server, Load("get:50,set:50", keys=keys, value_size=value_size, all_nodes=True)
 
 
-def _grow(bench, server):
+def grow(bench, server):
+    """Adds three nodes, and waits until they have their replicas."""
     for _ in range(3):
         _join(bench.fleet, server)
     _wait_for_moves(server)
 
 
 def _shrink(server):
-    _admin(server, "decommission", *(node.number for node in server.nodes[3:]))
+    server.admin("decommission", *(node.number for node in server.nodes[3:]))
     del server.nodes[3:]
 
 
@@ -160,12 +157,12 @@ def clients(bench):
     founders = replace(server, nodes=list(server.nodes))
     # Six nodes that share one machine are slower than three, so the lower peak counts.
     peak = bench.generate(founders, load)["ops_per_second"]
-    _grow(bench, server)
+    grow(bench, server)
     rate = round(min(peak, bench.generate(founders, load)["ops_per_second"]) / 2)
     _shrink(server)
 
     stop, start, times = _start_load(bench, founders, load, rate), time.monotonic(), {}
-    for name, step in (("3 to 6 nodes", lambda: _grow(bench, server)),
+    for name, step in (("3 to 6 nodes", lambda: grow(bench, server)),
                        ("6 to 3 nodes", lambda: _shrink(server))):
         time.sleep(options.seconds)
         times[name] = time.monotonic() - start
@@ -199,7 +196,7 @@ def handover(bench):
     """Three nodes grow to six and shrink again with little data, so only the handovers delay clients."""
     server, load = _filled_cluster(bench, SMALL_MIB)
     stop = _start_load(bench, replace(server, nodes=list(server.nodes)), load, 1000)
-    _grow(bench, server)
+    grow(bench, server)
     _shrink(server)
     rows, add = stop(), bench.report.add
     add("1,000 op/s", "longest wait", "ms", [max(row["max_us"] for row in rows) / 1000],
@@ -243,7 +240,7 @@ def restart(bench):
 
 def _is_healthy(server):
     try:
-        _admin(server, "status")
+        server.admin("status")
     except Failure:
         return False
     return True

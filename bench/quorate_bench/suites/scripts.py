@@ -10,7 +10,7 @@ from .. import queues
 from ..load import Load
 from ..report import at_least, at_most
 from ..resp import SLOTS, call, connect, encode, key, slot
-from ..servers import IN_MEMORY, SYNCED
+from ..servers import IN_MEMORY, SPREAD, SYNCED
 from ..suite import Suite, Versus, names
 from ..system import Failure
 
@@ -109,7 +109,7 @@ def _closed_loop(options, server, requests, reply_lines, pipeline):
 
 def _compare_with_multi(bench, groups, goal):
     """Runs the script on one group of keys after another. The baseline is MULTI."""
-    servers, width = bench.pair(SYNCED), len(groups[0])
+    servers, width = bench.pair(SPREAD), len(groups[0])
     sha = _load_script(servers, SCRIPT)
     scripts = [encode("EVALSHA", sha, width, *keys, TTL) for keys in groups], 1
     bodies = (b"".join(encode("INCR", one) + encode("EXPIRE", one, TTL) for one in keys)
@@ -144,7 +144,7 @@ def spread(bench):
 @suite.section(Versus.SELF)
 def new_keys(bench):
     """EVALSHA that creates a numbered key on each call, on three synced nodes; baseline: SET."""
-    servers = bench.pair(SYNCED)
+    servers = bench.pair(SPREAD)
     command = f"EVALSHA {_load_script(servers, ADD_JOB)} 2 jobs:id jobs:wait"
     for clients in (1, bench.options.clients):
         bench.compare(f"c={clients}", servers, Load(command=command, clients=clients, pipeline=1),
@@ -155,7 +155,7 @@ def _compare_queue(bench, label, command):
     """Runs a job queue with one producer and one worker, on different nodes if possible."""
     def start_clients(server):
         if bench.options.local_leaders and server.program.is_quorate and len(server.nodes) > 1:
-            server.move_leaders(SYNCED.partitions, 1)
+            server.move_leaders(1, 1)
         return queues.start_pair(bench, command, server.port, server.node_port(1))
 
     for name in bench.options.topologies:

@@ -31,7 +31,7 @@ class ChartTest(unittest.TestCase):
     def test_text_gives_the_spread_and_the_conditions(self):
         text = "".join(draw().itertext())
         for part in ["2.00× (1.00–4.00)", "0.50× (0.25–1.00)", "redis 8.8.0", "quorate <test>",
-                     " cores", "60 partitions", "bench/run durable: rounds=3"]:
+                     " cores", "default partitions", "bench/run durable: rounds=3"]:
             self.assertIn(part, text)
 
     def test_losses_extend_left_and_wins_extend_right(self):

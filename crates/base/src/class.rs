@@ -185,6 +185,11 @@ impl Class {
         !self.is_eventual() && self.is_logged()
     }
 
+    /// Returns whether the class's partitions split and merge, as those of strong, replicated tables do.
+    pub fn is_elastic(self) -> bool {
+        self.mode == TableMode::Strong && self.replicas > 1
+    }
+
     /// Returns whether partitions of this class can become `next` and keep their keys.
     pub fn can_become(self, next: Class) -> bool {
         (self.mode, self.is_logged()) == (next.mode, next.is_logged())

@@ -182,25 +182,28 @@ pub struct Slot(pub u16);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Term(pub u64);
 
-/// The id of a partition, in `0..partitions`. A partition is a range of slots that is replicated as
-/// a unit.
+/// The id of a partition: a range of slots that is replicated as a unit. A split or merge creates new
+/// partitions, and ids are never reused, so an id always stands for the same slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct PartitionId(pub u16);
+pub struct PartitionId(pub u32);
 
 impl PartitionId {
-    /// The first of 4096 ids that no partition has. While a table changes its storage class, its
-    /// requests are addressed to these ids, and are rejected.
-    pub const FIRST_CLOSED: PartitionId = PartitionId(u16::MAX - 4096);
+    /// An id that no partition has. While a table changes its storage class, its requests are addressed
+    /// to this id, and are rejected.
+    pub const CLOSED: PartitionId = PartitionId(u32::MAX);
+
+    /// The number of [indexes](PartitionId::index), and so the most partitions that can exist at once.
+    pub const INDEXES: usize = 1 << 14;
 
     /// Returns whether the id stands for a table that is changing its storage class.
     pub fn is_closed(self) -> bool {
-        self >= PartitionId::FIRST_CLOSED
+        self == PartitionId::CLOSED
     }
 
-    /// Returns the id as an array index.
+    /// Returns an array index that no other existing partition has. Unlike ids, indexes are reused.
     #[inline]
     pub fn index(self) -> usize {
-        usize::from(self.0)
+        self.0 as usize % PartitionId::INDEXES
     }
 }
 

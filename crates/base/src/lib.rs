@@ -35,9 +35,11 @@
 //!   corrupt file.
 //! - [`eviction`] names the eviction policies and the scopes of the memory alarm.
 //! - [`node`] describes a node's addresses.
+//! - [`partition_map`] looks up a value by partition id.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator
 //!   detects the resulting failure.
 //! - [`size`] parses sizes such as `100mb`, `2Gi` and `80%`.
+//! - [`slots`] hashes keys to slots.
 
 #![forbid(unsafe_code)]
 
@@ -46,6 +48,8 @@ pub mod error;
 pub mod eviction;
 pub mod ids;
 pub mod node;
+pub mod partition_map;
 pub mod rules;
 pub mod schema;
 pub mod size;
+pub mod slots;

@@ -164,6 +164,16 @@ rules! {
     EventsWaitForTheCommit,
     /// A leader's snapshot leaves out its uncommitted writes.
     SnapshotsAreCommitted,
+/// A seal fails once its split or merge has been cancelled.
+CancelledSealsFail,
+/// A sealed partition rejects all requests for keys.
+SealedPartitionsReject,
+/// A node keeps a sealed partition's keys on disk until its replicas of the children have snapshots.
+ParentsOutliveChildSnapshots,
+/// A new partition starts at the latest time of its parents.
+ChildrenInheritClocks,
+/// A sealed partition is deleted only after all participants have confirmed its commits.
+SealedPartitionsKeepOutcomes,
     /// A leader undoes its uncommitted writes when it steps down.
     DeposedLeadersUndo,
     /// A leader undoes the writes of an entry that raft has not accepted.

@@ -1,19 +1,22 @@
 //! The schema: the storage class of each table, and the partitions of each class.
 //!
-//! Partition ids are divided into *ranges* of equal length. A strong class owns one range. An eventual
-//! class owns one range per replica, and a *virtual* range. Clients address the virtual ids, which any
-//! replica can serve. With 12 partitions per range:
+//! The partitions are grouped into *ranges*, each of which covers all slots. A strong class has one
+//! range, and one more for each named placement. An eventual class has one range per replica, and a
+//! *virtual* range. Clients address the virtual ids, which any replica can serve. For example:
 //!
 //! | Range | Ids | Content |
 //! | --- | --- | --- |
-//! | 0 | 0-11 | A strong class |
-//! | 1, 2 | 12-35 | The two replicas of an eventual class |
-//! | 3 | 36-47 | The virtual ids of that class |
-//! | 4 | 48-59 | A class that was added later |
+//! | 0 | 37, 38 | A strong class, whose partition 0 has split |
+//! | 1, 2 | 1-24 | The two replicas of an eventual class with 12 partitions |
+//! | 3 | 25-36 | The virtual ids of that class |
+//! | 4 | 39 | A placement that was added later |
 //!
-//! Ranges are only appended, because logs and messages in flight contain partition ids. A class that
-//! loses its last table stays empty, until another table can use it.
+//! Ranges are only appended. A class that loses its last table stays empty, until another table
+//! needs such a class.
 
+mod partitions;
+
+pub use self::partitions::{Extent, FIXED_PARTITIONS, PARTITIONS_MAX, SplitPolicy, Stage};
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +27,7 @@ use crate::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The maximum number of ranges. Nodes size their routing tables for it.
+/// The maximum number of ranges.
 const RANGES_MAX: usize = 256;
 
 /// The maximum length of a table's name, in bytes.
@@ -33,9 +36,14 @@ const NAME_BYTES_MAX: usize = 256;
 /// The tables of a cluster, and the partitions that store them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
-    /// The number of partitions in each range.
-    partitions: u16,
+    /// The fixed number of partitions for the tables without a named placement, if the operator has set one.
+    pub partitions: Option<u16>,
     ranges: Vec<IdRange>,
+    /// The number of partitions with which each range was created.
+    first_counts: Vec<u16>,
+    extents: BTreeMap<PartitionId, Extent>,
+    /// The lowest id that has never been used.
+    next_id: u32,
     /// For each table, the index of its class's first range, and its options.
     tables: Vec<(usize, TableOptions)>,
     /// The eviction policy of the strong tables that have none of their own.
@@ -71,12 +79,25 @@ pub struct TableOptions {
     pub eviction: Option<EvictionPolicy>,
     /// The memory budget on each node, or 0 bytes for none.
     pub memory: Size,
+    /// The name of the table's placement. Tables of one class share partitions if their names are equal.
+    pub placement: Option<String>,
+    /// The fixed number of partitions of the named placement, if the operator has set one.
+    pub partitions: Option<u16>,
 }
 
 impl Default for TableOptions {
     fn default() -> TableOptions {
         let (conflict, memory) = (Conflict::Siblings, Size::Bytes(0));
-        TableOptions { name: None, conflict, read: 1, write: 1, eviction: None, memory }
+        TableOptions {
+            name: None,
+            conflict,
+            read: 1,
+            write: 1,
+            eviction: None,
+            memory,
+            placement: None,
+            partitions: None,
+        }
     }
 }
 
@@ -100,17 +121,24 @@ pub enum SchemaConflict {
     SharesClass(TableIndex, TableIndex),
 }
 
+/// Returns whether two tables belong in the same partitions.
+fn can_share(one: &(Class, TableOptions), other: &(Class, TableOptions)) -> bool {
+    (one.0, &one.1.placement) == (other.0, &other.1.placement)
+}
+
 impl Schema {
-    /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal
-    /// classes share their partitions. The virtual ranges come last.
-    pub fn new(partitions: u16, tables: &[(Class, TableOptions)]) -> Schema {
+    /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal classes
+    /// and placements share their partitions. The virtual ranges come last.
+    pub fn new(partitions: Option<u16>, tables: &[(Class, TableOptions)]) -> Schema {
         let mut schema = Schema { partitions, ..Schema::default() };
-        for (class, options) in tables {
-            let existing = schema.classes().find(|(_, other)| other == class).map(|(at, _)| at);
-            let index = existing.unwrap_or_else(|| schema.append(*class));
-            schema.tables.push((index, options.clone()));
+        for table in tables {
+            let mut earlier = schema.tables.iter().zip(tables);
+            let shared = earlier.find(|(_, other)| can_share(table, other)).map(|((at, _), _)| *at);
+            let index = shared.unwrap_or_else(|| schema.append(table.0));
+            schema.tables.push((index, table.1.clone()));
         }
         schema.append_virtual_ranges();
+        schema.create_partitions();
         schema
     }
 
@@ -125,7 +153,8 @@ impl Schema {
         occupied: TableSet,
     ) -> Result<Schema, SchemaConflict> {
         let is_fixed = |table: TableIndex| table.index() == 0 || occupied.contains(table);
-        let is_same = |table: TableIndex| self.definition(table).0 == tables[table.index()].0;
+        let is_same =
+            |table: TableIndex| can_share(&self.definition(table), &tables[table.index()]);
         let mut order: Vec<TableIndex> = TableIndex::all().collect();
         order.sort_by_key(|table| (!is_fixed(*table), !is_same(*table)));
         // The first table that has chosen each class. It determines the class's settings.
@@ -137,7 +166,11 @@ impl Schema {
                 next.class(index).is_some_and(|old| old.can_become(*class))
                     && conflicts.is_none_or(|all| all.get(&table.into()) == Some(&options.conflict))
             };
-            let rival = |index| owners.get(&index).filter(|one| tables[one.index()].0 != *class);
+            let rival = |index| {
+                owners
+                    .get(&index)
+                    .filter(|one| !can_share(&tables[one.index()], &tables[table.index()]))
+            };
             let index = match (is_fixed(table), fits(current), rival(current)) {
                 (_, true, None) => current,
                 (true, false, _) => return Err(SchemaConflict::NeedsOtherClass(table)),
@@ -157,6 +190,7 @@ impl Schema {
             next.tables[table.index()] = (index, options.clone());
         }
         next.append_virtual_ranges();
+        next.create_partitions();
         Ok(next)
     }
 
@@ -216,6 +250,7 @@ impl Schema {
                         == 1
             };
             options.name.as_ref().is_none_or(is_name)
+                && options.placement.as_ref().is_none_or(|name| name.len() <= NAME_BYTES_MAX)
                 && !matches!(options.memory, Size::Percent(0 | 101..))
                 && (!class.is_eventual()
                     || rule == Some(&options.conflict)
@@ -225,16 +260,12 @@ impl Schema {
             && self.tables.len() == TABLES
             && self.ranges.iter().enumerate().all(is_valid_range)
             && (0..).zip(&self.tables).all(is_valid_table)
+            && self.has_valid_partitions()
     }
 
-    /// Returns whether all ranges fit below [`Schema::ids_max`].
+    /// Returns whether the ranges and their partitions are within the limits.
     pub fn has_room(&self) -> bool {
-        (1..=self.ids_max()).contains(&(self.ranges.len() * usize::from(self.partitions)))
-    }
-
-    /// Returns the number of partition ids that this schema and its successors can use.
-    pub fn ids_max(&self) -> usize {
-        (RANGES_MAX * usize::from(self.partitions)).min(PartitionId::FIRST_CLOSED.index())
+        self.ranges.len() <= RANGES_MAX && self.first_counts.len() == self.ranges.len()
     }
 
     /// Returns whether every partition of `earlier` can keep its keys under this schema.
@@ -243,7 +274,10 @@ impl Schema {
             (IdRange::Stored(old), IdRange::Stored(new)) => old.can_become(*new),
             (old, new) => old == new,
         };
-        self.partitions == earlier.partitions
+        let stays = |(id, old): (PartitionId, Extent)| {
+            self.extent(id).is_none_or(|new| (new.range, new.thread) == (old.range, old.thread))
+        };
+        earlier.extents().all(stays)
             && self.ranges.len() >= earlier.ranges.len()
             && earlier.ranges.iter().zip(&self.ranges).all(keeps)
     }
@@ -257,11 +291,6 @@ impl Schema {
                 class.replicas = replicas_of(index);
             }
         }
-    }
-
-    /// Returns the number of partitions in each range.
-    pub fn partitions(&self) -> u16 {
-        self.partitions
     }
 
     /// Returns the number of ranges, including the virtual ones.
@@ -287,20 +316,9 @@ impl Schema {
         (0..self.ranges.len()).filter_map(|index| Some((index, self.class(index)?)))
     }
 
-    /// Returns the range of a partition.
-    pub fn range_of(&self, partition: PartitionId) -> usize {
-        usize::from(partition.0 / self.partitions.max(1))
-    }
-
     /// Returns the class of a partition, or `None` if the id is virtual or unused.
     pub fn class_of(&self, partition: PartitionId) -> Option<Class> {
         self.class(self.range_of(partition))
-    }
-
-    /// Returns the ids of a range.
-    pub fn ids_of(&self, range: usize) -> impl Iterator<Item = PartitionId> + Clone + use<> {
-        let first = range as u16 * self.partitions;
-        (first..first + self.partitions).map(PartitionId)
     }
 
     /// Returns the first range of a table's class.
@@ -341,16 +359,6 @@ impl Schema {
     pub fn definition(&self, table: TableIndex) -> (Class, TableOptions) {
         let class = self.class(self.class_of_table(table)).unwrap_or(Class::IN_MEMORY);
         (class, self.options(table).clone())
-    }
-
-    /// Returns all partitions that store the same keys as this one, including itself, in order.
-    pub fn copies_of(&self, partition: PartitionId) -> impl Iterator<Item = PartitionId> + use<> {
-        let (before, count) = match self.class_of(partition) {
-            Some(Class { mode: TableMode::Eventual { copy }, replicas, .. }) => (copy, replicas),
-            _ => (0, 1),
-        };
-        let (step, first) = (self.partitions, partition.0 - u16::from(before) * self.partitions);
-        (0..u16::from(count)).map(move |copy| PartitionId(first + copy * step))
     }
 
     /// Returns the virtual partitions.

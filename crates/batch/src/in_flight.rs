@@ -44,7 +44,7 @@ pub const KEEP_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the hash that identifies a key and its table in a `Pipeline`.
 pub fn pipeline_key(hasher: KeyHasher, table: TableIndex, key: &[u8]) -> u64 {
-    hasher.hash(key).wrapping_add(table.index() as u64)
+    hasher.digest(key).wrapping_add(table.index() as u64)
 }
 
 /// Appends the pipeline hashes of the operation's keys to `keys`.

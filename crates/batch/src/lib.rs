@@ -60,7 +60,8 @@ pub mod round;
 pub mod source;
 
 use quorate_base::ids::{PartitionId, TableIndex};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeTuple};
+use serde::ser::SerializeTuple;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The index of an operation in its state machine's operation table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -397,7 +398,7 @@ impl Layout {
 /// The encoded size of an argument's end offset, in bytes. The encoding is little-endian.
 pub const END_BYTES: usize = 4;
 /// The encoded size of an operation's head, in bytes.
-pub const HEAD_BYTES: usize = 18;
+pub const HEAD_BYTES: usize = 20;
 
 /// Appends an argument's end offset.
 #[inline]
@@ -410,11 +411,11 @@ pub fn put_end(out: &mut Vec<u8>, end: u32) {
 pub fn put_head(out: &mut Vec<u8>, head: OpHead, args_end: u32) {
     let mut bytes = [0; HEAD_BYTES];
     bytes[0..2].copy_from_slice(&head.code.0.to_le_bytes());
-    bytes[2..4].copy_from_slice(&head.partition.0.to_le_bytes());
-    bytes[4] = u8::from(head.table);
-    bytes[5] = u8::from(head.resp3);
-    bytes[6..14].copy_from_slice(&head.hash.to_le_bytes());
-    bytes[14..18].copy_from_slice(&args_end.to_le_bytes());
+    bytes[2..6].copy_from_slice(&head.partition.0.to_le_bytes());
+    bytes[6] = u8::from(head.table);
+    bytes[7] = u8::from(head.resp3);
+    bytes[8..16].copy_from_slice(&head.hash.to_le_bytes());
+    bytes[16..20].copy_from_slice(&args_end.to_le_bytes());
     out.extend_from_slice(&bytes);
 }
 
@@ -438,7 +439,9 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &
     }
     ops.reserve(bytes.len());
     let mut last = 0;
-    for &[c0, c1, p0, p1, table, resp3, h0, h1, h2, h3, h4, h5, h6, h7, a0, a1, a2, a3] in bytes {
+    for &[c0, c1, p0, p1, p2, p3, table, resp3, h0, h1, h2, h3, h4, h5, h6, h7, a0, a1, a2, a3] in
+        bytes
+    {
         let args_end = u32::from_le_bytes([a0, a1, a2, a3]);
         let table = TableIndex::new(table).ok_or("invalid table index")?;
         if args_end < last {
@@ -447,7 +450,7 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &
         last = args_end;
         let head = OpHead {
             code: OpCode(u16::from_le_bytes([c0, c1])),
-            partition: PartitionId(u16::from_le_bytes([p0, p1])),
+            partition: PartitionId(u32::from_le_bytes([p0, p1, p2, p3])),
             table,
             resp3: resp3 != 0,
             hash: u64::from_le_bytes([h0, h1, h2, h3, h4, h5, h6, h7]),

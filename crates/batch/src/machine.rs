@@ -109,6 +109,16 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns whether an operation seals its partition for a split or merge.
+    fn seals(_: OpCode) -> bool {
+        false
+    }
+
+    /// Returns whether a sealed partition still runs an operation, because it needs no client's key.
+    fn ignores_seal(_: OpCode) -> bool {
+        false
+    }
+
     /// Returns the two tables whose contents the operation exchanges, if it does so.
     fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
         None

@@ -47,4 +47,7 @@ pub enum Refusal {
     CopyTooLarge,
     /// The nodes that store the table are about to run out of disk space.
     DiskAlarm,
+    /// A split or merge has replaced one of the partitions. The request was not executed, and must be
+    /// planned again.
+    Replaced,
 }

@@ -43,6 +43,9 @@ impl WaitLimits {
     /// that the other calls do not wait for the keys of one.
     pub const FAIL_FAST: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: SHORT_WAIT };
 
+    /// The limits of the seal of a split or merge. They include the time to log it, on a slow disk too.
+    pub const SEAL: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::from_secs(1) };
+
     /// The limits of one attempt of a blocking command, whose client holds a turn meanwhile.
     ///
     /// Waits for locks are not shortened. Slow disks and contention also cause them, and attempts

@@ -87,21 +87,37 @@ impl Redirect {
         self.pending.iter().all(|index| batch.head(*index as usize).partition.is_closed())
     }
 
-    /// Takes the pending operations and groups them by destination. Each group has the original
-    /// indices and a batch of the operations.
+    /// Takes pending operations and groups them by destination. Each group has the original indices and a batch
+    /// of the operations.
+    ///
+    /// `route` returns an operation's destination and its current head. It returns `None` for an operation that no single
+    /// partition can run any more. That operation and all later ones stay pending, so that none overtakes it.
     pub fn take_by_destination(
         &mut self,
         batch: &Batch,
-        route: impl Fn(PartitionId) -> usize,
+        route: impl Fn(&Op<'_>) -> Option<(usize, OpHead)>,
     ) -> BTreeMap<usize, (Vec<u32>, Batch)> {
-        let mut parts: BTreeMap<usize, (Vec<u32>, Batch)> = BTreeMap::new();
-        for index in self.pending.drain(..) {
+        let (mut parts, mut taken) = (BTreeMap::<usize, (Vec<u32>, Batch)>::new(), 0);
+        for &index in &self.pending {
             let op = batch.op(index as usize);
-            let (indices, part) = parts.entry(route(op.head.partition)).or_default();
+            let Some((destination, head)) = route(&op) else { break };
+            let (indices, part) = parts.entry(destination).or_default();
             indices.push(index);
-            part.push_op(&op);
+            part.push_op(&Op { head, ..op });
+            taken += 1;
         }
+        self.pending.drain(..taken);
         parts
+    }
+
+    /// Takes the first pending operation, which the caller must [answer](Redirect::take). If an earlier one has been
+    /// deferred, defers all pending operations instead.
+    pub fn take_first(&mut self) -> Option<u32> {
+        if self.results.values().any(|result| matches!(result, RedirectResult::Deferred)) {
+            self.results
+                .extend(self.pending.drain(..).map(|index| (index, RedirectResult::Deferred)));
+        }
+        (!self.pending.is_empty()).then(|| self.pending.remove(0))
     }
 
     /// Records the replies from one destination. Operations that again reached a non-leader become

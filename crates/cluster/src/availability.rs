@@ -26,7 +26,7 @@ pub const REDIAL_MAX: Duration = Duration::from_millis(DIAL_MS_MAX + BACKOFF_MS_
 
 /// A set of client hosts, as a Bloom filter of 256 bits with one hash. It may contain a host that
 /// was never added.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostSet([u64; 4]);
 
 impl HostSet {
@@ -62,7 +62,7 @@ pub struct AvailabilityReport {
     pub is_full: bool,
     /// The number of serving peers that the node reaches.
     pub reach: usize,
-    /// The hosts that have connected to the node's data ports since it started.
+    /// The hosts that are connected to the node's data ports.
     pub hosts: HostSet,
 }
 
@@ -77,7 +77,7 @@ pub struct Availability {
     is_drained: bool,
     has_withdrawn: bool,
     is_full: bool,
-    hosts: HostSet,
+    hosts: BTreeMap<usize, HostSet>,
     /// The peers whose links are up.
     peers: BTreeMap<NodeId, LinkedPeer>,
 }
@@ -114,8 +114,8 @@ pub enum AvailabilityEvent {
     Reported(NodeId, AvailabilityReport),
     /// This node has stayed outranked for longer than links take to recover.
     StayedOutranked,
-    /// These hosts have connected to a data port of this node.
-    Connected(HostSet),
+    /// These hosts are connected to a data port, on the worker thread with this index.
+    Connected(usize, HostSet),
     /// This node has counted its client connections.
     Counted {
         /// The number of open connections.
@@ -137,7 +137,7 @@ impl Availability {
             is_drained: false,
             has_withdrawn: false,
             is_full: false,
-            hosts: HostSet::default(),
+            hosts: BTreeMap::new(),
             peers: BTreeMap::new(),
         }
     }
@@ -161,7 +161,7 @@ impl Availability {
                 self.peers.entry(node).and_modify(|peer| peer.report = report);
             }
             AvailabilityEvent::StayedOutranked => self.has_withdrawn = true,
-            AvailabilityEvent::Connected(hosts) => self.hosts = self.hosts.union(hosts),
+            AvailabilityEvent::Connected(worker, hosts) => _ = self.hosts.insert(worker, hosts),
             AvailabilityEvent::Counted { open, limit } => {
                 // The margin keeps the answers steady while connections come and go at the limit.
                 let margin = if self.is_full { limit / 10 } else { 0 };
@@ -200,7 +200,7 @@ impl Availability {
             is_available,
             is_full: self.is_full,
             reach: self.reach(),
-            hosts: self.hosts,
+            hosts: self.hosts.values().copied().fold(HostSet::default(), HostSet::union),
         }
     }
 
@@ -297,8 +297,8 @@ mod tests {
             (Reported(three, up), &[], &[one]),
             (Linked(three), &[three], &[one]),
             (Reported(three, up), &[two, three], &[one, three]),
-            (Connected(HostSet::of("10.0.0.1:1")), &[two, three], &[one, three]),
-            (Connected(HostSet::of("10.0.0.1:2")), &[], &[one, three]),
+            (Connected(0, HostSet::of("10.0.0.1:1")), &[two, three], &[one, three]),
+            (Connected(0, HostSet::of("10.0.0.1:2")), &[], &[one, three]),
             (Stopping, &[two, three], &[three]),
         ];
         for (event, reports, available) in steps {

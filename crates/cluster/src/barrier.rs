@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const TABLES_IN_MAP: u64 = 0;
 
 /// The shared settings that do not concern tables.
-pub const FIXED_SETTINGS: [&str; 2] = ["partitions", "replication.election_timeout"];
+pub const FIXED_SETTINGS: [&str; 1] = ["replication.election_timeout"];
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

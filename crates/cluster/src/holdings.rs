@@ -45,8 +45,8 @@ pub fn next_step(
     holding: Option<Holding>,
     is_current: bool,
 ) -> Option<ReplicaStep> {
-    let assignment = map.placement.assignment(id)?;
-    let Some(since) = assignment.since(node) else { return holding.map(|_| ReplicaStep::Delete) };
+    let assigned = map.placement.assignment(id).and_then(|one| Some((one, one.since(node)?)));
+    let Some((assignment, since)) = assigned else { return holding.map(|_| ReplicaStep::Delete) };
     let (is_alone, moving) = (assignment.replicas == [node], assignment.moving.as_ref());
     let is_in_memory = is_alone && !map.schema.class_of(id).is_some_and(Class::is_logged);
     match holding {

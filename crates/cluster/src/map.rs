@@ -8,6 +8,8 @@
 //! | --- | --- |
 //! | [`edit`] | Whether a request of an operator or of a joining node is safe |
 //! | [`planner`] | Where the replicas and leaders should be |
+//! | [`sizing`] | When partitions split and merge, and which leaders follow their clients |
+//! | [`repartition`] | The steps of a split or merge |
 //! | [`tables`] | The steps by which the tables change |
 //! | [`controller`] | The next revision, from the plan and the nodes' reports |
 //!
@@ -24,23 +26,29 @@
 pub mod controller;
 pub mod edit;
 pub mod planner;
+pub mod repartition;
+pub mod sizing;
 pub mod tables;
 #[cfg(test)]
 mod tests;
 
 use self::controller::PollReport;
+use self::repartition::Repartition;
 use self::tables::TableChange;
 use crate::placement::{Assignment, Placement};
 use crate::version;
 use quorate_base::class::Class;
-use quorate_base::ids::{NodeId, PartitionId, TableSet};
+use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::node::{NODES_MAX, Node};
-use quorate_base::schema::Schema;
+use quorate_base::schema::{Schema, SplitPolicy, Stage};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The exclusive upper bound on a revision, which leaves room to keep counting.
 const REVISION_MAX: u64 = 1 << 56;
+
+/// The number of decisions that the map retains.
+const DECISIONS_MAX: usize = 32;
 
 /// The members of a cluster, and the placement of its partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +69,18 @@ pub struct ClusterMap {
     pub placement: Placement,
     /// The operator's settings for moves.
     pub moves: MovePolicy,
+    /// The operator's settings for splits and merges.
+    pub splits: SplitPolicy,
+    /// Whether the operator has paused the automatic splits and merges.
+    pub are_splits_paused: bool,
+    /// The splits and merges in progress.
+    pub repartitions: Vec<Repartition>,
+    /// The partition that receives most of the requests, if one does. Sentinel sends new clients to its
+    /// preferred leader.
+    pub busiest: Option<PartitionId>,
+    /// The latest decisions on splits, merges and leaders, oldest first. Each has the revision that made
+    /// it, and a sentence with the reason.
+    pub decisions: Vec<(u64, String)>,
     /// The active [version].
     pub version: u32,
     /// The tables and their partitions.
@@ -148,10 +168,12 @@ pub enum MapMessage {
     Has(u64),
     /// A map, in the format of [`ClusterMap::text`].
     Map(String),
+    /// A request for a report with a [survey](sizing::Survey), and with the quantiles of these partitions.
+    Survey(Vec<PartitionId>),
     /// A request for a report.
     Poll,
     /// The response to a poll.
-    Report(PollReport),
+    Report(Box<PollReport>),
     /// The sender's disk is nearly full.
     DiskNearlyFull,
 }
@@ -205,6 +227,7 @@ impl ClusterMap {
         version: u32,
     ) -> ClusterMap {
         let member = |node: &Node| (node.id, Member::new(node.clone(), MemberState::Active));
+        let mut first = schema.ids_of(schema.class_of_table(TableIndex::default()));
         ClusterMap {
             revision: 1,
             voters_revision: 1,
@@ -214,6 +237,11 @@ impl ClusterMap {
             classes: policies(&schema),
             placement,
             moves,
+            splits: SplitPolicy::default(),
+            are_splits_paused: false,
+            repartitions: Vec::new(),
+            busiest: first.next().filter(|_| first.len() == 0),
+            decisions: Vec::new(),
             version,
             schema,
             defines_tables: false,
@@ -230,9 +258,10 @@ impl ClusterMap {
     /// delete keys from all replicas.
     pub fn with_configured(mut self, schema: &Schema) -> Option<ClusterMap> {
         if self.defines_tables {
-            return (self.schema.partitions() == schema.partitions()).then_some(self);
+            return Some(self);
         }
-        let stored = std::mem::replace(&mut self.schema, schema.clone());
+        let configured = schema.clone().with_partitions_of(&self.schema);
+        let stored = std::mem::replace(&mut self.schema, configured);
         self.schema.copy_limits(&stored);
         self.schema.set_replicas(|range| self.classes.get(range).map_or(1, |one| one.replicas));
         self.fits_schema().then_some(self)
@@ -241,7 +270,7 @@ impl ClusterMap {
     fn fits_schema(&self) -> bool {
         self.schema.is_valid()
             && self.classes == policies(&self.schema)
-            && self.partitions_per_class() == usize::from(self.schema.partitions())
+            && self.placement.partitions().eq(self.schema.stored_ids())
     }
 
     /// Returns the tables that reject all commands, because they are changing their storage class.
@@ -253,6 +282,27 @@ impl ClusterMap {
     pub fn is_used(&self, partition: PartitionId) -> bool {
         let range = self.schema.range_of(partition);
         range == self.schema.range_of(self.catalog) || !self.schema.tables_of(range).is_empty()
+    }
+
+    /// Returns whether clients depend on a partition, because it serves its slots or holds the catalog.
+    pub fn is_serving(&self, partition: PartitionId) -> bool {
+        partition == self.catalog || self.schema.is_in(partition, Stage::Serving)
+    }
+
+    /// Returns the split or merge that replaces a partition.
+    pub fn repartition_of(&self, parent: PartitionId) -> Option<&Repartition> {
+        self.repartitions.iter().find(|one| one.parents.contains(&parent))
+    }
+
+    /// Returns the split or merge that creates a partition, until all of its first replicas have snapshots.
+    pub fn origin_of(&self, child: PartitionId) -> Option<&Repartition> {
+        self.repartitions.iter().find(|one| one.children.contains(&child))
+    }
+
+    /// Records a decision for the status, the console and the log.
+    fn note(&mut self, revision: u64, sentence: String) {
+        self.decisions.push((revision, sentence));
+        self.decisions.drain(..self.decisions.len().saturating_sub(DECISIONS_MAX));
     }
 
     /// Returns whether a partition has a log. An in-memory partition has one while it moves.
@@ -274,12 +324,9 @@ impl ClusterMap {
     }
 
     fn is_valid(&self) -> bool {
-        let names_members = |(id, assignment): (PartitionId, &Assignment)| {
+        let names_members = |(_, assignment): (PartitionId, &Assignment)| {
             let mut nodes = assignment.replicas.iter().chain(assignment.incoming());
-            match self.class_of(id).replicas {
-                0 => *assignment == Assignment::default(),
-                _ => assignment.is_valid() && nodes.all(|node| self.members.contains_key(node)),
-            }
+            assignment.is_valid() && nodes.all(|node| self.members.contains_key(node))
         };
         let is_member = |(id, member): (&NodeId, &Member)| {
             member.node.id == *id && id.0 != 0 && !self.removed.contains(id)
@@ -290,13 +337,13 @@ impl ClusterMap {
             && self.members.len() <= NODES_MAX
             && self.members.iter().all(is_member)
             && self.voters().next().is_some()
-            && (1..=usize::from(u16::MAX)).contains(&self.placement.len())
-            && self.placement.len().is_multiple_of(self.classes.len())
             && !self.placement.replicas(self.catalog).is_empty()
             && self.placement.iter().all(names_members)
             && self.fits_schema()
             && self.table_change.as_ref().is_none_or(is_valid_change)
             && self.moves.rate > 0
+            && self.splits.is_valid()
+            && self.repartitions.iter().all(|one| one.is_valid(self))
     }
 
     /// Returns whether a node that runs with `earlier` can switch to this map.
@@ -315,14 +362,9 @@ impl ClusterMap {
         self.members.values().filter(move |one| one.state == state).map(|one| one.node.id)
     }
 
-    /// Returns the number of partitions in each storage class.
-    pub fn partitions_per_class(&self) -> usize {
-        self.placement.len() / self.classes.len()
-    }
-
     /// Returns the policy of a partition's storage class.
     pub fn class_of(&self, partition: PartitionId) -> ClassPolicy {
-        self.classes[partition.index() / self.partitions_per_class()]
+        self.classes.get(self.schema.range_of(partition)).copied().unwrap_or_default()
     }
 
     /// Returns the number of replicas that the catalog should have: as many as the most replicated
@@ -337,8 +379,11 @@ impl ClusterMap {
 
     /// Returns the number of voters that every partition of a storage class currently has.
     pub fn current_replicas(&self, class: usize) -> u8 {
-        let assignments = self.placement.assignments.chunks(self.partitions_per_class()).nth(class);
-        assignments.into_iter().flatten().map(|one| one.replicas.len() as u8).min().unwrap_or(1)
+        self.schema
+            .ids_of(class)
+            .map(|id| self.placement.replicas(id).len() as u8)
+            .min()
+            .unwrap_or(1)
     }
 
     /// Returns whether a node is being decommissioned and has no replica left.

@@ -20,11 +20,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The assignment of every partition, indexed by partition id. A virtual id has no replicas.
+/// The assignment of every partition, except the virtual ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Placement {
-    pub(crate) assignments: Vec<Assignment>,
+    pub(crate) assignments: BTreeMap<PartitionId, Assignment>,
 }
 
 /// The replicas of one partition.
@@ -168,7 +168,7 @@ impl Placement {
             assignments.iter().all(Assignment::is_valid),
             "a partition's nodes must be non-empty and distinct"
         );
-        Placement { assignments }
+        Placement { assignments: (0..).map(PartitionId).zip(assignments).collect() }
     }
 
     /// Returns the number of partitions.
@@ -184,12 +184,12 @@ impl Placement {
     /// Returns a partition's assignment, or `None` if the partition does not exist.
     #[inline]
     pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
-        self.assignments.get(partition.index())
+        self.assignments.get(&partition)
     }
 
     /// Returns all partitions with their assignments, in order.
     pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
-        self.partitions().zip(&self.assignments)
+        self.assignments.iter().map(|(id, assignment)| (*id, assignment))
     }
 
     /// Returns the nodes of a partition's voters, or an empty slice if it does not exist.
@@ -217,8 +217,8 @@ impl Placement {
     }
 
     /// Returns all partition ids in order.
-    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + Clone + use<> {
-        (0..self.len() as u16).map(PartitionId)
+    pub fn partitions(&self) -> impl DoubleEndedIterator<Item = PartitionId> + Clone + use<> {
+        Vec::from_iter(self.assignments.keys().copied()).into_iter()
     }
 
     /// Returns the partitions of which a node holds or receives a replica.
@@ -278,7 +278,7 @@ fn is_valid_replica_list(nodes: &[NodeId]) -> bool {
 /// Formats each partition's nodes as they are stored in the data directory: `1,2,3 2,3,1 3,1,2`.
 impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, assignment) in self.assignments.iter().enumerate() {
+        for (index, assignment) in self.assignments.values().enumerate() {
             let nodes: Vec<String> = assignment.replicas.iter().map(NodeId::to_string).collect();
             let space = if index == 0 { "" } else { " " };
             write!(f, "{space}{}", nodes.join(","))?;
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(placement.replicas(P), [NodeId(2), NodeId(3), NodeId(1)]);
         assert_eq!(placement.preferred(P), Some(NodeId(2)));
         assert!(placement.is_replicated(P) && !placement.is_replicated(PartitionId(2)));
-        let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
+        let held: Vec<u32> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
         assert_eq!(held, [0, 1]);
         assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
         for (text, reason) in [

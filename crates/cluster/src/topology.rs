@@ -51,7 +51,7 @@ impl Leadership {
 #[derive(Debug)]
 pub struct Topology {
     placement: ArcSwap<Placement>,
-    /// The packed [`Leadership`] of each partition.
+    /// The packed [`Leadership`] of each partition, by [`PartitionId::index`].
     leaders: Vec<AtomicU64>,
     /// A counter that increases whenever cached routes become invalid.
     epoch: AtomicU64,
@@ -66,8 +66,10 @@ impl Topology {
 
     /// Like [`Topology::new`], with room for later placements of up to `capacity` partitions.
     pub fn with_capacity(capacity: usize, placement: Arc<Placement>) -> Topology {
-        let first = |id| AtomicU64::new(Leadership::assumed(&placement, PartitionId(id)).0);
-        let leaders = (0..capacity as u16).map(first).collect();
+        let mut leaders: Vec<_> = (0..capacity).map(|_| AtomicU64::new(0)).collect();
+        for id in placement.partitions() {
+            leaders[id.index()] = Leadership::assumed(&placement, id).0.into();
+        }
         Topology { placement: placement.into(), leaders, epoch: AtomicU64::new(0) }
     }
 
@@ -98,7 +100,11 @@ impl Topology {
     /// no announced one, or if that node has lost its replica.
     pub fn set_placement(&self, placement: Arc<Placement>) {
         let earlier = self.placement.load();
-        for (id, leader) in placement.partitions().zip(&self.leaders) {
+        for deleted in earlier.partitions().filter(|id| placement.assignment(*id).is_none()) {
+            self.leaders[deleted.index()].store(0, Ordering::Relaxed);
+        }
+        for id in placement.partitions() {
+            let leader = &self.leaders[id.index()];
             let update = |known| {
                 let known = Leadership(known);
                 let has_left =
@@ -109,12 +115,6 @@ impl Topology {
         }
         self.placement.store(placement);
         self.bump_epoch();
-    }
-
-    /// Returns the number of partition ids for which the topology has room.
-    #[inline]
-    pub fn capacity(&self) -> usize {
-        self.leaders.len()
     }
 
     /// Returns the epoch, which increases with every leader change and every other event that
@@ -131,7 +131,7 @@ impl Topology {
 
     #[inline]
     fn leadership(&self, partition: PartitionId) -> Option<Leadership> {
-        let leader = self.leaders.get(partition.index())?;
+        let leader = self.leaders.get(partition.index()).filter(|_| !partition.is_closed())?;
         Some(Leadership(leader.load(Ordering::Relaxed))).filter(|known| known.0 != 0)
     }
 
@@ -157,6 +157,11 @@ impl Topology {
     pub fn learn(&self, partition: PartitionId, node: NodeId, term: Term) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         if Leadership(leader.load(Ordering::Relaxed)).term() >= term {
+            return false;
+        }
+        // The term of a deleted partition must not pass to the next partition with its index.
+        let placement = self.placement.load();
+        if placement.assignments.range(partition..).next().is_some_and(|(id, _)| *id != partition) {
             return false;
         }
         let announced = Leadership::new(node, term).0;

@@ -119,6 +119,17 @@ impl ArgvBuf {
     }
 }
 
+impl From<Argv<'_>> for ArgvBuf {
+    fn from(argv: Argv<'_>) -> ArgvBuf {
+        let mut copy = ArgvBuf {
+            bytes: Vec::with_capacity(argv.bytes()),
+            spans: Vec::with_capacity(argv.len()),
+        };
+        argv.from(0).for_each(|arg| copy.push(arg));
+        copy
+    }
+}
+
 impl<W: AsRef<[u8]>> FromIterator<W> for ArgvBuf {
     fn from_iter<I: IntoIterator<Item = W>>(argv: I) -> ArgvBuf {
         let mut argv_buf = ArgvBuf::default();

@@ -45,10 +45,11 @@ use super::streams::read::XreadRequest;
 use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
 };
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, PartitionId, Slot};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
-use quorate_store::tables::Access;
+use quorate_cluster::slots::SlotMap;
+use quorate_store::tables::{Access, slot_in};
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -406,7 +407,7 @@ impl BlockedCall {
                 }
                 None => {
                     key.state = QueueState::Unqueued;
-                    if !reply.is_empty() {
+                    if !reply.is_empty() && !crate::error::is_replaced(reply) {
                         result = Err(reply.to_vec());
                     }
                 }
@@ -466,6 +467,25 @@ impl BlockedCall {
                 self.has_slept = self.has_slept || self.is_asleep();
             }
             _ => {}
+        }
+    }
+
+    /// Moves the keys whose partitions have been split or merged to the new ones, where the client rejoins the queues
+    /// at its old places. Keys with a request in flight are skipped: call this again after the reply.
+    pub fn follow_partitions(&mut self, slot_map: &SlotMap) {
+        let follow = |head: &mut OpHead| {
+            let current = slot_map.partition_of(head.table, Slot(slot_in(head.hash)));
+            let has_moved = current != head.partition && slot_map.is_replaced(head.partition);
+            if has_moved {
+                head.partition = current;
+            }
+            has_moved
+        };
+        self.destination.iter_mut().for_each(|head| _ = follow(head));
+        for key in self.keys.iter_mut().filter(|key| !key.is_joining()) {
+            if follow(&mut key.head) {
+                (key.state, key.is_queued) = (QueueState::Unqueued, false);
+            }
         }
     }
 

@@ -19,8 +19,10 @@ use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::reply::Reply;
 use super::stats::{NodeInfo, NodeStats};
 use super::{checkpoint, codes, fence, holds};
+use quorate_store::table::TableCursor;
+
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
-use quorate_cluster::slots::slot_of;
+use quorate_base::slots::slot_of;
 use quorate_store::number::parse_int;
 use std::fmt::Write as _;
 
@@ -107,7 +109,8 @@ const STEP: usize = 1024;
 
 /// Visits at most `max` keys of the current table that belong to `slot`.
 fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) {
-    let (mut cursor, mut seen) = (0, 0);
+    let (mut cursor, mut seen) =
+        (slot.0.checked_sub(1).and_then(TableCursor::after).unwrap_or_default().encode(), 0);
     loop {
         cursor = call.tables.scan(call.table, cursor, STEP, &mut |item| {
             if seen < max && slot_of(item.key()) == slot {
@@ -115,7 +118,7 @@ fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) 
                 visit(item.key());
             }
         });
-        if cursor == 0 || seen == max {
+        if cursor == 0 || seen == max || TableCursor::decode(cursor).slot > slot.0 {
             return;
         }
     }
@@ -233,30 +236,24 @@ fn reconfigure(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
 
 fn transfer(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
     let stats = call.stats;
-    let number = |at| parse_int(call.argv.get(at)).and_then(|number| u16::try_from(number).ok());
-    let (Some(partition), Some(node)) = (number(2), number(3)) else {
-        return Err(NOT_AN_INTEGER);
-    };
+    let partition = u32::try_from(integer(call.argv.get(2))?).map_err(|_| NOT_AN_INTEGER)?;
+    let node = u16::try_from(integer(call.argv.get(3))?).map_err(|_| NOT_AN_INTEGER)?;
     if !stats.cluster.iter().any(|one| one.node == node) {
         return Err(format!("ERR unknown node {node}").into());
     }
-    // Each storage class has its own partitions. The count is 0 during a node's first second,
-    // before the statistics are filled in.
-    let ranges =
-        stats.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
-    let count = stats.partitions.len() * ranges.sum::<usize>();
-    if count > 0 && usize::from(partition) >= count {
-        return Err(
-            format!("ERR unknown partition {partition}: expected 0 to {}", count - 1).into()
-        );
+    match stats.partitions.iter().find(|one| one.id == partition) {
+        Some(held) if !held.replicas.contains(&node) => {
+            Err(format!("ERR node {node} has no replica of partition {partition}").into())
+        }
+        // The list is empty during a node's first second.
+        None if !stats.partitions.is_empty() => {
+            Err(format!("ERR unknown partition {partition}").into())
+        }
+        _ => broadcast(
+            WorkerRequest::SetLeader(PartitionId(partition), NodeId(node)),
+            NodeReplyFormat::Sum,
+        ),
     }
-    // Only the partitions of table 0 can be checked here. Other storage classes have higher
-    // partition numbers.
-    let held = stats.partitions.get(usize::from(partition));
-    if held.is_some_and(|held| held.leader != node && !held.followers.contains(&node)) {
-        return Err(format!("ERR node {node} has no replica of partition {partition}").into());
-    }
-    broadcast(WorkerRequest::SetLeader(PartitionId(partition), NodeId(node)), NodeReplyFormat::Sum)
 }
 
 fn snapshot(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {

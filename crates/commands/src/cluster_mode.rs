@@ -16,9 +16,10 @@ use super::sort::has_dynamic_keys;
 use super::spec::Redis;
 use super::stats::NodeInfo;
 use quorate_base::ids::{NodeId, PartitionId, Slot};
+use quorate_base::slots::{SlotRange, slot_of};
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, OpHead};
-use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
+use quorate_cluster::slots::Partitions;
 use quorate_cluster::topology::Topology;
 use std::collections::BTreeSet;
 
@@ -151,35 +152,41 @@ pub fn beyond_cut(replicas: &[NodeId], reaches: impl Fn(NodeId) -> bool) -> Opti
 /// the set of masters, so a leader change cannot move a range out from under a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeShare {
-    /// Whether the node covers each slot range.
-    covers: Vec<bool>,
-    /// A digest of the placement and the set of masters, which `SCAN` stores in its cursor. It is at
-    /// least 1, and less than the number of slots in a range.
+    /// The slots that the node covers, in order.
+    covers: Vec<SlotRange>,
+    /// A digest of the placement and the set of masters, which `SCAN` stores in its cursor.
     pub(super) digest: u16,
 }
 
 impl NodeShare {
-    /// Returns the share of `node` under the current leaders.
-    pub fn new(node: NodeId, topology: &Topology, ranges: SlotRanges) -> NodeShare {
-        let ids = || (0..ranges.partitions()).map(PartitionId);
+    /// Returns the share of `node` under the current leaders of the partitions of table 0.
+    pub fn new(node: NodeId, topology: &Topology, ranges: &Partitions) -> NodeShare {
+        let ids = || ranges.slots().map(|(id, _)| id);
         let placement = topology.placement();
         let replicas = |id| placement.replicas(id).iter().copied();
         let masters: BTreeSet<NodeId> = ids().filter_map(|id| topology.leader(id)).collect();
-        let covers = ids().map(|id| replicas(id).find(|one| masters.contains(one)) == Some(node));
+        let covers = ranges
+            .slots()
+            .filter(|(id, _)| replicas(*id).find(|one| masters.contains(one)) == Some(node));
         // Each node has a different weight, so the sum changes if one node leaves, joins or
         // replaces another.
         let nodes: BTreeSet<NodeId> = ids().flat_map(replicas).collect();
         let weights = (1..).zip(nodes).filter(|(_, one)| masters.contains(one));
         let sum: u16 = weights.map(|(weight, _): (u16, _)| weight).sum();
         let mix = |hash: u32, one: NodeId| (hash ^ u32::from(one.0)).wrapping_mul(FNV_PRIME);
-        let placed = (ids().flat_map(replicas).fold(0, mix) >> 17) as u16;
-        let values = (SLOTS / ranges.partitions() - 1).max(1);
-        NodeShare { covers: covers.collect(), digest: 1 + (placed + sum) % values }
+        let newest = ids().max().map_or(0, |id| id.0);
+        let placed = (ids().flat_map(replicas).fold(newest, mix) >> 17) as u16;
+        NodeShare {
+            covers: covers.map(|(_, slots)| slots).collect(),
+            digest: placed.wrapping_add(sum),
+        }
     }
 
-    /// Returns whether the node covers the slot range with this index.
-    pub(super) fn covers(&self, range: PartitionId) -> bool {
-        self.covers.get(range.index()) == Some(&true)
+    /// Returns whether the node covers a partition with these slots. Other tables may be divided differently from
+    /// table 0, so the first slot decides.
+    pub(super) fn covers(&self, slots: SlotRange) -> bool {
+        let at = self.covers.partition_point(|covered| covered.last < slots.first);
+        self.covers.get(at).is_some_and(|covered| covered.contains(slots.first))
     }
 
     /// Returns the batches and the reply layout of a `DBSIZE` that counts only this share. Returns
@@ -190,7 +197,8 @@ impl NodeShare {
         place: &RoutingContext<'_>,
     ) -> Option<(Vec<(PartitionId, Batch)>, ReplyLayout)> {
         let head = place.head(&spec.data()?, b"");
-        let covered = place.partitions().iter().zip(&self.covers).filter(|(_, is)| **is);
+        let partitions = place.partitions();
+        let covered = partitions.slots().filter(|(_, slots)| self.covers(*slots));
         let batches: Vec<(PartitionId, Batch)> = covered
             .map(|(partition, _)| {
                 let mut batch = Batch::new();
@@ -209,6 +217,7 @@ pub(super) mod tests {
     use crate::argv::ArgvBuf;
     use crate::spec;
     use quorate_base::ids::{TableIndex, Term};
+    use quorate_base::slots::SlotRanges;
     use quorate_cluster::placement::Placement;
     use quorate_cluster::slots::SlotMap;
     use quorate_store::tables::KeyHasher;
@@ -225,14 +234,18 @@ pub(super) mod tests {
         for (id, leader) in (0..).zip(leaders) {
             topology.learn(PartitionId(id), NodeId(leader), Term(1));
         }
-        NodeShare::new(NodeId(node), &topology, SlotRanges::new(6))
+        NodeShare::new(
+            NodeId(node),
+            &topology,
+            &SlotMap::new(SlotRanges::new(6), |_| 0).stored(TableIndex::default()),
+        )
     }
 
     #[test]
     fn exactly_one_master_covers_each_range() {
         for number in 0..3_u16.pow(6) {
             let leaders = std::array::from_fn(|at| 1 + number / 3_u16.pow(at as u32) % 3);
-            for range in (0..6).map(PartitionId) {
+            for range in SlotRanges::new(6).iter() {
                 let covering: Vec<u16> =
                     (1..=3).filter(|node| share(*node, leaders).covers(range)).collect();
                 assert!(matches!(covering[..], [node] if leaders.contains(&node)), "{leaders:?}");

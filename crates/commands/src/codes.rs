@@ -85,6 +85,9 @@ opcodes! {
     // Migration
     CLUSTER_CHECKPOINT = 490, FENCED = 491, CLUSTER_FENCE = 492, CLUSTER_FENCES = 493,
     FENCED_ADD = 494,
+
+    // Splits and merges
+    SEAL = 495, CANCEL_SEAL = 496,
 }
 
 /// The opcode that runs a script on a Bucket.

@@ -137,7 +137,8 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Unreachable(node) => {
             format!("CLUSTERDOWN node {node} cannot be reached: the command was not executed")
         }
-        Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
+        Refusal::Replaced => REPLACED.into(),
+Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
         Refusal::NoLeader(partition) if partition.is_closed() => {
             "TRYAGAIN the table is changing its storage class: the command was not executed".into()
         }
@@ -185,6 +186,14 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
+}
+
+const REPLACED: &str = "TRYAGAIN the partition was split or merged: the command was not executed";
+
+/// Returns whether an encoded reply is the error for [`Refusal::Replaced`]. The client does not get that
+/// error, because its Session plans the command again.
+pub fn is_replaced(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|text| text.starts_with(REPLACED.as_bytes()))
 }
 
 /// Returns the error for an unknown subcommand or invalid subcommand arguments. Redis uses this

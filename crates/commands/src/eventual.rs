@@ -445,7 +445,7 @@ fn with_copy<R>(
 /// `V.DEL` reject a context that was read from another key.
 fn context_checksum(content: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> [u8; 4] {
     let place = [&key.hash.to_le_bytes()[..], &[key.table.index() as u8], content].concat();
-    (hasher.hash(&place) as u32).to_le_bytes()
+    (hasher.digest(&place) as u32).to_le_bytes()
 }
 
 /// Encodes a context for a client as hexadecimal digits. The last eight digits are a checksum.
@@ -713,7 +713,7 @@ fn v_leaves(call: &mut Call<'_>) -> CommandResult {
     copy.address().write(&mut bytes);
     bytes.extend_from_slice(&call.now.0.to_le_bytes());
     let leaves: Vec<u8> = copy.leaves().iter().flat_map(|leaf| leaf.to_le_bytes()).collect();
-    if call.tables.hasher().hash(&leaves).to_le_bytes() != *call.args.get(0) {
+    if call.tables.hasher().digest(&leaves).to_le_bytes() != *call.args.get(0) {
         bytes.extend_from_slice(&leaves);
         bytes.extend_from_slice(&(call.tables.eventual_len() as u64).to_le_bytes());
     }

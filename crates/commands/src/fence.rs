@@ -23,7 +23,7 @@ use super::{codes, dump, events, keys, strings};
 use quorate_base::ids::TableIndex;
 use quorate_batch::{Args, Op, OpCode, OpHead};
 use quorate_store::number::parse_int;
-use quorate_store::tables::{Expires, Tables};
+use quorate_store::tables::{Expires, FENCE_KEY, Tables};
 
 /// The error for a write whose epoch is below the fence.
 pub const REVOKED: &str = "REVOKED the epoch of this write has ended";
@@ -36,9 +36,6 @@ pub const HUGE_EPOCH: &str = "ERR invalid epoch: it must not exceed the Unix tim
 
 const GAP: CommandError =
     CommandError::new(&"ERR the start of the value was evicted or changed while it was loaded");
-
-/// The catalog key of the fence.
-const KEY: &[u8] = b"fence";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -55,7 +52,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 fn stored(tables: &Tables) -> i64 {
     tables
         .keyspace
-        .content(tables.key(TableIndex::CATALOG, KEY))
+        .content(tables.key(TableIndex::CATALOG, FENCE_KEY))
         .try_into()
         .map_or(0, i64::from_le_bytes)
 }
@@ -72,8 +69,8 @@ pub(super) fn raise(call: &mut Call<'_>) -> CommandResult {
     let Some(epoch @ 1..) = parse_int(call.args.get(1)) else {
         return Err(INVALID_EPOCH);
     };
-    let (fence, hash) = (epoch.max(stored(call.tables)), call.tables.hasher().hash(KEY));
-    call.tables.put(TableIndex::CATALOG, hash, KEY, &fence.to_le_bytes(), Expires::Never);
+    let (fence, hash) = (epoch.max(stored(call.tables)), call.tables.hasher().hash(FENCE_KEY));
+    call.tables.put(TableIndex::CATALOG, hash, FENCE_KEY, &fence.to_le_bytes(), Expires::Never);
     call.tables.undo.affect_all();
     call.reply.ok();
     Ok(())

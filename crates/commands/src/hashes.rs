@@ -266,7 +266,7 @@ fn hrandfield(call: &mut Call<'_>) -> CommandResult {
     let wanted = parse_random_count(call.args)?;
     let seed = call.tables.random();
     let hash = call.tables.hash(key)?;
-    let throw = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
+    let throw = |nth: u64| hasher.digest(&(seed ^ nth).to_le_bytes());
     let Some((count, with_values)) = wanted else {
         let picked = hash.pick(hasher, throw(0)).map(|(name, _)| name);
         call.reply.bulk_or_nil(picked.as_deref());

@@ -7,9 +7,11 @@ use super::codes;
 use super::command::{DANGEROUS, NO_KEYS, READONLY, Spec, Split, data, doc_of_group};
 use super::error::{CommandError, CommandResult, SYNTAX, clip};
 use super::reply::Reply;
+use quorate_base::slots::slot_of;
 use quorate_batch::Args;
 use quorate_store::glob;
 use quorate_store::number::parse_int;
+use quorate_store::table::TableCursor;
 
 doc_of_group!(Generic);
 
@@ -96,7 +98,12 @@ pub(super) fn scan(call: &mut Call<'_>) -> CommandResult {
     let mut compared = 0;
     loop {
         let few = cells.min(budget).clamp(1, CELLS_PER_CHECK);
+        let first = TableCursor::decode(place).slot;
         place = call.tables.scan(call.table, place, few, &mut |item| {
+            // A segment may also hold slots that the scan has finished.
+            if slot_of(item.key()).0 < first {
+                return;
+            }
             budget = budget.saturating_sub(1);
             let wanted = options.pattern.is_none_or(|pattern| {
                 glob::matches_counted(pattern, item.key(), false, &mut compared)

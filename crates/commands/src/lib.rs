@@ -109,6 +109,7 @@ mod resolve;
 mod routing;
 pub mod scan;
 pub mod scripts;
+pub mod seal;
 pub mod sentinel;
 mod server;
 pub mod session;
@@ -132,7 +133,9 @@ pub mod workspace;
 
 pub use call::{Call, DataFn};
 pub use command::{client, node_query, written};
-pub use error::{CommandError, CommandResult, NOT_AN_INTEGER, refusal_text, wrong_arity_text};
+pub use error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, is_replaced, refusal_text, wrong_arity_text,
+};
 pub use hyperloglog::is_same_hyperloglog;
 pub use resolve::{is_exec, is_http, resolve};
 pub use spec::{Redis, effects};

@@ -14,15 +14,15 @@ use super::command::{
     Split, TableScope,
 };
 use super::error::{CommandError, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
-use super::eventual;
 use super::routing::ReplyPiece;
 pub use super::routing::{ReplyLayout, RoutingContext};
 use super::scan::ClusterScan;
 use super::spec::Redis;
 use super::streams::read::XreadRequest;
-use super::{blocking_plan, cluster, codes, sort};
+use super::{blocking_plan, cluster, codes, eventual, sort};
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
@@ -62,6 +62,41 @@ pub enum Plan {
     Scan(ClusterScan),
     /// The command is rejected with this error.
     Rejected(CommandError),
+}
+
+impl Plan {
+    /// Returns the plan of a data command as a transaction, for a command that is planned again after a split or merge.
+    ///
+    /// # Errors
+    /// The command's error if it is rejected, or [`Refusal::Replaced`] if no transaction can run it.
+    pub fn into_transaction(
+        self,
+        spec: &Spec,
+        argv: Argv<'_>,
+    ) -> Result<(TxnRequest, ReplyLayout), CommandError> {
+        let (batches, layout) = match self {
+            Plan::MultiPartition { work, layout } => return Ok((work, layout)),
+            Plan::FanOut { batches, layout } => (batches, layout),
+            Plan::One(head) => {
+                let (mut batch, pieces) = (Batch::new(), vec![ReplyPiece { part: 0, op: 0 }]);
+                batch.push(head, argv.from(1));
+                (vec![(head.partition, batch)], ReplyLayout { merge: Merge::Status, pieces })
+            }
+            Plan::Rejected(error) => return Err(error),
+            _ => return Err(crate::error::refusal_text(&Refusal::Replaced).into()),
+        };
+        let parts = batches.into_iter().map(|(id, batch)| (id, batch.into())).collect();
+        Ok((
+            TxnRequest {
+                mode: mode(spec),
+                parts,
+                coordinator_ops: Batch::new(),
+                is_all_or_nothing: false,
+                allowance: 0,
+            },
+            layout,
+        ))
+    }
 }
 
 /// Returns the operation header for a single-key command. This is the common case, and costs two
@@ -141,7 +176,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                 TableScope::Two => match swapped(argv) {
                     Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
                         return Plan::Rejected(format!(
-                            "ERR cannot swap tables {one} and {other}: they have different storage classes"
+                            "ERR cannot swap tables {one} and {other}: they have different storage classes or placements"
                         ).into());
                     }
                     // If either table is closed, the request must be addressed to it.
@@ -169,12 +204,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             };
         }
         Split::Partition => {
-            let all = place.slot_map.stored();
-            let number = parse_int(argv.get(2)).and_then(|number| u16::try_from(number).ok());
-            return match number.map(PartitionId).filter(|partition| all.contains(*partition)) {
+            let number = parse_int(argv.get(2)).and_then(|number| u32::try_from(number).ok());
+            return match number.map(PartitionId).filter(|id| place.slot_map.is_stored(*id)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),
                 None => Plan::Rejected(
-                    format!("ERR invalid partition: expected 0 to {}", all.last()).into(),
+                    "ERR invalid partition: it does not exist, or was split or merged".into(),
                 ),
             };
         }
@@ -371,14 +405,14 @@ impl PartsBuilder {
             self.parts.insert(at, (partition, Batch::with_capacity(bytes).into()));
         }
         let batch = &mut self.parts[at].1.batch;
-        self.pieces.push(ReplyPiece { part: partition.0.into(), op: batch.len() as u32 });
+        self.pieces.push(ReplyPiece { part: partition.0, op: batch.len() as u32 });
         batch
     }
 
     fn finish(self, merge: Merge) -> (Vec<(PartitionId, TxnPart)>, ReplyLayout) {
         let PartsBuilder { parts, mut pieces } = self;
         for piece in &mut pieces {
-            piece.part = parts.partition_point(|(id, _)| u32::from(id.0) < piece.part) as u32;
+            piece.part = parts.partition_point(|(id, _)| id.0 < piece.part) as u32;
         }
         (parts, ReplyLayout { merge, pieces })
     }

@@ -5,11 +5,11 @@ use super::command::{Data, Merge, Spec};
 use super::error::MALFORMED_REPLY;
 use super::reply::{Reply, integer_reply};
 use super::spec::Redis;
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::{Partitions, SlotMap};
-use quorate_store::tables::KeyHasher;
+use quorate_store::tables::{KeyHasher, slot_in};
 use smallvec::SmallVec;
 
 /// The state needed to route a connection's commands to partitions.
@@ -30,13 +30,9 @@ pub struct RoutingContext<'a> {
 impl RoutingContext<'_> {
     #[inline(always)]
     pub(super) fn head(&self, data: &Data, key: &[u8]) -> OpHead {
-        OpHead {
-            code: data.code,
-            partition: self.partition_of(key),
-            table: self.table,
-            resp3: self.resp3,
-            hash: self.hasher.hash(key),
-        }
+        let hash = self.hasher.hash(key);
+        let partition = self.slot_map.partition_of(self.table, Slot(slot_in(hash)));
+        OpHead { code: data.code, partition, table: self.table, resp3: self.resp3, hash }
     }
 
     /// Returns the operation header for a command, addressed to the partition of its first key.

@@ -7,17 +7,15 @@
 //! A `SCAN` cursor has 53 bits, so clients that store it in a double keep it exact:
 //!
 //! ```text
-//!   | slot: 14 bits | place: 39 bits |
+//!   | digest: 9 bits | position: 44 bits |
 //! ```
 //!
-//! All slots below `slot` are done. The partition that begins at `slot` continues at `place`, a
-//! position in hash order that is valid on every replica ([`quorate_store::table`]). A cursor names
-//! no partition or node, so it stays valid if a partition moves. If a partition splits, the scan
-//! continues at `place` in the first half and then repeats some keys of the second half.
+//! The position is a [`TableCursor`]. It names no partition or node, so it stays valid if a partition
+//! moves, splits or merges. The scan may then repeat some keys.
 //!
-//! On the cluster port, a scan covers only the node's [`NodeShare`]. Its cursor then has the
-//! share's digest added to `slot`, which still lies within the same partition. If the digest is
-//! outdated, ranges may have moved between shares, so the scan starts again and covers all ranges.
+//! On the cluster port, a scan covers only the node's [`NodeShare`], and the cursor has that share's digest.
+//! If the digest is outdated, ranges may have moved between shares, so the scan starts again and covers
+//! all ranges.
 
 use super::argv::{Argv, ArgvBuf};
 use super::cluster_mode::NodeShare;
@@ -26,63 +24,28 @@ use super::iteration::{parse_cursor, write_scan_reply};
 use super::reply::Reply;
 use super::routing::RoutingContext;
 use hashbrown::HashTable;
-use quorate_base::ids::{PartitionId, Slot, TableIndex};
+use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::slots::slot_of;
 use quorate_batch::{Batch, OpCode, OpHead};
-use quorate_cluster::slots::{Partitions, SLOTS, SlotRanges};
+use quorate_cluster::slots::{Partitions, SlotMap};
 use quorate_store::number::parse_int;
-use quorate_store::table::CURSOR_BITS;
+use quorate_store::table::{CURSOR_BITS, TableCursor};
 use quorate_store::tables::KeyHasher;
 
 /// The maximum number of keys that one `SCAN` call visits, regardless of `COUNT`.
 const PAGE_KEYS_MAX: usize = 16 << 10;
 
-/// A position in the scan of a table. The default is both the beginning and the end.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ScanCursor {
-    /// The first slot of the partition to continue in.
-    slot: u16,
-    /// The position in that partition's table.
-    place: u64,
-}
-
-impl ScanCursor {
-    /// Decodes a cursor. Any number is accepted, and one that the server never returned starts at
-    /// an arbitrary position.
-    fn decode(number: u64) -> ScanCursor {
-        let slot = ((number >> CURSOR_BITS) % u64::from(SLOTS)) as u16;
-        ScanCursor { slot, place: number & ((1 << CURSOR_BITS) - 1) }
-    }
-
-    fn encode(self) -> u64 {
-        u64::from(self.slot) << CURSOR_BITS | self.place
-    }
-
-    /// Returns the cursor after a step that ended at `place`. A `place` of 0 means that the
-    /// partition is finished, so the cursor moves to the next one. Returns `None` at the end of the
-    /// table.
-    fn advance(self, place: u64, slot_ranges: SlotRanges) -> Option<ScanCursor> {
-        if place != 0 {
-            return Some(ScanCursor { place, ..self });
-        }
-        let slot = slot_ranges.slots_of(slot_ranges.partition_of(Slot(self.slot))).end() + 1;
-        (slot < SLOTS).then_some(ScanCursor { slot, place })
-    }
-
-    /// Returns the first position from here on that `share` covers, if any.
-    fn within(mut self, share: &NodeShare, slot_ranges: SlotRanges) -> Option<ScanCursor> {
-        while !share.covers(slot_ranges.partition_of(Slot(self.slot))) {
-            self = self.advance(0, slot_ranges)?;
-        }
-        Some(self)
-    }
-}
+/// The number of digests that fit in a cursor, apart from 0.
+const DIGESTS: u64 = (1 << (f64::MANTISSA_DIGITS - CURSOR_BITS)) - 1;
 
 /// The state of a command that visits the partitions one step at a time. The driver can serve other
 /// clients between steps.
 #[derive(Debug)]
 pub struct ClusterScan {
     table: TableIndex,
-    slot_ranges: SlotRanges,
+    /// The digest in the client's cursor and, after [`ClusterScan::restrict`], in the next one. It is 0 if the
+    /// scan covers all ranges.
+    digest: u64,
     partitions: Partitions,
     /// The slot ranges to visit, or `None` for all.
     share: Option<NodeShare>,
@@ -94,7 +57,7 @@ enum ScanKind {
     /// The state of one `SCAN` call, which may collect its page from several partitions.
     Page {
         options: ArgvBuf,
-        next: Option<ScanCursor>,
+        next: Option<TableCursor>,
         /// How many more keys the page may visit.
         budget: usize,
         /// The encoded keys found so far, and their number.
@@ -106,7 +69,7 @@ enum ScanKind {
     /// `KEYS`: a scan through all partitions.
     Keys {
         pattern: Vec<u8>,
-        next: Option<ScanCursor>,
+        next: Option<TableCursor>,
         /// The encoded keys found so far, one page per step. A single buffer would be copied each
         /// time it grew, and again at the end.
         pages: Vec<Vec<u8>>,
@@ -115,6 +78,8 @@ enum ScanKind {
         /// partition.
         first: usize,
         seen: SeenKeys,
+        /// After a split or merge, the first slot of the keys in `seen`. Lower slots are done.
+        floor: Option<u16>,
     },
     /// `RANDOMKEY`: tries the partitions in turn, starting at a random one.
     Random { random: u64, queried: u16, answer: Option<Vec<u8>> },
@@ -127,16 +92,17 @@ impl ClusterScan {
             codes::RANDOMKEY => ScanKind::Random { random: 0, queried: 0, answer: None },
             codes::KEYS => ScanKind::Keys {
                 pattern: argv.get(1).to_vec(),
-                next: Some(ScanCursor::default()),
+                next: Some(TableCursor::default()),
                 pages: Vec::new(),
                 count: 0,
                 first: 0,
+                floor: None,
                 seen: SeenKeys::new(place.hasher),
             },
             _ => match parse_cursor(argv.get(1)) {
                 Some(cursor) => ScanKind::Page {
                     options: argv.from(2).collect(),
-                    next: Some(ScanCursor::decode(cursor)),
+                    next: Some(TableCursor::decode(cursor)),
                     budget: PAGE_KEYS_MAX,
                     keys: Vec::new(),
                     count: 0,
@@ -146,7 +112,8 @@ impl ClusterScan {
         };
         ClusterScan {
             table: place.table,
-            slot_ranges: place.slot_map.slot_ranges(),
+            digest: parse_cursor(argv.get(1)).filter(|_| code == codes::SCAN).unwrap_or(0)
+                >> CURSOR_BITS,
             partitions: place.partitions(),
             share: None,
             kind,
@@ -160,16 +127,29 @@ impl ClusterScan {
         else {
             return;
         };
-        let first =
-            *self.slot_ranges.slots_of(self.slot_ranges.partition_of(Slot(cursor.slot))).start();
-        let digest = cursor.slot - first;
-        if *cursor == ScanCursor::default() || digest == share.digest {
-            cursor.slot = first;
-            self.share = Some(share);
+        let newest = self.partitions.iter().last().map_or(0, |id| id.0);
+        let current = 1 + (u64::from(share.digest) + u64::from(newest)) % DIGESTS;
+        if self.digest == current || (self.digest, *cursor) == (0, TableCursor::default()) {
+            (self.share, self.digest) = (Some(share), current);
             self.skip_other_shares();
-        } else if digest != 0 {
-            *cursor = ScanCursor::default();
+        } else if self.digest != 0 {
+            *cursor = TableCursor::default();
         }
+    }
+
+    /// Continues with the current partitions, after a step has found its partition split or merged.
+    pub fn follow_partitions(&mut self, slot_map: &SlotMap) {
+        match &mut self.kind {
+            // The next call finds the digest outdated.
+            ScanKind::Page { budget, .. } if self.share.is_some() => *budget = 0,
+            ScanKind::Keys { next: Some(cursor), floor: floor @ None, .. } => {
+                // A merged partition may lie in several shares.
+                (*floor, self.share) = (Some(self.partitions.find(cursor.slot).1.first), None);
+            }
+            ScanKind::Random { queried, .. } => *queried = 0,
+            _ => {}
+        }
+        self.partitions = slot_map.partitions_of(self.table);
     }
 
     /// Advances a restricted scan to the next partition of its share.
@@ -177,7 +157,11 @@ impl ClusterScan {
         if let Some(share) = &self.share
             && let ScanKind::Page { next, .. } | ScanKind::Keys { next, .. } = &mut self.kind
         {
-            *next = next.and_then(|cursor| cursor.within(share, self.slot_ranges));
+            while let Some((_, slots)) = next.map(|cursor| self.partitions.find(cursor.slot))
+                && !share.covers(slots)
+            {
+                *next = TableCursor::after(slots.last);
+            }
         }
     }
 
@@ -198,10 +182,9 @@ impl ClusterScan {
             resp3: false,
             hash: 0,
         };
-        let mut scan = |cursor: ScanCursor, budget: usize, options: Argv<'_>| {
-            let partition =
-                self.partitions.at(self.slot_ranges.partition_of(Slot(cursor.slot)).0.into());
-            let (place, budget) = (cursor.place.to_string(), budget.to_string());
+        let mut scan = |cursor: TableCursor, budget: usize, options: Argv<'_>| {
+            let (partition, _) = self.partitions.find(cursor.slot);
+            let (place, budget) = (cursor.encode().to_string(), budget.to_string());
             let args = [place.as_bytes(), budget.as_bytes()];
             batch.push(head(codes::SCAN, partition), args.into_iter().chain(options.from(0)));
             Some(partition)
@@ -231,6 +214,12 @@ impl ClusterScan {
     /// Processes a partition's reply to the last `step`: collects its keys and advances the scan.
     /// An error reply ends the scan.
     pub fn on_reply(&mut self, reply: &[u8]) {
+        // Moves the cursor on, and returns whether it is still in the same partition.
+        let advance = |next: &mut Option<TableCursor>, place| {
+            let last = self.partitions.find(next.unwrap_or_default().slot).1.last;
+            *next = TableCursor::decode(place).within(last);
+            next.is_some_and(|cursor| cursor.slot <= last)
+        };
         match &mut self.kind {
             ScanKind::Random { queried, answer, .. } => {
                 *queried += 1;
@@ -241,18 +230,18 @@ impl ClusterScan {
             ScanKind::Failed(_) => {}
             ScanKind::Page { next, budget, keys, count, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
-                *next = next.and_then(|cursor| cursor.advance(step.place, self.slot_ranges));
+
                 // A step that stops inside its partition has used up one of its budgets.
-                *budget = if step.place == 0 { step.budget } else { 0 };
+                *budget = if advance(next, step.place) { 0 } else { step.budget };
                 keys.extend_from_slice(step.keys);
                 *count += step.count;
             }
-            ScanKind::Keys { next, pages, count, first, seen, .. } => {
+            ScanKind::Keys { next, pages, count, first, seen, floor, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
-                *next = next.and_then(|cursor| cursor.advance(step.place, self.slot_ranges));
-                let goes_on = step.place != 0;
+
+                let goes_on = advance(next, step.place) || floor.is_some();
                 if goes_on || pages.len() > *first {
-                    *count += seen.add_page(pages, step.keys);
+                    *count += seen.add_page(pages, step.keys, *floor);
                 } else {
                     pages.push(step.keys.to_vec());
                     *count += step.count;
@@ -289,9 +278,13 @@ impl ClusterScan {
             ScanKind::Random { answer: None, .. } => reply.nil(),
             ScanKind::Failed(error) => reply.raw(&error),
             ScanKind::Page { next, keys, count, .. } => {
-                let digest = self.share.map_or(0, |share| share.digest);
-                let next = next.map(|cursor| ScanCursor { slot: cursor.slot + digest, ..cursor });
-                write_scan_reply(reply, next.unwrap_or_default().encode(), count, &keys);
+                let digest = self.share.map_or(0, |_| self.digest << CURSOR_BITS);
+                write_scan_reply(
+                    reply,
+                    next.map_or(0, |cursor| digest | cursor.encode()),
+                    count,
+                    &keys,
+                );
             }
             ScanKind::Keys { pages, count, .. } => {
                 reply.array(count);
@@ -371,20 +364,21 @@ impl SeenKeys {
 
     /// Appends a page with those of a step's keys that have not been seen yet. Returns their
     /// number.
-    fn add_page(&mut self, pages: &mut Vec<Vec<u8>>, elements: &[u8]) -> usize {
+    fn add_page(&mut self, pages: &mut Vec<Vec<u8>>, elements: &[u8], floor: Option<u16>) -> usize {
         self.parts.resize_with(PARTS, HashTable::new);
         let (mut page, mut count, number) = (Vec::with_capacity(elements.len()), 0, pages.len());
         let mut rest = elements;
         while let Some((key, behind)) = bulk(rest) {
             let element = &rest[..rest.len() - behind.len()];
             rest = behind;
-            let hash = self.hasher.hash(key);
+            let hash = self.hasher.digest(key);
             let part = &mut self.parts[(hash >> 32) as usize % PARTS];
             let same = |(other, page_of, at): &(u64, u32, u32)| {
                 let held = pages.get(*page_of as usize).unwrap_or(&page);
                 *other == hash && held[*at as usize..].starts_with(element)
             };
-            if part.find(hash, same).is_none() {
+            if part.find(hash, same).is_none() && floor.is_none_or(|floor| slot_of(key).0 >= floor)
+            {
                 let entry = (hash, number as u32, page.len() as u32);
                 part.insert_unique(hash, entry, |(hash, ..)| *hash);
                 page.extend_from_slice(element);
@@ -396,13 +390,11 @@ impl SeenKeys {
     }
 }
 
-const _: () =
-    assert!(SLOTS.ilog2() + CURSOR_BITS <= f64::MANTISSA_DIGITS, "a cursor fits a double");
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cluster_mode::tests::share;
+    use quorate_base::slots::SlotRanges;
     use quorate_cluster::slots::SlotMap;
 
     #[test]
@@ -431,7 +423,7 @@ mod tests {
 
     /// Returns the partitions that node 1 visits in a scan with one partition per page, if the
     /// leaders change from `before` to `after` after the first page.
-    fn visited(before: [u16; 6], after: [u16; 6]) -> Vec<u16> {
+    fn visited(before: [u16; 6], after: [u16; 6]) -> Vec<u32> {
         let slot_map = SlotMap::new(SlotRanges::new(6), |_| 0);
         let (hasher, table) = (KeyHasher::new(3), TableIndex::default());
         let place =
@@ -477,7 +469,7 @@ mod tests {
             (0, 5, &["a", "b", "$1"][..]),
             (0, 9, &["b", "c"]),
             (0, 0, &["a", "", "c", "ab", "d"]),
-            (1, 3, &["a", "e"]),
+            (1, TableCursor::after(9_000).unwrap().encode(), &["a", "e"]),
             (1, 0, &["e", "f"]),
         ];
         for (partition, place, keys) in steps {

@@ -7,11 +7,14 @@
 //!
 //! # Choosing the master
 //!
-//! Clients should be spread over the nodes, but some close their connections whenever an answer
-//! differs from the previous one, even from another Sentinel. The master is therefore a function of
-//! the client's IP address and the available nodes: each address ranks the nodes by a hash, and
-//! gets the first available one (rendezvous hashing; Thaler and Ravishankar, 1998). Nodes at their
-//! connection limit come last.
+//! Some clients close their connections whenever an answer differs from the previous one, even from
+//! another Sentinel. All Sentinels therefore choose among the available nodes by the same rules:
+//!
+//! 1. Nodes at their connection limit come last.
+//! 2. A node to which the client's host is connected comes first, so a healthy cluster moves no client.
+//! 3. If one partition receives most requests, its preferred leader comes next, and then its other replicas.
+//!    A request that is forwarded costs twice as much.
+//! 4. Otherwise each IP address ranks the nodes by a hash (rendezvous hashing; Thaler and Ravishankar, 1998):
 //!
 //! ```text
 //!  client     ranking    all available    node 2 has failed
@@ -39,7 +42,7 @@
 //!
 //! A client stays on its second choice after its first has returned, and a Sentinel that has
 //! restarted since cannot know that. A subscriber may therefore be using its second choice if that
-//! node reports that the subscriber's host has connected to it.
+//! node reports that the subscriber's host is connected to it.
 //!
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.
@@ -90,6 +93,9 @@ pub struct SentinelView {
     pub quorum: usize,
     /// All nodes of the cluster.
     pub nodes: Vec<SentinelNode>,
+    /// The replicas of the partition that receives most requests, with the preferred leader first. The list is
+    /// empty if no partition does.
+    pub leaders: Vec<NodeId>,
 }
 
 /// A node's advertised addresses and its availability.
@@ -109,7 +115,7 @@ pub struct SentinelNode {
     pub is_available: bool,
     /// Whether the node is at or near its connection limit.
     pub is_full: bool,
-    /// The hosts that have connected to the node's data ports.
+    /// The hosts that are connected to the node's data ports.
     pub hosts: HostSet,
 }
 
@@ -230,7 +236,7 @@ impl SentinelConnection {
             }
         }
         let mut choices: Vec<&SentinelNode> = view.nodes.iter().collect();
-        choices.sort_by_key(|node| Reverse(rank(host_of(client), node.id)));
+        choices.sort_by_key(|node| Reverse(view.rank(client, node.id)));
         let host = HostSet::of(&client.address);
         let used = choices.into_iter().take(2).filter(|node| node.hosts.contains(host));
         let used = used.chain(master);
@@ -276,8 +282,23 @@ impl SentinelView {
     /// Returns the client's master: the available node with the highest rank. If no node is
     /// available, returns an unavailable one, which replies must flag as down.
     fn master(&self, client: &Client) -> Option<&SentinelNode> {
-        let host = host_of(client);
-        self.nodes.iter().max_by_key(|node| (node.is_available, !node.is_full, rank(host, node.id)))
+        let host = HostSet::of(&client.address);
+        self.nodes.iter().max_by_key(|node| {
+            (
+                node.is_available,
+                !node.is_full,
+                node.hosts.contains(host),
+                self.rank(client, node.id),
+            )
+        })
+    }
+
+    /// Returns the rank of a node for a client whose host has no connection.
+    fn rank(&self, client: &Client, node: NodeId) -> (Option<Reverse<usize>>, u64) {
+        (
+            self.leaders.iter().position(|leader| *leader == node).map(Reverse),
+            rank(host_of(client), node),
+        )
     }
 
     /// Returns the other Sentinels' nodes and ports.

@@ -161,7 +161,7 @@ fn seed(call: &Call<'_>, now: Millis, members: usize) -> u64 {
     let mut input = call.args.get(0).to_vec();
     input.extend_from_slice(&now.0.to_le_bytes());
     input.extend_from_slice(&(members as u64).to_le_bytes());
-    call.tables.hasher().hash(&input)
+    call.tables.hasher().digest(&input)
 }
 
 fn spop(call: &mut Call<'_>) -> CommandResult {
@@ -192,7 +192,7 @@ fn spop(call: &mut Call<'_>) -> CommandResult {
     let reply = &mut call.reply;
     call.tables.edit_set(key, |set| {
         for nth in 0..count.unwrap_or(1) as u64 {
-            let random = hasher.hash(&(random ^ nth).to_le_bytes());
+            let random = hasher.digest(&(random ^ nth).to_le_bytes());
             let Some(member) = set.as_ref().pick(hasher, random).map(|member| member.to_vec())
             else {
                 return;
@@ -220,7 +220,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
     }
     let seed = call.tables.random();
     let set = call.tables.set(key)?;
-    let random = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
+    let random = |nth: u64| hasher.digest(&(seed ^ nth).to_le_bytes());
     let Some(count) = count else {
         call.reply.bulk_or_nil(set.pick(hasher, random(0)).as_deref());
         return Ok(());

@@ -574,7 +574,7 @@ fn zrandmember(call: &mut Call<'_>) -> CommandResult {
     }
     let seed = call.tables.random();
     let set = call.tables.sorted_set(key)?;
-    let random = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
+    let random = |nth: u64| hasher.digest(&(seed ^ nth).to_le_bytes());
     let members = set.len() as u64;
     let pick = |nth: u64| set.at((random(nth) % members.max(1)) as usize);
     match count {

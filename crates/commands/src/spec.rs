@@ -59,8 +59,9 @@ const GROUPS: [&[Spec]; 30] = [
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 7] = [
+const OPERATIONS: [&[Spec]; 8] = [
     scripts::OPERATIONS,
+    crate::seal::OPERATIONS,
     effects::OPERATIONS,
     catalog::OPERATIONS,
     waits::OPERATIONS,

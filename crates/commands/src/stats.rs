@@ -80,7 +80,7 @@ pub struct NodeStats {
     pub settings: Settings,
     /// The cluster's nodes, ordered by id.
     pub cluster: Vec<NodeInfo>,
-    /// The partitions of table 0, indexed by partition id.
+    /// All partitions, ordered by id.
     pub partitions: Vec<PartitionInfo>,
     /// The storage classes, starting with the class of table 0.
     pub classes: Vec<StorageClassInfo>,
@@ -130,7 +130,7 @@ impl NodeStats {
     /// Lists the tables with `durability: none`, such as `1-3, 7`.
     pub(crate) fn unlogged_tables(&self) -> String {
         let unlogged = (0..).zip(&self.guarantees).filter(|(_, guarantee)| !guarantee.is_logged);
-        runs(unlogged.map(|(table, _)| table))
+        runs(unlogged.map(|(table, _): (u8, _)| table))
     }
 }
 
@@ -196,10 +196,10 @@ impl NodeStats {
 /// The nodes that replicate a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionInfo {
-    /// The id of the last known leader.
-    pub leader: u16,
-    /// The ids of the other nodes that have a replica.
-    pub followers: Vec<u16>,
+    /// The partition's id.
+    pub id: u32,
+    /// The ids of the nodes that have a replica.
+    pub replicas: Vec<u16>,
 }
 
 /// The replication and durability settings of a storage class.
@@ -238,15 +238,15 @@ pub fn format_partition_count(count: usize) -> String {
 }
 
 /// Formats ascending numbers, collapsing consecutive ones into ranges: `0-3, 7`.
-pub fn runs(numbers: impl IntoIterator<Item = u16>) -> String {
-    let mut runs: Vec<(u16, u16)> = Vec::new();
-    for number in numbers {
+pub fn runs(numbers: impl IntoIterator<Item = impl Into<u32>>) -> String {
+    let mut runs: Vec<(u32, u32)> = Vec::new();
+    for number in numbers.into_iter().map(Into::into) {
         match runs.last_mut() {
             Some((_, last)) if last.checked_add(1) == Some(number) => *last = number,
             _ => runs.push((number, number)),
         }
     }
-    let show = |(first, last): &(u16, u16)| match first == last {
+    let show = |(first, last): &(u32, u32)| match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     };

@@ -14,9 +14,10 @@ use super::stats::NodeStats;
 use super::transaction::{Exec, Queue, WatchedKeys};
 use super::{Redis, resolve, spec};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::slots::SlotRanges;
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::{Batch, Op, OpHead, Replies};
-use quorate_cluster::slots::{SlotMap, SlotRanges};
+use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher, Keyspace, Savepoint, Tables, ValueBuf};
 use quorate_txn::protocol::{LockKey, Mode, ReadKind, TxnRequest};
 use std::collections::BTreeMap;
@@ -42,7 +43,11 @@ impl Cluster {
         let hasher = KeyHasher::new(7);
         let now = Millis(1_700_000_000_000);
         Cluster {
-            partitions: slot_map.stored().iter().map(|_| Tables::new(hasher)).collect(),
+            partitions: slot_map
+                .all_except(Default::default())
+                .iter()
+                .map(|_| Tables::new(hasher))
+                .collect(),
             slot_map,
             hasher,
             client: Client::new(9, "127.0.0.1:5000".into(), "127.0.0.1:7001".into(), now),

@@ -242,6 +242,8 @@ pub enum Exec {
 pub struct ExecReplyPlan {
     /// The source of each element, in queue order.
     pub steps: Vec<Step>,
+    /// The commands, which are planned again if a partition is split or merged meanwhile.
+    pub queue: Queue,
 }
 
 /// The source of a queued command's reply.
@@ -392,7 +394,7 @@ impl Queue {
         let counts_keys =
             self.commands().any(|(spec, _)| spec.data().is_some_and(|data| data.split == COUNTS));
         let mut draft = ExecBuilder { is_all_or_nothing, counts_keys, ..ExecBuilder::default() };
-        for (spec, argv_buf) in self.commands {
+        for (spec, argv_buf) in &self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
             if spec.data().is_none() {
                 session::dry_run(spec, client.to_mut(), stats, argv_buf.argv());
@@ -405,7 +407,7 @@ impl Queue {
             }
             draft.steps.push(step);
         }
-        draft.finish(watching, place.slot_map)
+        draft.finish(self, watching, place.slot_map)
     }
 }
 
@@ -509,7 +511,7 @@ impl ExecBuilder {
     fn draft(
         &mut self,
         spec: &'static Spec,
-        argv_buf: ArgvBuf,
+        argv_buf: &ArgvBuf,
         place: &RoutingContext<'_>,
     ) -> DraftStep {
         if spec.is_unwatch() {
@@ -524,7 +526,7 @@ impl ExecBuilder {
             Reply::new(&mut refused, place.resp3).error(error);
             return DraftStep::Ready(refused);
         }
-        let Some(data) = spec.data() else { return DraftStep::Deferred(spec, argv_buf) };
+        let Some(data) = spec.data() else { return DraftStep::Deferred(spec, argv_buf.clone()) };
         if place.slot_map.is_eventual(place.table) {
             let mut refused = Vec::new();
             Reply::new(&mut refused, place.resp3).error(eventual::NO_TRANSACTION);
@@ -533,7 +535,7 @@ impl ExecBuilder {
         if spec.scope() == Scope::PartitionRead {
             return match data.split == COUNTS && self.touched.swapped.is_empty() {
                 true => self.count(spec, data, argv_buf, place),
-                false => DraftStep::Deferred(spec, argv_buf),
+                false => DraftStep::Deferred(spec, argv_buf.clone()),
             };
         }
         self.writes |= spec.access() == Access::Write;
@@ -571,7 +573,7 @@ impl ExecBuilder {
             | Plan::Script(_)
             | Plan::Acl(_)
             | Plan::Scan(_)
-            | Plan::Rejected(_) => DraftStep::Deferred(spec, argv_buf),
+            | Plan::Rejected(_) => DraftStep::Deferred(spec, argv_buf.clone()),
         }
     }
 
@@ -581,7 +583,7 @@ impl ExecBuilder {
         &mut self,
         spec: &'static Spec,
         data: Data,
-        argv_buf: ArgvBuf,
+        argv_buf: &ArgvBuf,
         place: &RoutingContext<'_>,
     ) -> DraftStep {
         let (table, touched) = (place.table, &mut self.touched);
@@ -605,7 +607,7 @@ impl ExecBuilder {
             let last = touched.keys.insert((table, key), check);
             minus.extend(last.filter(|last| last.emptied == emptied));
         }
-        DraftStep::KeyCount { table, base, plus, minus, late: (spec, argv_buf) }
+        DraftStep::KeyCount { table, base, plus, minus, late: (spec, argv_buf.clone()) }
     }
 
     /// Copies the operations of a whole-partition command, such as `FLUSHDB`, into `whole`, in case
@@ -677,7 +679,7 @@ impl ExecBuilder {
         DraftStep::Data(layout.merge, layout.pieces.iter().map(place).collect())
     }
 
-    fn finish(mut self, watching: &WatchedKeys, slot_map: &SlotMap) -> Exec {
+    fn finish(mut self, queue: Queue, watching: &WatchedKeys, slot_map: &SlotMap) -> Exec {
         let counts = self.steps.iter().any(|step| matches!(step, DraftStep::KeyCount { .. }));
         let mut before = BTreeMap::new();
         if self.gathers {
@@ -739,7 +741,7 @@ impl ExecBuilder {
         let is_all_or_nothing = self.is_all_or_nothing;
         let work =
             TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing, allowance: 0 };
-        Exec::Run(work, ExecReplyPlan { steps })
+        Exec::Run(work, ExecReplyPlan { steps, queue })
     }
 }
 

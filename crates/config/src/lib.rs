@@ -59,8 +59,8 @@ mod yaml;
 
 pub use environment::Environment;
 pub use limits::Limits;
+pub(crate) use quorate_base::class::EVENTUAL_REPLICAS_MAX;
 pub use quorate_base::class::{Class, Conflict, Durability, TableMode};
-pub(crate) use quorate_base::class::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 pub use quorate_base::node::{Advertise, NODES_MAX, Node, Service, host_and_port};
 pub use quorate_base::size::Size;
 pub use reload::ReloadEffect;
@@ -72,7 +72,7 @@ pub use table::Table;
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
-use quorate_base::schema::Schema;
+use quorate_base::schema::{Schema, SplitPolicy};
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
@@ -82,20 +82,11 @@ use std::path::{Path, PathBuf};
 pub(crate) const DATA: &str = "./data";
 /// The default master name, which is also the one in Redis's sample `sentinel.conf`.
 pub(crate) const SENTINEL_MASTER: &str = "mymaster";
-/// The default number of partitions per storage class. With three replicas, no node of a cluster of 3
-/// to 30 then holds more than 15% above the mean.
-pub(crate) const PARTITIONS: u16 = 60;
-/// The maximum number of partitions per storage class.
-pub(crate) const PARTITIONS_MAX: u16 = 4096;
 
 /// The maximum size of a configuration file. Even the largest cluster needs only a fraction of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of worker threads per node.
 pub const WORKER_THREADS_MAX: usize = 256;
-
-/// The maximum number of strong storage classes: a single replica with any durability, or several
-/// replicas with one of the two durabilities that have a log.
-const CLASSES_MAX: usize = Durability::ALL.len() + (REPLICAS.len() - 1) * 2;
 
 /// A cluster's validated settings.
 ///
@@ -105,7 +96,7 @@ pub struct Config {
     cluster: String,
     /// The nodes, sorted by ID.
     nodes: Vec<Node>,
-    partitions: u16,
+
     /// All [`TABLES`] tables, by index.
     tables: Vec<Table>,
     schema: Schema,
@@ -113,6 +104,8 @@ pub struct Config {
     catalog: Option<PartitionId>,
     /// The policy for moving replicas, which a new cluster and `admin apply` copy into the map.
     pub moves: Moves,
+    /// The settings for automatic splits and merges.
+    pub splits: SplitPolicy,
     /// The hosts and peer ports of the nodes that an empty node contacts to join the cluster. Only the
     /// command line sets this.
     pub join: Vec<(String, u16)>,
@@ -255,7 +248,7 @@ impl Config {
             .check()
             .map_err(|problem| Error::Arguments(format!("--durability: {problem}")))?;
         self.tables.iter_mut().for_each(|table| table.class = class);
-        self.schema = placement::schema_of(self.partitions, &self.tables);
+        self.schema = placement::schema_of(self.schema.partitions, &self.tables);
         Ok(self)
     }
 
@@ -272,7 +265,7 @@ impl Config {
             (table.name, table.class) = (Some("carts".to_owned()), class);
             self.http_table = table.index;
         }
-        self.schema = placement::schema_of(self.partitions, &self.tables);
+        self.schema = placement::schema_of(self.schema.partitions, &self.tables);
         self
     }
 
@@ -345,6 +338,7 @@ impl Config {
             (table.class, table.name, table.conflict) = (class, options.name, options.conflict);
             (table.read, table.write) = (options.read, options.write);
             (table.eviction, table.memory) = (options.eviction, options.memory);
+            (table.placement, table.partitions) = (options.placement, options.partitions);
         }
         Config { schema, ..self }
     }
@@ -357,7 +351,7 @@ impl Config {
         let mut add = |field: &str, value: &dyn fmt::Display| {
             settings.push((field.to_owned(), value.to_string()));
         };
-        add("partitions", &self.partitions);
+        add("partitions", &self.partition_settings());
         for Table { index, class, conflict, read, write, .. } in &self.tables {
             add(&format!("mode of table {index}"), &class.mode.name());
             add(&format!("durability of table {index}"), &class.durability.name());
@@ -438,7 +432,7 @@ impl Config {
         });
         let words = |words: Vec<String>| words.join(" ");
         vec![
-            ("partitions", self.partitions.to_string()),
+            ("partitions", self.partition_settings()),
             ("classes", words(classes.collect())),
             ("tables", words(tables.collect())),
         ]
@@ -468,6 +462,8 @@ fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
 fn tables_of(class: Class) -> Vec<Table> {
     TableIndex::all()
         .map(|index| Table {
+            placement: None,
+            partitions: None,
             index,
             name: None,
             class,
@@ -501,10 +497,6 @@ fn default_worker_threads() -> usize {
 }
 
 const _: () = assert!(TABLES == 16, "error messages assume tables 0 to 15");
-const _: () = assert!(
-    CLASSES_MAX * (PARTITIONS_MAX as usize) <= PartitionId::FIRST_CLOSED.0 as usize,
-    "partition ids of all classes must fit in a u16"
-);
 
 #[cfg(test)]
 mod tests;

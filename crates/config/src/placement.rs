@@ -1,7 +1,6 @@
 //! The assignment of partitions to the nodes of a new cluster.
 //!
-//! Each storage class has its own partitions, which the [`Schema`] numbers. The `i`-th partition of
-//! every class holds the same slots.
+//! Each storage class and each named placement has its own partitions, which the [`Schema`] numbers.
 //!
 //! Within a class, consecutive partitions share a preferred leader. With 12 partitions on three
 //! nodes, node 1 leads the first four. Round-robin assignment would be equally balanced, but keys
@@ -10,10 +9,10 @@
 
 use super::{Class, Config, Durability, Table, TableMode};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
-use quorate_base::schema::Schema;
+use quorate_base::schema::{Schema, Stage};
 
 /// Returns the schema of a new cluster with these tables, which must be in index order.
-pub(super) fn schema_of(partitions: u16, tables: &[Table]) -> Schema {
+pub(super) fn schema_of(partitions: Option<u16>, tables: &[Table]) -> Schema {
     Schema::new(partitions, &tables.iter().map(Table::definition).collect::<Vec<_>>())
 }
 
@@ -29,9 +28,11 @@ impl Config {
         self.used_ranges().filter_map(|range| self.schema.class(range)).collect()
     }
 
-    /// Returns the partitions of [`Config::classes`].
+    /// Returns the serving partitions of [`Config::classes`], followed by the catalog's partition if that has
+    /// no slots.
     pub fn used_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.used_ranges().flat_map(|range| self.schema.ids_of(range))
+        let catalog = self.catalog.filter(|id| self.schema.is_in(*id, Stage::Sealed));
+        self.used_ranges().flat_map(|range| self.schema.ids_of(range)).chain(catalog)
     }
 
     fn used_ranges(&self) -> impl Iterator<Item = usize> {
@@ -47,16 +48,23 @@ impl Config {
         self.schema.class_of_table(table)
     }
 
-    /// Returns the number of partitions in each storage class.
+    /// Returns the current number of partitions of table 0.
     pub fn partitions(&self) -> u16 {
-        self.partitions
+        self.schema.ids_of(self.class_of_table(TableIndex::default())).len() as u16
     }
 
-    /// Returns the number of partition IDs up to the last stored partition. In a new cluster, each of
-    /// them is one consensus group.
-    pub fn groups(&self) -> u16 {
-        // This cannot overflow: parsing limits the number of partitions by the number of classes.
-        self.schema.stored_ranges() as u16 * self.partitions
+    /// Returns the settings that determine a new cluster's partitions, such as `auto, table 2 in queues: 1`.
+    pub(super) fn partition_settings(&self) -> String {
+        let count = |count: Option<u16>| count.map_or("auto".to_owned(), |count| count.to_string());
+        let own = |table: &Table| {
+            Some(format!(
+                ", table {} in {}: {}",
+                table.index,
+                table.placement.as_ref()?,
+                count(table.partitions)
+            ))
+        };
+        count(self.schema.partitions) + &self.tables.iter().filter_map(own).collect::<String>()
     }
 
     /// Returns the class of a stored partition.
@@ -67,8 +75,8 @@ impl Config {
     /// Returns the nodes on which a new cluster places a partition before balancing, with the
     /// preferred leader first. A partition of an eventual table is on exactly one node.
     pub fn replicas_of(&self, partition: PartitionId) -> Vec<NodeId> {
-        let (nodes, partitions) = (self.nodes.len(), usize::from(self.partitions));
-        let (class, place) = (partition.index() / partitions, partition.index() % partitions);
+        let (nodes, class) = (self.nodes.len(), self.schema.range_of(partition));
+        let (place, partitions) = self.schema.first_position(partition);
         if let TableMode::Eventual { copy } = self.class_of(partition).mode {
             // Each range of partitions starts at a different node, so all nodes hold data even if
             // there are fewer replicas than nodes.
@@ -104,10 +112,9 @@ impl Config {
                 class.mode == TableMode::Strong,
             )
         };
-        (0..self.groups())
-            .rev()
-            .map(PartitionId)
-            .max_by_key(durability_rank)
+        self.schema
+            .stored_ids()
+            .min_by_key(|id| std::cmp::Reverse(durability_rank(id)))
             .unwrap_or(PartitionId(0))
     }
 

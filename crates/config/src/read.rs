@@ -4,13 +4,14 @@ use super::placement::schema_of;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
-    HEARTBEATS_PER_ELECTION, Limits, Moves, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
-    Replication, SENTINEL_MASTER, Service, Table, TableMode, WORKER_THREADS_MAX, tables_of,
+    HEARTBEATS_PER_ELECTION, Limits, Moves, NODES_MAX, Node, Replication, SENTINEL_MASTER, Service,
+    Table, TableMode, WORKER_THREADS_MAX, tables_of,
 };
 use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
+use quorate_base::schema::{PARTITIONS_MAX, SplitPolicy};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -55,6 +56,7 @@ pub(super) fn config(
             "sentinel_master",
             "replication",
             "moves",
+            "splits",
             "limits",
             "process_memory",
             "threads",
@@ -79,10 +81,8 @@ pub(super) fn config(
         Some(field) => data(&field)?,
         None => PathBuf::from(DATA),
     };
-    let partitions = match root.get("partitions") {
-        Some(field) => field.number(1..=PARTITIONS_MAX)?,
-        None => PARTITIONS,
-    };
+    let partitions =
+        root.get("partitions").map(|field| field.number(1..=PARTITIONS_MAX)).transpose()?;
     let mut defaults = Class::default_for(nodes.len());
     let mut default_eviction = None;
     if let Some(field) = root.get("defaults") {
@@ -138,22 +138,22 @@ pub(super) fn config(
     let security = super::security::security(&root, &nodes)?;
     let mut schema = schema_of(partitions, &tables);
     schema.eviction = default_eviction.unwrap_or_default();
-    let max_partitions =
-        quorate_base::ids::PartitionId::FIRST_CLOSED.0 / schema.range_count() as u16;
-    if let Some(field) = root.get("partitions").filter(|_| partitions > max_partitions) {
+    if let Some(field) =
+        root.get("partitions").or(root.get("tables")).filter(|_| !schema.has_room())
+    {
         return Err(field.error(format!(
-            "too many for {} storage classes (an eventual class counts as its replicas plus \
-             one); the maximum is {max_partitions}",
-            schema.range_count()
-        )));
+        "too many partitions for {} storage classes (an eventual class counts as its replicas plus \
+             one); the maximum is {} in total",
+        schema.range_count(), quorate_base::ids::PartitionId::INDEXES
+    )));
     }
     Ok(Config {
         cluster,
         nodes,
-        partitions,
         schema,
         catalog: None,
         moves: root.get("moves").map_or(Ok(Moves::default()), moves)?,
+        splits: root.get("splits").map_or(Ok(SplitPolicy::default()), splits)?,
         join: Vec::new(),
         is_local: sharing > 1,
         tables,
@@ -396,6 +396,8 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             "eviction",
             "memory",
             "failover",
+            "placement",
+            "partitions",
         ])?;
         let field = section.require("index", "set a table number from 0 to 15")?;
         let number = field.number(0..=TABLES as u8 - 1)?;
@@ -437,8 +439,19 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
         let eviction = eviction(&section, class)?;
         let memory = section.get("memory").map_or(Ok(Size::Bytes(0)), |field| field.size())?;
         let class = with_failover(&section, class, nodes)?;
-        tables[index.index()] =
-            Table { index, name, class, conflict, read, write, eviction, memory };
+        let (placement, partitions) = placement(&section, class, &tables)?;
+        tables[index.index()] = Table {
+            index,
+            name,
+            class,
+            conflict,
+            read,
+            write,
+            eviction,
+            memory,
+            placement,
+            partitions,
+        };
     }
     Ok(tables)
 }
@@ -581,6 +594,49 @@ fn moves(field: Field<'_>) -> Result<Moves, YamlError> {
         moves.rebuild_after = field.duration(range)?;
     }
     Ok(moves)
+}
+
+fn splits(field: Field<'_>) -> Result<SplitPolicy, YamlError> {
+    let section = field.section(&["cpu_percent", "spread_above", "merge_after"])?;
+    let mut policy = SplitPolicy::default();
+    if let Some(field) = section.get("cpu_percent") {
+        policy.cpu_percent = field.number(1..=100)?;
+    }
+    if let Some(field) = section.get("spread_above") {
+        policy.spread_above = field.size()?;
+        if !policy.is_valid() {
+            return Err(field.error("is zero; use a size such as 4GiB, or a share such as 25%"));
+        }
+    }
+    if let Some(field) = section.get("merge_after") {
+        let range = Duration::from_secs(1)..=Duration::from_secs(TIMEOUT_SECONDS_MAX);
+        policy.merge_after_ms = field.duration(range)?.as_millis() as u64;
+    }
+    Ok(policy)
+}
+
+/// Reads the name of a table's placement and its fixed count. `others` are the tables that have been read.
+fn placement(
+    section: &Section<'_>,
+    class: Class,
+    others: &[Table],
+) -> Result<(Option<String>, Option<u16>), YamlError> {
+    let Some(field) = section.get("placement") else {
+        let problem = "applies to a placement; add `placement: NAME`, or set it at the top level";
+        return section
+            .get("partitions")
+            .map_or(Ok((None, None)), |field| Err(field.error(problem)));
+    };
+    let (name, count) = (
+        Some(name(&field)?),
+        section.get("partitions").map(|field| field.number(1..=PARTITIONS_MAX)).transpose()?,
+    );
+    match others.iter().find(|other| other.placement == name && (other.class, other.partitions) != (class, count)) {
+        None => Ok((name, count)),
+        Some(Table { index, .. }) => Err(field.error(format!(
+            "is shared with table {index}; give both the same mode, replicas, durability and partitions"
+        ))),
+    }
 }
 
 /// Reads the limits of a node that has `memory` bytes available.

@@ -73,7 +73,8 @@ impl Config {
         compare!("process_memory", NeedsRestart, process_memory);
         compare!("log.format", NeedsRestart, log_is_json);
         compare!("data", NeedsRestart, data);
-        compare!("partitions", NeedsRestart, partitions);
+        compare!("partitions", NeedsApply, schema.partitions);
+        compare!("splits", NeedsApply, splits);
         compare!("threads", NeedsRestart, threads);
         compare!("sentinel_master", NeedsRestart, sentinel_master);
         compare!("http_table", NeedsRestart, http_table);

@@ -27,12 +27,30 @@ pub struct Table {
     /// The memory budget for the table's replicas on each node, or 0 bytes for none. A percentage
     /// is relative to the node's `maxmemory`.
     pub memory: Size,
+    /// The name of the table's placement, if it does not share the partitions of its storage class.
+    pub placement: Option<String>,
+    /// The fixed number of partitions of that placement, if any.
+    pub partitions: Option<u16>,
 }
 
 impl Table {
     /// Returns the settings that a [`Schema`](quorate_base::schema::Schema) records.
     pub fn definition(&self) -> (Class, TableOptions) {
-        let Table { name, class, conflict, read, write, eviction, memory, .. } = self.clone();
-        (class, TableOptions { name, conflict, read, write, eviction, memory })
+        let Table {
+            name,
+            class,
+            conflict,
+            read,
+            write,
+            eviction,
+            memory,
+            placement,
+            partitions,
+            ..
+        } = self.clone();
+        (
+            class,
+            TableOptions { name, conflict, read, write, eviction, memory, placement, partitions },
+        )
     }
 }

@@ -38,6 +38,7 @@ fn commented_sample_settings_equal_the_defaults() {
         .concat()
         .lines()
         .filter(|line| *line != "# tables:" && !line.starts_with("# unixsocket:"))
+        .filter(|line| !line.starts_with("# partitions:"))
         .filter(|line| !line.starts_with("# bind") && !line.starts_with("# threads"))
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if setting(rest) => format!("{rest}\n"),
@@ -118,7 +119,7 @@ fn digests_cover_only_shared_settings() {
     };
     let [shared, founding] = digests(&local(3));
     // Nodes running different builds compare the digests, so they may change only with the protocol.
-    assert_eq!([shared, founding], [3_662_887_942_105_609_212, 13_549_236_321_435_548_713]);
+    assert_eq!([shared, founding], [2_127_508_422_973_795_095, 13_549_236_321_435_548_713]);
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),
@@ -144,7 +145,11 @@ fn digests_cover_only_shared_settings() {
         change(&mut other.nodes[2]);
         assert!(digests(&other)[0] == shared && digests(&other)[1] != founding);
     }
-    assert_ne!(digests(&Config { partitions: 13, ..local(3) })[0], shared);
+    assert_ne!(
+        digests(&Config { schema: placement::schema_of(Some(13), &local(3).tables), ..local(3) })
+            [0],
+        shared
+    );
     let interval = Class { durability: Durability::Interval, ..local(3).classes()[0] };
     for class in [interval, Class { replicas: 1, ..interval }] {
         assert_ne!(digests(&with_table(3, class))[0], shared);
@@ -158,7 +163,7 @@ fn digests_cover_only_shared_settings() {
 fn with_table(index: usize, class: Class) -> Config {
     let mut config = local(3);
     config.tables[index].class = class;
-    config.schema = placement::schema_of(config.partitions, &config.tables);
+    config.schema = placement::schema_of(config.schema.partitions, &config.tables);
     config
 }
 
@@ -167,7 +172,7 @@ fn layout_covers_only_data_placement() {
     let layout = local(3).layout();
     // These strings are stored on disk, so they may change only with the on-disk format.
     let tables = ["0"; 16].join(" ");
-    let expected = [("partitions", "60"), ("classes", "strong,3,disk"), ("tables", &tables)];
+    let expected = [("partitions", "auto"), ("classes", "strong,3,disk"), ("tables", &tables)];
     assert_eq!(layout, expected.map(|(name, value)| (name, value.to_owned())));
 
     let mut moved = local(3);
@@ -180,7 +185,10 @@ fn layout_covers_only_data_placement() {
     assert_eq!(weaker.layout(), layout, "same partitions and placement");
 
     assert_eq!(local(5).layout(), layout);
-    assert_ne!(Config { partitions: 13, ..local(3) }.layout(), layout);
+    assert_ne!(
+        Config { schema: placement::schema_of(Some(13), &local(3).tables), ..local(3) }.layout(),
+        layout
+    );
     let cache = local(3).with_class(Some(1), Some(Durability::None)).expect("valid");
     assert_eq!(cache.layout(), [], "nothing is stored on disk");
     assert_ne!(local(3).with_class(Some(1), None).expect("valid").layout(), layout);

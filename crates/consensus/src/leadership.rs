@@ -29,6 +29,7 @@ impl Group {
     pub fn campaign(&mut self) {
         if matches!(self.raw.raft.state, StateRole::Leader | StateRole::Candidate)
             || !self.raw.raft.promotable()
+            || self.is_suspended
             || !self.may_campaign()
         {
             return;

@@ -259,6 +259,8 @@ pub struct Group {
     term_and_role: (u64, StateRole),
     /// Whether the group has lost an entry that is committed here. See [`Group::has_diverged`].
     has_diverged: bool,
+    /// See [`Group::suspend_for_snapshot`].
+    is_suspended: bool,
     /// Whether this replica has reached a leader's commit index since it started.
     has_reached_leader: bool,
     /// The voters' readings of the group's clock.
@@ -273,7 +275,7 @@ impl Group {
     pub fn tick(&mut self, now: Now) -> bool {
         self.advance_clock(now);
         let requested = self.send_deferred_read_index();
-        if self.is_quiescent() || !self.ticks.due(self.now.mono) {
+        if self.is_quiescent() || self.is_suspended || !self.ticks.due(self.now.mono) {
             return requested;
         }
         if self.step_down_if_disk_stalled() || self.resign_if_commits_stalled() {
@@ -361,6 +363,21 @@ impl Group {
     /// entries cannot be undone, so the caller must delete the replica and create a new one.
     pub fn has_diverged(&self) -> bool {
         self.has_diverged
+    }
+
+    /// Processes the message of the snapshot at `index` before its data is loaded. Returns whether the group has accepted
+    /// it, so that the caller can discard the old state. The group then ignores messages and time, and has no
+    /// output, until [`Group::resume`].
+    pub fn suspend_for_snapshot(&mut self, message: &Bytes, index: u64, now: Now) -> bool {
+        self.is_suspended = self.role() != Role::Leader
+            && self.step(message, now).is_ok()
+            && self.raw.snap().is_some_and(|snapshot| snapshot.get_metadata().index == index);
+        self.is_suspended
+    }
+
+    /// Ends a suspension, and returns whether there was one. The next output then has the snapshot.
+    pub fn resume(&mut self) -> bool {
+        std::mem::take(&mut self.is_suspended)
     }
 
     /// Returns the size of the entries in memory, in bytes.

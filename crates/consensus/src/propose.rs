@@ -1,8 +1,7 @@
 //! Proposals: ordinary entries, and membership changes, which are made one at a time.
 
-use super::members;
 use super::rules::{GroupRule, enabled};
-use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId};
+use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId, members};
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::NodeId;

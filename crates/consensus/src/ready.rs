@@ -2,13 +2,14 @@
 //! and confirmed reads. Messages that depend on a disk write are held until the write is durable.
 
 use super::log::entry_size;
-use super::members;
 use super::output::{
     Committed, Envelope, IncomingSnapshot, OutgoingSnapshot, Output, Persist, SnapshotMeta,
 };
 use super::recover::write_state;
 use super::rules::{GroupRule, enabled};
-use super::{Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, STATE_BYTES, wire};
+use super::{
+    Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, STATE_BYTES, members, wire,
+};
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::Now;
@@ -41,6 +42,9 @@ pub(super) struct HeldReady {
 impl Group {
     /// Appends all pending work to `out`. Call this after any method that changes the group.
     pub fn drive(&mut self, now: Now, out: &mut Output) {
+        if self.is_suspended {
+            return;
+        }
         self.advance_clock(now);
         self.compare_own_disk();
         self.send_deferred_read_index();
@@ -67,6 +71,9 @@ impl Group {
 
     /// Returns whether [`Group::drive`] has work to emit.
     pub fn has_output(&self) -> bool {
+        if self.is_suspended {
+            return false;
+        }
         !self.released.is_empty()
             || !self.fetches.pending.is_empty()
             || self.raw.store().has_wanted()

@@ -1,6 +1,5 @@
 //! Recovery of a replica from disk: its membership, commit index, term, vote and follower lease.
 
-use super::bridge;
 use super::catch_up::Fetches;
 use super::clock_reports::ClockReports;
 use super::lease::{FollowerLease, Lease};
@@ -8,10 +7,11 @@ use super::log::Log;
 use super::quiescence::Activity;
 use super::rules::{GroupRule, enabled};
 use super::timers::Ticks;
-use super::{Group, GroupConfig, LeadershipState, Members, Recovered, Role, STATE_BYTES};
-use quorate_base::ids::Now;
+use super::{Group, GroupConfig, LeadershipState, Members, Recovered, Role, STATE_BYTES, bridge};
+use crate::MemberChange;
+use quorate_base::ids::{Now, ReplicaId};
 use raft::RawNode;
-use raft::eraftpb::{EntryType, HardState};
+use raft::eraftpb::{ConfChangeV2, EntryType, HardState};
 use std::collections::VecDeque;
 
 impl Group {
@@ -90,6 +90,7 @@ impl Group {
             needs_noop_change: false,
             term_and_role: (raw.raft.term, raw.raft.state),
             has_diverged: false,
+            is_suspended: false,
             has_reached_leader: false,
             clock_reports: ClockReports::default(),
             reported_leadership: LeadershipState {
@@ -104,6 +105,25 @@ impl Group {
         }
         group.after_raft_call();
         Ok(group)
+    }
+
+    /// Makes an empty replica without a configuration one of the first voters of its group. Returns false, and does
+    /// nothing, if it has already received a snapshot.
+    ///
+    /// A group whose state starts from other groups uses this. A replica without that state must not apply entry 1,
+    /// so it waits for a snapshot. It may vote meanwhile, and keeps its term and its vote.
+    pub fn found(&mut self, voters: &[ReplicaId]) -> bool {
+        if !self.needs_snapshot() || self.raw.raft.raft_log.last_index() > 0 {
+            return false;
+        }
+        for voter in voters {
+            let added =
+                self.raw.apply_conf_change(&ConfChangeV2::from(MemberChange::Promote(*voter)));
+            assert!(added.is_ok(), "one voter can be added to a configuration that is not joint");
+        }
+        self.members = Members::of(voters.iter().copied());
+        self.after_raft_call();
+        true
     }
 
     /// Switches to the replica id in `setup`, keeping the log.

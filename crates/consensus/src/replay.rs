@@ -12,6 +12,7 @@
 use super::output::{Committed, Output};
 use super::recover::decode_state;
 use super::{Group, GroupConfig, Recovered};
+use crate::recover::write_state;
 use bytes::Bytes;
 use quorate_base::ids::Now;
 
@@ -19,6 +20,12 @@ impl Recovered {
     /// Returns the index up to which the on-disk entries are known to be committed.
     pub fn checkpoint(&self) -> u64 {
         self.state.as_deref().and_then(decode_state).map_or(0, |state| state.commit)
+    }
+
+    /// Raises the checkpoint, because the caller has other proof that this entry is committed.
+    pub fn raise_checkpoint(&mut self, index: u64) {
+        let state = self.state.as_deref().and_then(decode_state).unwrap_or_default();
+        self.state = Some(Bytes::copy_from_slice(&write_state(&state, state.commit.max(index))));
     }
 
     /// Returns the index of the last entry that the state machine includes, or 0.

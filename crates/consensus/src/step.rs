@@ -12,6 +12,9 @@ impl Group {
     /// Entries share the message's buffer and are not copied.
     pub fn step(&mut self, message: &Bytes, now: Now) -> Result<(), String> {
         self.advance_clock(now);
+        if self.is_suspended {
+            return Ok(());
+        }
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!("a message of {} bytes is too long", message.len()));
         }

@@ -1016,12 +1016,13 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
         }
         // With only one node lost, a quorum remains and no recovery is needed.
         assert!(
-            plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost[..1])
+            plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost[..1], None)
                 .unwrap()
                 .is_none()
         );
-        let recovery =
-            plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost).unwrap().unwrap();
+        let recovery = plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost, None)
+            .unwrap()
+            .unwrap();
         assert_eq!(
             (&recovery.others[..], recovery.entries.len()),
             (&others[..], others.len() + usize::from(is_joint))
@@ -1069,7 +1070,8 @@ fn only_replica_is_recovered_after_losing_its_successor() {
         assert_eq!(cluster[1].members().is_joint(), !has_left);
         cluster.isolate(2);
         let replica = cluster.replica(1);
-        let recovery = plan_unsafe_recovery(&replica.setup, replica.recovered(), &[NodeId(2)]);
+        let recovery =
+            plan_unsafe_recovery(&replica.setup, replica.recovered(), &[NodeId(2)], None);
         let recovery = recovery.unwrap().unwrap();
         replica.entries.extend(recovery.entries.iter().map(payload));
         replica.state = Some(Bytes::copy_from_slice(&recovery.state));

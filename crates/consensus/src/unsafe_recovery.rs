@@ -13,7 +13,7 @@
 //! - Uncommitted entries on the survivor become committed.
 //! - If the lost replicas return with their disks, there are two independent groups.
 
-use super::log::forced_head;
+use super::log::{forced_head, head};
 use super::recover::write_state;
 use super::{
     Group, GroupConfig, LoggedEntry, MemberChange, Output, Recovered, ReplicaId, STATE_BYTES,
@@ -38,7 +38,7 @@ pub struct UnsafeRecovery {
 }
 
 /// Returns the records that let the stopped replica in `setup` continue without the `lost` nodes.
-/// Returns `None` if the remaining voters are still a quorum.
+/// Returns `None` if the remaining voters are still a quorum. The records include `proposal` as a committed entry.
 ///
 /// # Errors
 /// Fails if the recovered state is corrupt, or if the replica has not received any data yet.
@@ -46,6 +46,7 @@ pub fn plan_unsafe_recovery(
     setup: &GroupConfig,
     recovered: Recovered,
     lost: &[NodeId],
+    proposal: Option<Bytes>,
 ) -> Result<Option<UnsafeRecovery>, String> {
     let checkpoint = recovered.checkpoint();
     let mut group = Group::recover(setup, recovered, 0, true)?;
@@ -60,7 +61,10 @@ pub fn plan_unsafe_recovery(
         false => !lost.contains(&id.node()),
     };
     let decides = |list: &[ReplicaId]| list.iter().filter(is_there).count() * 2 > list.len();
-    if decides(&members.voters) && (!members.is_joint() || decides(&members.outgoing)) {
+    let has_quorum =
+        decides(&members.voters) && (!members.is_joint() || decides(&members.outgoing));
+    // After an earlier recovery, the only voter can commit the proposal by itself.
+    if has_quorum && (proposal.is_none() || members.voters != [setup.id] || members.is_joint()) {
         return Ok(None);
     }
     let mut others = members.all();
@@ -80,7 +84,12 @@ pub fn plan_unsafe_recovery(
     let last = (index, before);
     let term = group.term().max(before) + 1;
     let mut entries = Vec::new();
-    for (index, change) in (index + 1..).zip(changes) {
+    if let Some(data) = proposal {
+        let entry = Entry { term, ..Entry::default() };
+        entries.push(LoggedEntry { index: index + 1, head: head(&entry, before), data });
+        before = term;
+    }
+    for (index, change) in (index + 1 + entries.len() as u64..).zip(changes) {
         let data = Bytes::from(change.write_to_bytes().map_err(|e| e.to_string())?);
         let entry_type = EntryType::EntryConfChangeV2;
         let entry = Entry { entry_type, index, term, data: data.clone(), ..Entry::default() };

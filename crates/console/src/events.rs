@@ -72,7 +72,7 @@ pub enum NodeEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Election {
     /// The partition.
-    pub partition: u16,
+    pub partition: u32,
     /// The new term.
     pub term: u64,
     /// The new leader's node.
@@ -241,7 +241,7 @@ impl TimelineEntry {
 
 fn describe_elections(elections: &[Election]) -> String {
     // A partition that has changed its leader twice counts once.
-    let leaders: BTreeMap<u16, u16> = elections.iter().map(|e| (e.partition, e.leader)).collect();
+    let leaders: BTreeMap<u32, u16> = elections.iter().map(|e| (e.partition, e.leader)).collect();
     if let (1, Some((partition, leader))) = (leaders.len(), leaders.first_key_value()) {
         return format!("Partition {partition} elected node {leader} as its leader");
     }

@@ -70,7 +70,7 @@ pub enum ReplicationKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaPlace {
     /// The replica's partition.
-    pub partition: u16,
+    pub partition: u32,
     /// The node that holds the replica.
     pub node: u16,
 }
@@ -115,7 +115,7 @@ pub enum NodeCondition {
 #[serde(default)]
 pub struct ReplicaObservation {
     /// The partition.
-    pub id: u16,
+    pub id: u32,
     /// Whether the replica is the leader and serves requests.
     pub serving: bool,
     /// The leader's node, as known to the replica.
@@ -174,9 +174,9 @@ pub struct ClusterHealth {
     /// table.
     pub may_fail: usize,
     /// The partitions that cannot be served.
-    pub unavailable: Vec<u16>,
+    pub unavailable: Vec<u32>,
     /// The partitions that are served, but lack an up-to-date replica.
-    pub under_replicated: Vec<u16>,
+    pub under_replicated: Vec<u32>,
 }
 
 /// The cluster's health in one word.
@@ -218,8 +218,8 @@ struct RangeHealth {
 /// The states of all ranges, combined.
 #[derive(Default)]
 struct Findings {
-    unavailable: BTreeSet<u16>,
-    under_replicated: BTreeSet<u16>,
+    unavailable: BTreeSet<u32>,
+    under_replicated: BTreeSet<u32>,
     unavailable_tables: BTreeSet<u8>,
     /// The nodes that lack an up-to-date replica of an available range.
     behind: BTreeSet<u16>,
@@ -367,7 +367,7 @@ impl<'a> Observations<'a> {
             && !self.is_served(place.partition)
     }
 
-    fn is_served(&self, partition: u16) -> bool {
+    fn is_served(&self, partition: u32) -> bool {
         let at = |node| self.replicas.get(&ReplicaPlace { partition, node });
         self.nodes.keys().copied().filter_map(at).any(|one| one.serving)
     }

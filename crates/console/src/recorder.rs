@@ -16,7 +16,7 @@ pub struct Recorder {
     samples: Journal<LoadSample, HISTORY_SECONDS>,
     events: Journal<NodeEvent, EVENTS_MAX>,
     /// The latest term in which each partition had a known leader.
-    terms: BTreeMap<u16, u64>,
+    terms: BTreeMap<u32, u64>,
 }
 
 impl Recorder {

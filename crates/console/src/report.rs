@@ -146,7 +146,7 @@ pub enum ReplicaRole {
 
 impl NodeStatus {
     /// Returns the node's replica of a partition.
-    pub fn replica(&self, partition: u16) -> Option<&ReplicaStatus> {
+    pub fn replica(&self, partition: u32) -> Option<&ReplicaStatus> {
         let at = self.replicas.binary_search_by_key(&partition, |replica| replica.state.id);
         self.replicas.get(at.ok()?)
     }

@@ -81,7 +81,8 @@ impl Nodes {
     fn lead(&mut self, partitions: u16, term: u64, leader: fn(u16) -> u16) {
         let replica = |id| {
             let (leader, voters) = (Some(leader(id)), vec![1, 2, 3]);
-            let state = ReplicaObservation { id, term, leader, voters, ..Default::default() };
+            let state =
+                ReplicaObservation { id: id.into(), term, leader, voters, ..Default::default() };
             ReplicaStatus { state, ..ReplicaStatus::default() }
         };
         self.status.replicas = (0..partitions).map(replica).collect();

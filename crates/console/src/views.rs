@@ -38,6 +38,8 @@ pub struct ClusterLayout {
     pub tables: Vec<TableLayout>,
     /// The remaining moves of replicas as the overview shows them, or null.
     pub moves: Value,
+    /// The latest splits, merges and moves of leaders with their reasons, newest first.
+    pub decisions: Vec<String>,
 }
 
 /// The addresses of a node.
@@ -55,7 +57,7 @@ pub struct NodeAddresses {
 #[derive(Clone, Debug, Default)]
 pub struct PartitionLayout {
     /// The partition's id.
-    pub id: u16,
+    pub id: u32,
     /// The tables that the partition stores.
     pub tables: Vec<u8>,
     /// Whether these tables are eventual.
@@ -63,7 +65,7 @@ pub struct PartitionLayout {
     /// The first and the last slot.
     pub slots: (u16, u16),
     /// Each replica's node, and the partition id under which that node reports it.
-    pub replicas: Vec<(u16, u16)>,
+    pub replicas: Vec<(u16, u32)>,
 }
 
 /// Renders a view from the collected reports.
@@ -100,7 +102,7 @@ impl CurrentReports<'_> {
             *sum = sum.saturating_add(*keys);
         }
         // The assessment lists each replica of an eventual partition separately.
-        let known = |ids: &[u16]| -> Vec<u16> {
+        let known = |ids: &[u32]| -> Vec<u32> {
             let all = self.layout.partitions.iter().map(|partition| partition.id);
             all.filter(|id| ids.binary_search(id).is_ok()).collect()
         };
@@ -178,6 +180,7 @@ impl CurrentReports<'_> {
         json!({
             "nodes": self.layout.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
             "partitions": self.layout.partitions.iter().map(partition).collect::<Vec<_>>(),
+            "decisions": self.layout.decisions,
         })
     }
 

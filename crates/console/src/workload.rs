@@ -36,6 +36,8 @@ pub struct NodeWorkload {
     pub now_ms: u64,
     /// The commands that clients have sent.
     pub commands: Vec<CommandLoad>,
+    /// The requests to each table.
+    pub tables: Vec<TableLoad>,
     /// The keys that clients use most.
     pub hot_keys: KeyRanking,
     /// The keys with the largest values.
@@ -93,6 +95,17 @@ pub struct CommandLoad {
     pub nanos: u64,
     /// The rate of errors.
     pub errors: u64,
+}
+
+/// The recent requests to one table, estimated from a sample.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableLoad {
+    /// The table.
+    pub table: u8,
+    /// The rate of commands, transactions and script calls.
+    pub requests: u64,
+    /// The rate of those whose keys are in several partitions.
+    pub spanning: u64,
 }
 
 /// The keys with the highest rates, highest first.
@@ -214,6 +227,15 @@ impl NodeWorkload {
             },
         );
         self.commands.sort_by_key(|one| Reverse((one.calls, one.total)));
+        self.tables.extend(other.tables);
+        combine(
+            &mut self.tables,
+            |one| one.table,
+            |sum, one| {
+                sum.requests = sum.requests.saturating_add(one.requests);
+                sum.spanning = sum.spanning.saturating_add(one.spanning);
+            },
+        );
         self.hot_keys.add(other.hot_keys);
         self.large_keys.add(other.large_keys);
         self.contended_keys.add(other.contended_keys);

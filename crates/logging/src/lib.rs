@@ -22,15 +22,14 @@
 use log::LevelFilter;
 use quorate_base::ids::{Millis, NodeId};
 use std::cell::Cell;
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 /// The capacity of the queue, in lines.
 const LINES_MAX: usize = 4096;

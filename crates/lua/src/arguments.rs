@@ -1,8 +1,7 @@
 //! Argument checks for library functions, with the same error messages as Lua's own libraries.
 
-use super::Interrupted;
-use super::number;
 use super::stack::{Fallible, LuaType, Stack, Thrown};
+use super::{Interrupted, number};
 
 impl LuaType {
     pub(crate) fn name(self) -> &'static str {

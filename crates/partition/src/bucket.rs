@@ -11,6 +11,7 @@
 //! | [`Maintenance`] | Expiry, snapshots and backups | `maintenance` |
 //! | [`LeaderBalancer`] | Transfers and early elections | `leadership`, `failback` |
 //! | [`Participation`] | The replicas that are held back from raft | `participation` |
+//! | [`Succession`] | The transfer of keys in a split or merge | `succession` |
 //! | [`EventualReplicas`] | Eventual tables | [`replication`], [`anti_entropy`], [`quorum`], `tombstones` |
 //!
 //! Requests enter through `batches` and `in_place`, and changes of the cluster through `nodes` and
@@ -35,6 +36,8 @@ mod partition_set;
 pub mod quorum;
 mod recovery;
 pub mod replication;
+mod succession;
+mod surveyor;
 mod tombstones;
 
 pub use self::batches::Executed;
@@ -46,16 +49,18 @@ pub use self::parking::Parking;
 pub use self::participation::Participation;
 pub use self::partition_set::PartitionSet;
 pub use self::replication::EventualReplicas;
+pub use self::succession::Succession;
+pub use self::surveyor::Surveyor;
 pub use crate::op::Parked;
 
 use self::admission::{exceeds_copy_limit, reserve_for_message};
 use self::batches::REPLY_BYTES_MAX;
 use self::maintenance::{request_snapshot, run_background_work};
 use crate::commit::decline;
-use crate::estimates;
 use crate::partition::ReadyOutput;
-use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
-use crate::{Liveness, Partition, PartitionEffect};
+use crate::replica::{Inheritance, Replica};
+use crate::snapshots::{FromSnapshotStore, ToSnapshotStore, vacated_bytes_min};
+use crate::{Liveness, Partition, PartitionEffect, estimates};
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_batch::machine::StateMachine;
@@ -99,6 +104,11 @@ pub struct Outbox {
     pub verified: Vec<PartitionId>,
     /// Partitions whose local replica has applied writes that its group has lost, and must be rebuilt.
     pub diverged: Vec<PartitionId>,
+    /// The keys that sealed partitions have given up. Pass each element to [`Bucket::inherit`] on its child's thread,
+    /// but only after `persists` are on their way to the WAL: a child's entry on disk proves its parents' seals.
+    pub inheritances: Vec<Inheritance>,
+    /// The keys that no local replica needs. Freeing them takes long.
+    pub discarded: Vec<Inheritance>,
     /// The members of raft groups whose membership has changed.
     pub members: Vec<ReplicaId>,
     /// Keyspace events, in order within each partition.
@@ -148,6 +158,8 @@ pub struct Bucket<M> {
     pub participation: Participation,
     /// The replication of eventual tables.
     pub eventual: EventualReplicas,
+    /// The splits and merges.
+    pub succession: Succession,
     incarnation: Incarnation,
     reply_bytes_max: usize,
     counts: BucketCounts,
@@ -170,13 +182,14 @@ impl<M: StateMachine> Bucket<M> {
     ) -> Bucket<M> {
         let owned = owned.iter().map(|id| Partition::new(*id, node, incarnation, hasher));
         Bucket {
-            partitions: PartitionSet::new(topology.placement().len(), owned),
+            partitions: PartitionSet::new(owned),
             parking: Parking::new(first_ticket, lock_wait_ms),
             memory: Evictor::new(topology.clone()),
             maintenance: Maintenance::default(),
             leaders: LeaderBalancer::new(topology.placement().clone()),
             participation: Participation::default(),
             eventual: EventualReplicas::default(),
+            succession: Succession::default(),
             liveness: Liveness::new(topology),
             incarnation,
             reply_bytes_max: REPLY_BYTES_MAX,
@@ -376,7 +389,7 @@ impl<M: StateMachine> Bucket<M> {
         if self.memory.has_caches() {
             self.memory.evict(&mut self.partitions, now);
         }
-        for _ in 0..READY_CYCLES_EACH_MAX * self.partitions.capacity() {
+        for _ in 0..READY_CYCLES_EACH_MAX * (self.partitions.len() + 1) {
             let Some(id) = self.partitions.pop_dirty() else { return };
             let Some(partition) = self.partitions.get_mut(id) else { continue };
             if partition.pipeline().is_none() {
@@ -391,6 +404,9 @@ impl<M: StateMachine> Bucket<M> {
             }
             partition.wake(now, &mut out.effects);
             partition.take_events(&mut out.events);
+            if partition.replica().has_sealed_keys() {
+                self.succession.pass_on(partition, now, out);
+            }
             if partition.has_ready() {
                 self.partitions.mark_dirty(id);
             }
@@ -404,7 +420,7 @@ impl<M: StateMachine> Bucket<M> {
     fn finish(&mut self, id: PartitionId, turn: &mut ReadyOutput, out: &mut Outbox) {
         turn.messages.retain(|message| self.liveness.announcements.is_current(id, message.to));
         turn.snapshot_requests.retain(|order| match order {
-            ToSnapshotStore::Send(outgoing) => {
+            ToSnapshotStore::Send(outgoing, _) => {
                 self.liveness.announcements.is_current(id, outgoing.to)
             }
             _ => true,
@@ -436,6 +452,27 @@ impl<M: StateMachine> Bucket<M> {
         if let Some((node, term)) = turn.leader.take() {
             out.leaders.push((id, node, term));
         }
+    }
+
+    /// Gives up a large replica if raft accepts the received snapshot at `index`, because the node may lack the memory for
+    /// both. The partition then does nothing until the caller has loaded and passed on that snapshot.
+    pub fn vacate(
+        &mut self,
+        id: PartitionId,
+        message: &Bytes,
+        index: u64,
+        now: Now,
+    ) -> Option<Replica<M>> {
+        let partition = self.partitions.touch(id).filter(|one| !one.is_led_here())?;
+        let tables = partition.replica().tables();
+        let empty = Replica::new(id, tables.hasher());
+        // A replica that is held back from raft may get a new group, which would not know the snapshot.
+        let is_held_back = self.participation.is_paused() || self.participation.is_suspect(id);
+        (tables.bytes() >= vacated_bytes_min()
+            && tables.eventual().is_none()
+            && !is_held_back
+            && partition.pipeline_mut()?.group_mut().suspend_for_snapshot(message, index, now))
+        .then(|| std::mem::replace(&mut partition.local.replica, empty))
     }
 
     /// Advances the raft timers for elections and heartbeats. Call this frequently; the interval
@@ -479,6 +516,7 @@ impl<M: StateMachine> Bucket<M> {
             self.maintenance.visit(partition, self.memory.is_full(), now, out);
         }
         self.change_members();
+        self.tick_succession(now, out);
         let Bucket { partitions, liveness, maintenance, leaders, .. } = self;
         maintenance.check_backups(partitions, now);
         self.participation.verify(partitions, out);

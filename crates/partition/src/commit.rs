@@ -157,8 +157,10 @@ impl Leader {
             _ => None,
         };
         // Reject requests from a suspected node. Had they arrived before the suspicion, their locks
-        // would have been released.
-        if let Some(txn) = begins.filter(|txn| liveness.suspected.contains(&txn.node)) {
+        // would have been released. A sealed partition only answers for earlier transactions.
+        if let Some(txn) =
+            begins.filter(|txn| liveness.suspected.contains(&txn.node) || cx.local.is_sealed())
+        {
             return cx.refuse(txn);
         }
         match message {

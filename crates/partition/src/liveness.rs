@@ -115,6 +115,10 @@ impl Announcements {
         }
     }
 
+    pub(crate) fn forget(&mut self, is_deleted: impl Fn(PartitionId) -> bool) {
+        self.0.retain(|(id, _), _| !is_deleted(*id));
+    }
+
     /// Returns whether a replica may still exist, because its node has announced no later one.
     pub(crate) fn is_current(&self, partition: PartitionId, id: ReplicaId) -> bool {
         self.0.get(&(partition, id.node())).is_none_or(|known| id.generation() >= known.generation)

@@ -133,6 +133,9 @@ impl<M: StateMachine> LocalReplica<M> {
                 let may_read = reads && is_in_order(log) && self.has_lease(now);
                 return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
             }
+            Kind::Replicated(_) if self.is_sealed() && !M::ignores_seal(op.head.code) => {
+                return ExecuteStatus::NotLeader;
+            }
             Kind::Replicated(log) => is_in_order(log),
             Kind::LeaderOnly(log) => {
                 let is_in_order = is_in_order(log);
@@ -193,6 +196,13 @@ impl<M: StateMachine> LocalReplica<M> {
             pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
         }
         ExecuteStatus::Proposed
+    }
+
+    /// Returns whether the partition rejects requests for keys, because a split or merge has sealed it. They are then
+    /// retried as if it had no leader, until their node routes them to its children.
+    #[inline]
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.replica.tables().seal().is_some() && enabled(Rule::SealedPartitionsReject)
     }
 
     /// Returns whether no other node can have become leader.

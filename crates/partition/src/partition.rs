@@ -157,10 +157,10 @@ impl<M: StateMachine> Partition<M> {
         self.local.term
     }
 
-    /// Returns the locks, which only a leader has.
+    /// Returns the locks, which only a leader that serves keys has.
     #[inline]
     pub(crate) fn locks(&self) -> Option<&Locks> {
-        self.leader.as_ref().map(|leader| &leader.locks)
+        self.leader.as_ref().filter(|_| !self.local.is_sealed()).map(|leader| &leader.locks)
     }
 
     /// Returns the bytes of log applied since the last snapshot, which a restart would have to
@@ -273,6 +273,10 @@ impl<M: StateMachine> Partition<M> {
                     usize::MAX,
                     reply,
                 ));
+            }
+            WaitingRequest::Lock(lock) if cx.local.is_sealed() => leader.reject(lock.txn, &mut cx),
+            WaitingRequest::Prepare(prepare, _) if cx.local.is_sealed() => {
+                leader.reject(prepare.txn, &mut cx)
             }
             WaitingRequest::Lock(lock) | WaitingRequest::Extend(lock) => leader.lock(lock, &mut cx),
             WaitingRequest::Prepare(prepare, since) => {

@@ -381,6 +381,11 @@ impl ProposalPipeline {
         self.completions.push(completion);
     }
 
+    /// Returns whether an outcome marker waits for the next entry.
+    pub(crate) fn has_markers(&self) -> bool {
+        !self.markers.is_empty()
+    }
+
     /// Queues an outcome marker for the start of the next entry.
     pub(crate) fn queue_marker(&mut self, mark: OutcomeMarker) {
         self.markers.push(mark);

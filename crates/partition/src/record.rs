@@ -476,14 +476,14 @@ fn read_outcome(content: &[u8]) -> Option<(TxnId, Decision)> {
 }
 
 fn read_confirmations(content: &[u8]) -> Option<(Vec<TxnId>, PartitionId)> {
-    let (mut rest, from) = content.split_last_chunk::<2>()?;
+    let (mut rest, from) = content.split_last_chunk::<4>()?;
     let mut txns = Vec::with_capacity(rest.len() / TXN_BYTES);
     while !rest.is_empty() {
         let (txn, behind) = read_txn(rest)?;
         txns.push(txn);
         rest = behind;
     }
-    Some((txns, PartitionId(u16::from_le_bytes(*from))))
+    Some((txns, PartitionId(u32::from_le_bytes(*from))))
 }
 
 fn read_began(content: &[u8]) -> Option<Section<'_>> {

@@ -22,11 +22,13 @@
 
 mod dry_run;
 mod finished;
+mod inheritance;
 mod intents;
 mod locked;
 mod outcomes;
 mod state;
 
+pub use self::inheritance::Inheritance;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
@@ -49,9 +51,8 @@ use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
-use quorate_store::tables::Access;
 use quorate_store::tables::eventual::EventualReplica;
-use quorate_store::tables::{Expiries, KeyHasher, Overlay, Tables};
+use quorate_store::tables::{Access, Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
@@ -170,6 +171,9 @@ pub struct Replica<M> {
     reported_finished: FinishedTxns,
     /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
+    /// See [`inheritance`].
+    is_inherited: bool,
+    is_keyless: bool,
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
     /// initialises that replica.
     restored_progress: Option<Box<ReplicationProgress>>,
@@ -194,6 +198,8 @@ impl<M: StateMachine> Replica<M> {
             timestamp: Millis(0),
             reported_finished: FinishedTxns::default(),
             snapshot: None,
+            is_inherited: false,
+            is_keyless: false,
             restored_progress: None,
             layout: Layout::default(),
             discarded_reply: Vec::new(),
@@ -213,6 +219,7 @@ impl<M: StateMachine> Replica<M> {
         (own, group): (ReplicaId, PartitionId),
         rules: [Option<SiblingRule>; TABLES],
     ) -> &mut EventualReplica {
+        self.tables.keyspace.is_flat = true;
         let progress = *self.restored_progress.take().unwrap_or_default();
         let mut copy = EventualReplica::new((own, group), progress, rules, &self.tables);
         copy.written_at = (self.timestamp > Millis(0)).then_some(self.timestamp);

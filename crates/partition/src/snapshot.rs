@@ -217,7 +217,7 @@ impl<M: StateMachine> Restorer<M> {
         }
         // The tables are allocated from these counts, so check them against the stream length
         // first.
-        let items = head.items.iter().fold(0, |sum: u64, items| sum.saturating_add(*items));
+        let items = head.items().iter().fold(0, |sum: u64, items| sum.saturating_add(*items));
         if items > self.length / ITEM_BYTES as u64 {
             return Err(format!("{items} items in {} bytes", self.length));
         }
@@ -248,7 +248,7 @@ impl<M: StateMachine> Restorer<M> {
         let items: u64 = read_value(content)?;
         self.unreadable = self.pages.take_unreadable();
         self.unreadable.iter().for_each(|key| self.restored[key.table.index()] += 1);
-        let (wanted, restored) = (self.head.as_ref().map(|head| head.items), self.restored);
+        let (wanted, restored) = (self.head.as_ref().map(|head| head.items()), self.restored);
         let count: u64 = restored.iter().sum();
         if wanted != Some(restored) || count != items || !self.pages.is_whole() {
             return Err(format!("found {count} items, expected {items}"));

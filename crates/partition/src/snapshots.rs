@@ -24,6 +24,12 @@ use quorate_consensus::{IncomingSnapshot, OutgoingSnapshot, ReplicaId, SnapshotM
 /// millisecond.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
+/// Returns the size in bytes from which a replica is freed before a snapshot that replaces it is loaded. A
+/// smaller one stays, so that the node survives a snapshot that it cannot read.
+pub fn vacated_bytes_min() -> usize {
+    quorate_base::rules::limit(64 << 20, 1 << 10)
+}
+
 /// The maximum number of chunks that are copied but not yet written.
 pub(crate) const PIECES_MAX: u32 = 3;
 
@@ -41,6 +47,9 @@ const ENTRY_OVERHEAD: u64 = 48;
 /// The delay in ms before retrying after a snapshot could not be written.
 const RETRY_AFTER_MS: u64 = 10_000;
 
+/// The delay in ms before retrying a postponed snapshot.
+const POSTPONE_MS: u64 = 1_000;
+
 /// A request from a partition to its node's snapshot store.
 #[derive(Debug)]
 pub enum ToSnapshotStore {
@@ -55,6 +64,8 @@ pub enum ToSnapshotStore {
         index: u64,
         /// The encoded metadata ([`SnapshotMeta::to_bytes`]).
         meta: Vec<u8>,
+        /// Whether a split or merge has removed the keys.
+        is_keyless: bool,
     },
     /// The next chunk. The store replies with [`FromSnapshotStore::Written`].
     Piece(Vec<u8>),
@@ -62,9 +73,9 @@ pub enum ToSnapshotStore {
     End,
     /// The snapshot is abandoned, or there is no state to snapshot.
     Abandon,
-    /// A request to stream a snapshot to a follower. The store replies with
+    /// A request to stream a snapshot to a follower, with whether it is keyless. The store replies with
     /// [`FromSnapshotStore::Sent`].
-    Send(OutgoingSnapshot),
+    Send(OutgoingSnapshot, bool),
 }
 
 /// An event from the node's snapshot store to a partition.
@@ -81,6 +92,8 @@ pub enum FromSnapshotStore<M> {
     },
     /// The snapshot could not be written.
     Failed,
+    /// The snapshot must not replace the previous one yet, because that has the keys of a split or merge.
+    Postponed,
     /// A transfer to a follower has succeeded or failed.
     Sent {
         /// The follower to which the snapshot was sent.
@@ -124,6 +137,7 @@ struct SnapshotInProgress {
     unwritten: u32,
     /// Whether all chunks have been copied.
     copied: bool,
+    is_keyless: bool,
     /// The bytes of log applied between the previous snapshot and the start of this one. They are
     /// subtracted from the log growth once this snapshot is durable.
     since: u64,
@@ -139,6 +153,8 @@ pub(crate) struct Snapshots<M> {
     bytes: u64,
     /// Whether the partition is waiting for the snapshot store's permission to start.
     requested: bool,
+    /// Whether the last snapshot was taken after a split or merge had removed the keys.
+    pub(crate) is_keyless: bool,
     /// The earliest monotonic time in ms for the next snapshot.
     not_before: u64,
     /// The monotonic time in ms at which the last snapshot became durable.
@@ -154,6 +170,7 @@ impl<M> Default for Snapshots<M> {
             since: 0,
             bytes: 0,
             requested: false,
+            is_keyless: false,
             not_before: 0,
             completed_at: 0,
             in_progress: None,
@@ -181,7 +198,7 @@ impl<M: StateMachine> Snapshots<M> {
         meta: SnapshotMeta,
         bytes: u64,
     ) {
-        self.bytes = bytes;
+        (self.bytes, self.is_keyless) = (bytes, local.replica.is_keyless());
         offer(local, meta);
     }
 
@@ -189,6 +206,18 @@ impl<M: StateMachine> Snapshots<M> {
     /// replay.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.since
+    }
+
+    /// Returns whether the replica has a snapshot on disk.
+    pub(crate) fn exists(&self) -> bool {
+        self.bytes > 0
+    }
+
+    /// Abandons a snapshot that has yet to copy some keys. Returns the request for the store, if there was one.
+    pub(crate) fn abandon_copy(&mut self, local: &mut LocalReplica<M>) -> Option<ToSnapshotStore> {
+        self.in_progress.take_if(|making| !making.copied)?;
+        local.replica.abandon_snapshot();
+        Some(ToSnapshotStore::Abandon)
     }
 
     /// Returns whether a snapshot is due. It is due once the log has grown by both `after` bytes
@@ -203,8 +232,12 @@ impl<M: StateMachine> Snapshots<M> {
     ) -> bool {
         // Even with a small log limit, snapshots must not write more bytes than the log does.
         let snapshot_bytes = self.bytes;
+        // After a split or merge, the files of the parents stay until all sides have new snapshots.
+        let has_other_keys = local.replica.is_keyless() != self.is_keyless
+            || local.replica.is_inherited() && !self.exists();
         local.kind.has_log()
             && (self.since >= after.max(snapshot_bytes).max(1)
+                || has_other_keys
                 || self.log_is_mostly_obsolete(local, mono, scarce))
             && self.not_before <= mono
     }
@@ -260,11 +293,16 @@ impl<M: StateMachine> Snapshots<M> {
             FromSnapshotStore::Durable { bytes } => {
                 return self.on_durable(local, bytes, now.mono);
             }
-            FromSnapshotStore::Failed => {
+            FromSnapshotStore::Failed | FromSnapshotStore::Postponed => {
                 local.replica.abandon_snapshot();
                 self.in_progress = None;
                 self.requested = false;
-                self.not_before = now.mono + RETRY_AFTER_MS;
+                self.not_before = now.mono
+                    + if matches!(event, FromSnapshotStore::Failed) {
+                        RETRY_AFTER_MS
+                    } else {
+                        POSTPONE_MS
+                    };
             }
             FromSnapshotStore::Sent { to, arrived } => {
                 if let Some(pipeline) = local.kind.pipeline_mut() {
@@ -282,10 +320,16 @@ impl<M: StateMachine> Snapshots<M> {
         let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         local.replica.begin_snapshot(&mut piece);
-        requests.push(ToSnapshotStore::Begin { index: meta.index, meta: meta.to_bytes() });
+        let is_keyless = local.replica.is_keyless();
+        requests.push(ToSnapshotStore::Begin {
+            index: meta.index,
+            meta: meta.to_bytes(),
+            is_keyless,
+        });
         requests.push(ToSnapshotStore::Piece(piece));
         let since = self.since;
-        self.in_progress = Some(SnapshotInProgress { meta, unwritten: 1, copied: false, since });
+        self.in_progress =
+            Some(SnapshotInProgress { meta, unwritten: 1, copied: false, is_keyless, since });
     }
 
     /// Copies further chunks until the limit of unwritten chunks is reached.
@@ -306,7 +350,8 @@ impl<M: StateMachine> Snapshots<M> {
     }
 
     fn on_durable(&mut self, local: &mut LocalReplica<M>, bytes: u64, mono: u64) -> Option<u64> {
-        let SnapshotInProgress { meta, since, .. } = self.in_progress.take()?;
+        let SnapshotInProgress { meta, since, is_keyless, .. } = self.in_progress.take()?;
+        self.is_keyless = is_keyless;
         (self.bytes, self.completed_at) = (bytes, mono);
         self.since = self.since.saturating_sub(since);
         let index = meta.index;
@@ -325,7 +370,9 @@ impl<M: StateMachine> Snapshots<M> {
     ) {
         let id = local.id;
         let Some(pipeline) = local.kind.pipeline_mut() else { return };
-        match pipeline.group_mut().step(&arrived.message, now) {
+        let group = pipeline.group_mut();
+        let stepped = if group.resume() { Ok(()) } else { group.step(&arrived.message, now) };
+        match stepped {
             Ok(()) => self.arrived = Some(arrived),
             Err(reason) => log::warn!(target: "raft", "partition {id}: {reason}"),
         }
@@ -355,7 +402,7 @@ impl<M: StateMachine> Snapshots<M> {
         if let Some(copy) = earlier.tables().eventual() {
             local.replica.begin_eventual((copy.own, copy.group), copy.rules);
         }
-        (self.since, self.bytes) = (0, bytes);
+        (self.since, self.bytes, self.is_keyless) = (0, bytes, local.replica.is_keyless());
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
         let Some(pipeline) = local.kind.pipeline_mut() else { return Ok(()) };
         let token = token(&meta);

@@ -229,7 +229,7 @@ pub fn backup_images(reply: &Value) -> Option<Vec<ImageHandle>> {
         else {
             return None;
         };
-        let partition = u16::try_from(*partition).ok()?;
+        let partition = u32::try_from(*partition).ok()?;
         let now_ms = now.unsigned_abs();
         Some(ImageHandle { partition, token: token.clone(), keys: keys.unsigned_abs(), now_ms })
     };

@@ -325,7 +325,7 @@ fn connected_by_keys<T>(clients: Vec<QueuedCall<T>>) -> impl Iterator<Item = Vec
 mod tests {
     use super::*;
     use crate::cache::Program;
-    use quorate_cluster::slots::SlotRanges;
+    use quorate_base::slots::SlotRanges;
     use quorate_commands::argv::ArgvBuf;
     use quorate_commands::scripts::Callee;
     use quorate_commands::spec;

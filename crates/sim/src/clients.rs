@@ -11,8 +11,7 @@ use quorate_testkit::lists::{
     APPEND_STEPWISE, CONDITIONAL_IF_EVEN, READ, READ_AND_APPEND, batch, key_id, key_name,
     read_and_append,
 };
-use quorate_txn::coordinator::ClientId;
-use quorate_txn::coordinator::{LockedRead, NextStep};
+use quorate_txn::coordinator::{ClientId, LockedRead, NextStep};
 use quorate_txn::protocol::{
     LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, TxnResult, Watched,
 };

@@ -26,7 +26,7 @@ thread_local! {
 /// Returns the number of entries in the partitions' logs.
 fn entries(run: &Run) -> usize {
     let longest = |id| run.world.disks.iter().map(|disk| disk.recover(id).entries.len()).max();
-    (0..DATA as u16).map(PartitionId).filter_map(longest).sum()
+    (0..DATA as u32).map(PartitionId).filter_map(longest).sum()
 }
 
 /// Returns the milliseconds, the commit protocol messages and the log entries that the requests of

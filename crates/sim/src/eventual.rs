@@ -18,7 +18,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 const REPLICAS: usize = 3;
 /// The virtual partition id that clients use, which any replica can serve.
-const SHARED: PartitionId = PartitionId(REPLICAS as u16);
+const SHARED: PartitionId = PartitionId(REPLICAS as u32);
 
 const GET: OpCode = OpCode(450);
 const SET: OpCode = OpCode(16);
@@ -34,13 +34,13 @@ struct SimReplica {
 impl SimReplica {
     fn new(id: usize, incarnation: u64) -> SimReplica {
         let topology = Topology::of_leaders((1..=REPLICAS as u16).map(NodeId));
-        let (node, own) = (NodeId(id as u16 + 1), PartitionId(id as u16));
+        let (node, own) = (NodeId(id as u16 + 1), PartitionId(id as u32));
         let mut bucket =
             Bucket::new(node, Incarnation(incarnation), topology, &[], hasher(), 0, 1_000);
-        let all: Vec<PartitionId> = (0..REPLICAS as u16).map(PartitionId).collect();
+        let all: Vec<PartitionId> = (0..REPLICAS as u32).map(PartitionId).collect();
         let mut conflicts = [None; TABLES];
         conflicts[0] = Some(Conflict::Siblings);
-        let shared = VirtualPartition { id: PartitionId(REPLICAS as u16), copies: all, conflicts };
+        let shared = VirtualPartition { id: PartitionId(REPLICAS as u32), copies: all, conflicts };
         bucket.eventual.set_partitions(vec![shared]);
         bucket.place(quorate_partition::Partition::new(
             own,
@@ -101,7 +101,7 @@ fn key_ref() -> KeyRef<'static> {
 }
 
 fn id(at: usize) -> PartitionId {
-    PartitionId(at as u16)
+    PartitionId(at as u32)
 }
 
 impl EventualWorld {

@@ -194,7 +194,7 @@ pub(super) fn coordinator_restarts_with_clock_an_hour_behind() -> Result<(), Str
 /// its neighbour again, although the neighbour reported earlier that it knew no outcome.
 pub(super) fn commit_reaches_one_of_two_participants() -> Result<(), String> {
     let (requester, informed) = (PartitionId(1), PartitionId(4));
-    let mut run = Run::placed(WorldKind::Lossy, PARTITIONS as u16)?;
+    let mut run = Run::placed(WorldKind::Lossy, PARTITIONS as u32)?;
     let writing = run.submit(&[0, 1, 2, 4], APPEND, COORDINATOR);
     run.until(SOON_MS, |run| {
         [(1, requester), (1, informed), (2, PartitionId(2))]

@@ -7,8 +7,7 @@
 
 use super::world::{NODES, PARTITIONS, World, node_id};
 use bytes::Bytes;
-use quorate_base::ids::Term;
-use quorate_base::ids::{Incarnation, NodeId, PartitionId, TxnId};
+use quorate_base::ids::{Incarnation, NodeId, PartitionId, Term, TxnId};
 use quorate_batch::{Batch, Replies};
 use quorate_txn::coordinator::{ClientTxn, NextStep};
 use quorate_txn::protocol::{Ticket, ToCoordinator, ToLocks, ToPartition, TxnRequest, TxnResult};
@@ -204,7 +203,7 @@ impl World {
             bucket.node_up(node_id(other), incarnation, now, out)
         });
         for partition in 0..PARTITIONS {
-            let id = PartitionId(partition as u16);
+            let id = PartitionId(partition as u32);
             if self.leader(node, id) == node {
                 let term = self.topologies[node].term(id);
                 let leads = Message::Leads(id, node_id(node), term);

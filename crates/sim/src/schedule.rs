@@ -26,7 +26,7 @@ const STOP_MS: u64 = 2_000;
 impl World {
     fn new(seed: u64, kind: WorldKind) -> World {
         let workers = 1 + (seed % 3) as usize;
-        World::placed(seed, kind, PARTITIONS as u16, workers)
+        World::placed(seed, kind, PARTITIONS as u32, workers)
     }
 
     /// Runs `requests` requests under random faults, then heals all links and checks the result.

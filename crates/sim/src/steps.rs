@@ -26,7 +26,7 @@ use quorate_testkit::lists::{
 use std::collections::VecDeque;
 
 /// The number of partitions. Node `n` leads partition `n`.
-const PLACED: u16 = 3;
+const PLACED: u32 = 3;
 /// The node that coordinates the transaction under test by default. Neither it nor `BYSTANDER` has
 /// partitions.
 pub(super) const COORDINATOR: usize = 3;
@@ -166,7 +166,7 @@ impl Run {
     }
 
     /// Returns a run with `placed` partitions.
-    pub(super) fn placed(kind: WorldKind, placed: u16) -> Result<Run, String> {
+    pub(super) fn placed(kind: WorldKind, placed: u32) -> Result<Run, String> {
         let world = World::placed(1, kind, placed, 1);
         let mut run = Run {
             next_heartbeat: world.now,

@@ -5,8 +5,7 @@ use super::clocks;
 use super::disk::Disk;
 use super::faults::MachinePause;
 use super::network::{Actor, Message};
-use quorate_base::ids::Term;
-use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TxnId};
+use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term, TxnId};
 use quorate_base::rules::{Rule, enabled, use_small_limits};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::placement::Placement;
@@ -37,13 +36,13 @@ pub(super) fn node_id(node: usize) -> NodeId {
 
 /// Places each partition on one data node or, if it is replicated, on all of them.
 fn placement(kind: WorldKind) -> Placement {
-    let copies = |id: usize| if kind.is_replicated(PartitionId(id as u16)) { DATA } else { 1 };
+    let copies = |id: usize| if kind.is_replicated(PartitionId(id as u32)) { DATA } else { 1 };
     let nodes = |id: usize| (0..copies(id)).map(move |copy| node_id((id + copy) % DATA));
     Placement::new((0..PARTITIONS).map(|id| nodes(id).collect()).collect())
 }
 
 pub(super) fn partition_of(key: usize) -> PartitionId {
-    PartitionId((key % PARTITIONS) as u16)
+    PartitionId((key % PARTITIONS) as u32)
 }
 
 /// The replication scheme of a world, and the nodes that may crash.
@@ -90,7 +89,7 @@ pub(super) struct World {
     /// The number of crashes of each node.
     pub(super) crashes: [u32; NODES],
     /// The number of partitions in use.
-    pub(super) placed: u16,
+    pub(super) placed: u32,
     /// The number of Buckets on each data node.
     pub(super) buckets_per_node: usize,
     /// For each node, the index of the Bucket that holds each partition.
@@ -140,7 +139,7 @@ impl World {
     pub(super) fn placed(
         seed: u64,
         kind: WorldKind,
-        placed: u16,
+        placed: u32,
         buckets_per_node: usize,
     ) -> World {
         use_small_limits();
@@ -293,7 +292,7 @@ impl World {
         );
         coordinator.limit_direct_voters(self.direct_voters_max);
         let durability = DurabilityLevel { replicas: DATA as u8, survives: Persistence::Power };
-        for id in (0..PARTITIONS as u16).map(PartitionId) {
+        for id in (0..PARTITIONS as u32).map(PartitionId) {
             if self.kind.is_replicated(id) {
                 coordinator.set_durability_level(id, durability);
             }
@@ -388,7 +387,7 @@ impl World {
     /// wrong, and used only by a mutation test.
     fn steal_locks(&mut self, node: usize, txn: TxnId) {
         for id in (0..PARTITIONS).filter(|id| id % DATA == node) {
-            let id = PartitionId(id as u16);
+            let id = PartitionId(id as u32);
             let decision = Decision::Abort;
             let decide = Decide { txn, decision, primary: id, deciding: false };
             let message = Message::Partition(id, ToPartition::Decide(decide));

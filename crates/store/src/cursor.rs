@@ -1,7 +1,4 @@
-//! Scan cursors of tables and sorted sets. [`crate::table`] explains their guarantees.
-
-/// The width of a scan cursor in bits. The caller may use the higher bits.
-pub const CURSOR_BITS: u32 = PREFIX_BITS + 1 + TAG_BITS;
+//! Scan cursors of sorted sets. They give the same guarantees as the cursors of a [table](crate::table).
 
 /// The maximum number of hash bits that the directory uses. This suffices for about three billion
 /// items, after which segments grow instead. More bits would make cursors too large for clients

@@ -25,7 +25,7 @@
 //! victim's removal.
 
 use crate::item::ItemRef;
-use crate::tables::Tables;
+use crate::tables::{Keyspace, Tables};
 use quorate_base::eviction::{EvictionOrder, EvictionPolicy};
 use quorate_base::ids::{PartitionId, TableIndex};
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ const BARREN_STEPS_PER_KEY: usize = 4;
 pub struct CacheRoom {
     /// The table.
     pub table: TableIndex,
-    /// The evictable bytes to which each of the node's partitions is entitled.
+    /// The evictable bytes to which a partition with all slots would be entitled. A smaller one gets its part.
     pub share: usize,
     /// The bytes by which the table may grow on the node. Negative if it must shrink.
     pub free: isize,
@@ -241,8 +241,10 @@ impl VictimSelector {
     fn sweep(&mut self, pool: &impl PartitionPool) {
         let (partition, cursor) = self.hand;
         self.barren_steps += 1;
+        // CLOCK compares no neighbours, so it can use the order that has fewer cache misses.
+        let step = if self.counts_hits() { Keyspace::scan } else { Keyspace::sweep };
         let next = pool.tables(partition).map_or(0, |tables| {
-            tables.keyspace.scan(self.table, cursor, SWEEP_CELLS, &mut |item| {
+            step(&tables.keyspace, self.table, cursor, SWEEP_CELLS, &mut |item| {
                 self.visit(item, (tables.now().0 / 1000) as u32, || KeyHandle {
                     partition,
                     hash: tables.hasher().hash(item.key()),

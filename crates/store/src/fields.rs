@@ -333,7 +333,7 @@ pub(crate) fn pick_from<T: Deref<Target = [u8]>>(
     random: u64,
 ) -> Option<T> {
     let mut members: Vec<T> = members.collect();
-    let hashes: Vec<u64> = members.iter().map(|member| hasher.hash(member)).collect();
+    let hashes: Vec<u64> = members.iter().map(|member| hasher.digest(member)).collect();
     let nth = nth_by_hash(&hashes, |at| &members[at], rank(len, random))?;
     Some(members.swap_remove(nth))
 }

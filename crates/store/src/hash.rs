@@ -120,7 +120,7 @@ impl<'a> HashRef<'a> {
                 packed.pairs().nth(nth as usize).map(|(name, value)| (name.text(), value.text()))
             }
             HashRef::Large(fields, now) => {
-                let throw = |nth: u64| hasher.hash(&(random ^ nth).to_le_bytes());
+                let throw = |nth: u64| hasher.digest(&(random ^ nth).to_le_bytes());
                 let mut picks = (0..PICKS_MAX).filter_map(|nth| fields.pick(throw(nth)));
                 let live = picks.find(|field| !field.is_expired(now));
                 live.or_else(|| fields.iter().find(|field| !field.is_expired(now)))

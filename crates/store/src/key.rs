@@ -3,14 +3,14 @@
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
 use quorate_base::ids::TableIndex;
+use quorate_base::slots::{SLOTS, slot_of};
 use std::hash::Hasher;
 use std::sync::OnceLock;
 
 /// The seeded foldhash function that locates a key within its table.
 ///
-/// It is independent of the hash that selects the partition, because the keys of one partition have
-/// similar values of that hash. All nodes use the same seed, because an operation carries its key's
-/// hash and a scan cursor is a position in hash order.
+/// All nodes use the same seed, because an operation carries its key's hash and a scan cursor is a
+/// position in hash order.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyHasher {
     seed: u64,
@@ -33,13 +33,35 @@ impl KeyHasher {
         *UNSEEDED.get_or_init(|| KeyHasher::new(0))
     }
 
-    /// Returns the hash of `key`.
+    /// Returns the hash of a key. It contains the key's slot, by which a table orders its segments.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
+        with_slot(self.digest(key), slot_of(key).0)
+    }
+
+    /// Returns the hash of anything other than a key, such as a field. All of its bits are uniform.
+    #[inline]
+    pub fn digest(&self, bytes: &[u8]) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.seed, self.shared);
-        hasher.write(key);
+        hasher.write(bytes);
         hasher.finish()
     }
+}
+
+/// The position of the slot in a key's hash. Keys with one hash tag still differ in the highest and the
+/// lowest bits, which other hash tables use.
+const SLOT_SHIFT: u32 = 32;
+
+/// Returns the slot of the key with this [hash](KeyHasher::hash).
+#[inline]
+pub fn slot_in(hash: u64) -> u16 {
+    (hash >> SLOT_SHIFT) as u16 % SLOTS
+}
+
+/// Returns a hash with another slot.
+#[inline]
+pub(crate) fn with_slot(hash: u64, slot: u16) -> u64 {
+    hash & !(u64::from(SLOTS - 1) << SLOT_SHIFT) | u64::from(slot) << SLOT_SHIFT
 }
 
 /// A borrowed key with its table and hash.

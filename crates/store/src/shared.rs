@@ -10,12 +10,11 @@
 
 use crate::memory::prefetch;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
-use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::ptr::{self, NonNull};
-use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
+use std::{fmt, slice};
 
 /// The size in bytes of the reference count that precedes the elements.
 pub(crate) const OWNERS_BYTES: usize = size_of::<AtomicUsize>();

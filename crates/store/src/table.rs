@@ -4,18 +4,24 @@
 //! hash tables:
 //!
 //! ```text
-//!             top `depth` bits              low 16 bits: the tag. Its top bits select the home
-//!   hash =  | 0 1 1 ..       ..       | .. ..  cell in the segment; the cell stores all of it
-//!               |
-//!   directory   v          segments
-//!   | . | . | . | . | ..   | cells: [tag|*][    ][tag|*][tag|*][    ] .. up to 1024 |
-//!     |   \___|___________ | ..            |
-//!     |___________________ | ..            v
-//!                                          item: key, value, expiry in one allocation
+//!   hash =  | prefix: 18 bits | slot: 14 bits | .. | tag: 16 bits |
+//!
+//!   slot directory      | . | . | . | . |           by the leading bits of the slot
+//!                         \___/   |   |
+//!   nested directory        |     |   | . | . |     by the prefix, only for a crowded slot
+//!                           v     v     v   v
+//!   segments              [tag|*][    ][tag|*] ..   up to 1024 cells, by the tag
+//!                              |
+//!                              v
+//!                         item: key, value and expiry in one allocation
 //! ```
 //!
+//! - **Splits copy nothing.** Segments divide by slot first, so a partition can pass a range of slots on
+//!   as whole segments: see [`blocks`]. A slot with more than about 800 keys, as with a hash tag, gets a
+//!   nested directory.
+//!
 //! - **No pause for growth.** A full segment doubles from 16 cells up to 1024, and then splits in
-//!   two on the next hash bit. Doubling needs only the tags. Splitting rehashes the roughly 800
+//!   two on the next bit. Doubling needs only the tags. Splitting rehashes the roughly 800
 //!   keys of one segment. Doubling the directory copies four bytes per segment.
 //!
 //! - **Few cache misses.** The directory and segment headers stay in the cache, so a lookup costs
@@ -30,60 +36,42 @@
 //!   the segment grows beyond 1024 cells instead. Keys with identical hashes only make lookups
 //!   slow. The hash seed keeps clients from crafting such keys.
 //!
-//! # Scanning
-//!
-//! A cursor is a position in the order of (top 22 hash bits, tag), in which each segment is an
-//! interval. It consists of a segment's hash prefix and a tag. All earlier segments have been
-//! visited, as have this segment's items with smaller tags. An item that exists throughout a scan
-//! is visited, however the table changes:
-//!
-//! 1. A segment is scanned in tag order regardless of its capacity ([`Segment::scan`]), so resizing
-//!    between calls skips nothing.
-//!
-//! 2. If the cursor's segment splits while the cursor is at tag *t*, the scan continues at *t* in
-//!    the left half and visits the right half from its start. Items with tags below *t* may be
-//!    visited twice, but none is skipped.
-//!
-//! 3. Segments are never merged. They only shrink, down to 16 cells. After a `clear`, no item has
-//!    existed throughout the scan.
-//!
-//! 4. Another replica may have split less, so the cursor's prefix, whose length is encoded in the
-//!    cursor, can be longer than that of the enclosing segment. The tag then describes only part of
-//!    that segment, so the scan restarts the segment from its beginning.
-//!
-//! # Copying
-//!
-//! A table supports point-in-time copies while writes continue: see [`copying`].
+//! A table supports [scans](scanning) and [point-in-time copies](copying) while writes continue.
 
+mod blocks;
 mod cell;
 mod copying;
+mod directory;
+mod scanning;
 mod segment;
 
-pub use crate::cursor::CURSOR_BITS;
-use crate::cursor::{Cursor, PREFIX_BITS};
 use crate::item::{Item, ItemRef};
+use crate::key::slot_in;
 use crate::large::Large;
 use crate::memory::prefetch;
+pub(crate) use blocks::SlotBlock;
 use cell::Cell;
 pub use copying::CopyPurpose;
 use copying::TableCopy;
+use directory::Directory;
 use quorate_base::ids::Millis;
+use quorate_base::slots::SLOTS;
+pub use scanning::{CURSOR_BITS, TableCursor};
 use segment::{CELLS_SPLIT, Segment};
 
 /// The maximum ratio of directory entries to segments. A full segment grows instead of splitting if
 /// doubling the directory would exceed it. With a good hash, two would suffice.
 const DIRECTORY_SLACK: usize = 8;
 
-/// The target number of items per segment in a preallocated table. It is 80% of the item limit of a
-/// 1024-cell segment, so few segments split while the table fills.
-const SEGMENT_ITEMS: usize = 650;
+/// The number of bits of a slot.
+const SLOT_BITS: u32 = SLOTS.ilog2();
 
-/// The base-2 logarithm of the largest item count to preallocate for. The requested count may be
-/// wrong.
-const RESERVED_BITS: u32 = 28;
+/// The most hash bits that a nested directory uses. They suffice for about 200 million items, after which
+/// segments grow instead. More bits would make cursors too large for clients that store them as doubles.
+const PREFIX_BITS: u32 = 18;
 
-/// The number of cells that a random pick scans before it checks for a result.
-const PICK_CELLS: usize = 16;
+/// The slot directory's entry for the first nested directory. Lower entries are segments.
+const NESTED: u32 = 1 << 31;
 
 /// The prefetch distance, in cells, while a split rehashes keys.
 const SPLIT_AHEAD: usize = 8;
@@ -95,42 +83,72 @@ pub(crate) struct CellPosition {
     cell: u32,
 }
 
-/// An item's contribution to the totals of its table.
-#[derive(Clone, Copy)]
-struct ItemTotals {
+/// The sums over some items.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Totals {
+    /// The memory usage of the items, in bytes.
     bytes: usize,
-    /// Whether the key or one of its hash fields has an expiry.
-    is_volatile: bool,
-    key_expires: bool,
+    /// The number of items with an expiry, on the key or on a hash field.
+    volatile: usize,
+    /// The part of `bytes` that belongs to keys with an expiry.
+    expiring_bytes: usize,
 }
 
-impl ItemTotals {
+impl Totals {
     #[inline]
-    fn of(item: &Item) -> ItemTotals {
-        let item = item.as_ref();
-        ItemTotals {
-            bytes: item.bytes(),
-            is_volatile: item.earliest_expiry().is_some(),
-            key_expires: item.expires().is_some(),
+    fn of(item: ItemRef<'_>) -> Totals {
+        let (bytes, volatile) = (item.bytes(), item.earliest_expiry().is_some().into());
+        Totals { bytes, volatile, expiring_bytes: if item.expires().is_some() { bytes } else { 0 } }
+    }
+
+    #[inline]
+    fn add(&mut self, more: Totals) {
+        self.replace(Totals::default(), more);
+    }
+
+    #[inline]
+    fn replace(&mut self, old: Totals, new: Totals) {
+        self.bytes = self.bytes + new.bytes - old.bytes;
+        if old.volatile | new.volatile != 0 {
+            self.volatile = self.volatile + new.volatile - old.volatile;
+            self.expiring_bytes = self.expiring_bytes + new.expiring_bytes - old.expiring_bytes;
         }
     }
 }
 
+/// The directory of one crowded slot, or of a whole flat table.
+struct Nested {
+    directory: Directory,
+    segments: usize,
+}
+
+/// Returns a slot as the leading bits of a number.
+#[inline]
+fn slot_bits(slot: u16) -> u32 {
+    u32::from(slot) << (u32::BITS - SLOT_BITS)
+}
+
+/// Returns the bits of a hash that index a nested directory.
+#[inline]
+fn prefix_bits(hash: u64) -> u32 {
+    (hash >> u32::BITS) as u32
+}
+
 /// A hash table of items, indexed by key.
 pub(crate) struct Table {
-    /// The segment index for each value of the hash's top `depth` bits.
-    directory: Vec<u32>,
-    depth: u32,
+    slots: Directory,
+    nested: Vec<Nested>,
+    nested_bytes: usize,
+    /// See [`Table::flat`].
+    is_flat: bool,
     segments: Vec<Segment>,
+    /// The totals of each segment, so that a split need not count. Reads do not need them, so they stay out
+    /// of the segment headers.
+    totals: Vec<Totals>,
+    total: Totals,
     /// The total number of cells in all segments.
     cells: usize,
     len: usize,
-    /// The number of items with an expiry, on the key or on a hash field.
-    volatile: usize,
-    /// The total memory usage of the items, in bytes.
-    item_bytes: usize,
-    /// The part of `item_bytes` that belongs to keys with an expiry.
-    expiring_bytes: usize,
     /// The copies in progress, at most one per purpose.
     copies: Vec<TableCopy>,
     /// The current copy epoch, one bit per purpose. A segment whose bit matches needs no copying.
@@ -147,29 +165,7 @@ impl Default for Table {
 impl Table {
     /// Creates an empty table.
     pub(crate) fn new() -> Table {
-        Table::with_capacity(0)
-    }
-
-    /// Creates an empty table that can hold about `items` items with little resizing.
-    pub(crate) fn with_capacity(items: usize) -> Table {
-        let items = items.min(1 << RESERVED_BITS);
-        let depth = items.div_ceil(SEGMENT_ITEMS).next_power_of_two().ilog2();
-        // Segments fill unevenly. An extra eighth covers more than four standard deviations.
-        let room = (items >> depth) + (items >> depth) / 8;
-        let segment = || Segment::for_items(room, depth as u8);
-        let segments: Vec<Segment> = std::iter::repeat_with(segment).take(1 << depth).collect();
-        Table {
-            directory: (0..1 << depth).collect(),
-            depth,
-            cells: segments.iter().map(Segment::capacity).sum(),
-            segments,
-            len: 0,
-            volatile: 0,
-            item_bytes: 0,
-            expiring_bytes: 0,
-            copies: Vec::new(),
-            epochs: 0,
-        }
+        Table::from_blocks([])
     }
 
     /// Returns the number of items.
@@ -181,42 +177,49 @@ impl Table {
     /// Returns the number of items with an expiry, on the key or on a hash field.
     #[inline]
     pub(crate) fn volatile(&self) -> usize {
-        self.volatile
+        self.total.volatile
     }
 
     /// Returns the memory usage of the items in bytes.
     #[inline]
     pub(crate) fn item_bytes(&self) -> usize {
-        self.item_bytes
+        self.total.bytes
     }
 
     /// Returns the memory usage in bytes of the items whose key has an expiry.
     #[inline]
     pub(crate) fn expiring_bytes(&self) -> usize {
-        self.expiring_bytes
+        self.total.expiring_bytes
     }
 
     /// Returns the memory usage in bytes of the items, cells, segments and directory.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Table>()
-            + self.item_bytes
+            + self.total.bytes
             + self.cells * size_of::<Cell>()
-            + self.segments.capacity() * size_of::<Segment>()
-            + self.directory.capacity() * size_of::<u32>()
+            + self.segments.capacity() * (size_of::<Segment>() + size_of::<Totals>())
+            + self.slots.entries.capacity() * size_of::<u32>()
+            + self.nested_bytes
     }
 
-    /// Returns the directory index for `hash`.
+    /// Returns the slot directory's entry for a slot.
     #[inline]
-    fn entry(&self, hash: u64) -> usize {
-        // Shift in two steps, because a single shift by 64 would overflow when `depth` is 0.
-        ((hash >> (64 - PREFIX_BITS)) >> (PREFIX_BITS - self.depth)) as usize
+    fn entry(&self, slot: u16) -> u32 {
+        self.slots.get(slot_bits(slot))
+    }
+
+    /// Returns the nested directory of an entry, or `None` if the entry is a segment.
+    #[inline]
+    fn nested(&self, entry: u32) -> Option<&Nested> {
+        Some(&self.nested[entry.checked_sub(NESTED)? as usize])
     }
 
     /// Returns the index of the segment that covers `hash`.
     #[inline]
     fn route(&self, hash: u64) -> usize {
-        self.directory[self.entry(hash)] as usize
+        let entry = self.entry(slot_in(hash));
+        self.nested(entry).map_or(entry, |nested| nested.directory.get(prefix_bits(hash))) as usize
     }
 
     /// Returns the position of the key, if it exists.
@@ -255,32 +258,22 @@ impl Table {
         self.about_to_change(place);
         let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
         let edited = cell.edit(|item| {
-            let before = ItemTotals::of(item);
+            let before = Totals::of(item.as_ref());
             let result = change(item);
-            (result, before, ItemTotals::of(item))
+            (result, before, Totals::of(item.as_ref()))
         });
         let Some((result, before, after)) = edited else { stale(place) };
-        self.subtract(before);
-        self.add(after);
+        if before != after {
+            self.recount(place.segment as usize, before, after);
+        }
         result
     }
 
+    /// Updates the totals after a change of an item in a segment.
     #[inline]
-    fn add(&mut self, totals: ItemTotals) {
-        self.item_bytes += totals.bytes;
-        if totals.is_volatile {
-            self.volatile += 1;
-            self.expiring_bytes += if totals.key_expires { totals.bytes } else { 0 };
-        }
-    }
-
-    #[inline]
-    fn subtract(&mut self, totals: ItemTotals) {
-        self.item_bytes -= totals.bytes;
-        if totals.is_volatile {
-            self.volatile -= 1;
-            self.expiring_bytes -= if totals.key_expires { totals.bytes } else { 0 };
-        }
+    fn recount(&mut self, segment: usize, old: Totals, new: Totals) {
+        self.total.replace(old, new);
+        self.totals[segment].replace(old, new);
     }
 
     /// Calls [`Item::overwrite`] on the item at `place`. That leaves the table's totals unchanged,
@@ -316,7 +309,7 @@ impl Table {
         debug_assert!(self.find(hash, item.as_ref().key()).is_none());
         let mut segment = self.route(hash);
         if !self.copies.is_empty() {
-            self.copy_before_write(segment, None);
+            self.copy_before_insert(segment, hash as u16, item.as_ref().key());
         }
         // A split may leave all items in one half, hence the loop. It terminates because the
         // directory limit bounds the splits, and doubling always frees space.
@@ -325,7 +318,7 @@ impl Table {
             segment = self.route(hash);
         }
         self.len += 1;
-        self.add(ItemTotals::of(&item));
+        self.recount(segment, Totals::default(), Totals::of(item.as_ref()));
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
         CellPosition { segment: segment as u32, cell: cell as u32 }
     }
@@ -340,7 +333,7 @@ impl Table {
             segment.set_capacity(segment.capacity() / 2);
         }
         self.len -= 1;
-        self.subtract(ItemTotals::of(&item));
+        self.recount(place.segment as usize, Totals::of(item.as_ref()), Totals::default());
         item
     }
 
@@ -353,7 +346,7 @@ impl Table {
         for mut cell in segment.into_cells() {
             if let Some(mut item) = cell.take() {
                 self.len -= 1;
-                self.item_bytes -= item.bytes();
+                self.total.bytes -= item.bytes();
                 item.take_large().into_iter().for_each(&mut hand_over);
             }
         }
@@ -364,7 +357,7 @@ impl Table {
     #[inline]
     fn about_to_change(&mut self, place: CellPosition) {
         if !self.copies.is_empty() {
-            self.copy_before_write(place.segment as usize, Some(place.cell as usize));
+            self.copy_before_write(place.segment as usize, place.cell as usize);
         }
     }
 
@@ -373,9 +366,12 @@ impl Table {
     fn grow_segment(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
         let index = self.route(hash);
         let depth = u32::from(self.segments[index].depth);
-        let may_split = depth < self.depth
-            || depth < PREFIX_BITS
-                && self.directory.len() * 2 <= self.segments.len() * DIRECTORY_SLACK;
+        let may_split =
+            self.nested(self.entry(slot_in(hash))).is_none_or(|Nested { directory, segments }| {
+                depth < directory.depth
+                    || depth < PREFIX_BITS
+                        && directory.entries.len() * 2 <= segments * DIRECTORY_SLACK
+            });
         let segment = &mut self.segments[index];
         if segment.capacity() >= CELLS_SPLIT && may_split {
             self.split(hash, rehash);
@@ -385,42 +381,46 @@ impl Table {
         }
     }
 
-    /// Splits the segment that covers `hash` on its next hash bit, doubling the directory if
-    /// necessary.
+    /// Splits the segment that covers `hash` on its next bit. Every copy in progress must have the segment.
     fn split(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
-        let left = self.route(hash);
-        debug_assert!(
-            self.segments[left].epochs == self.epochs,
-            "an item is copied before it is modified"
-        );
-        let right = self.segments.len();
-        let depth = u32::from(self.segments[left].depth);
-        if depth == self.depth {
-            self.directory = self.directory.iter().flat_map(|&segment| [segment; 2]).collect();
-            self.depth += 1;
+        let (slot, left, right) = (slot_in(hash), self.route(hash), self.segments.len() as u32);
+        if self.entry(slot) < NESTED && u32::from(self.segments[left].depth) == SLOT_BITS {
+            let entry =
+                self.push_nested(Nested { directory: Directory::new(left as u32), segments: 1 });
+            self.slots.set(slot_bits(slot), SLOT_BITS, entry);
+            self.segments[left].depth = 0;
         }
-        // The segment owns a contiguous range of directory entries. Assign the upper half to the
-        // new segment.
-        let run = 1 << (self.depth - depth);
-        let first = self.entry(hash) & !(run - 1);
-        self.directory[first + run / 2..first + run].fill(right as u32);
+        let (nested, depth) = (self.entry(slot).checked_sub(NESTED), self.segments[left].depth + 1);
+        let bits =
+            |hash| if nested.is_some() { prefix_bits(hash) } else { slot_bits(slot_in(hash)) };
+        let bit = 1 << (u32::BITS - u32::from(depth));
+        match nested.map(|index| &mut self.nested[index as usize]) {
+            None => self.slots.set(bits(hash) | bit, depth.into(), right),
+            Some(Nested { directory, segments }) => {
+                self.nested_bytes -= size_of_val(&directory.entries[..]);
+                directory.set(bits(hash) | bit, depth.into(), right);
+                self.nested_bytes += size_of_val(&directory.entries[..]);
+                *segments += 1;
+            }
+        }
 
         let segment = std::mem::replace(&mut self.segments[left], Segment::for_items(0, 0));
         self.cells -= segment.capacity();
         let cells = segment.into_cells();
-        let (mut lefts, mut rights) = (Vec::new(), Vec::new());
-        let bit = 1 << (63 - depth);
+        let (mut lefts, mut rights, mut moved) = (Vec::new(), Vec::new(), Totals::default());
         let mut ahead: Vec<*const u8> = cells.iter().map(Cell::address).collect();
         ahead.extend([std::ptr::null(); SPLIT_AHEAD]);
         for (cell, ahead) in cells.into_iter().zip(&ahead[SPLIT_AHEAD..]) {
             prefetch(*ahead);
-            match cell.item().map(|item| rehash(item.key()) & bit) {
+            match cell.item() {
                 None => {}
-                Some(0) => lefts.push(cell),
-                Some(_) => rights.push(cell),
+                Some(item) if bits(rehash(item.key())) & bit == 0 => lefts.push(cell),
+                Some(item) => {
+                    moved.add(Totals::of(item));
+                    rights.push(cell);
+                }
             }
         }
-        let depth = depth as u8 + 1;
         let [left_part, right_part] = [lefts, rights].map(|cells| {
             let mut segment = Segment::for_items(cells.len(), depth);
             segment.epochs = self.epochs;
@@ -431,92 +431,9 @@ impl Table {
             segment
         });
         self.segments[left] = left_part;
+        self.totals[left].replace(moved, Totals::default());
         self.segments.push(right_part);
-    }
-
-    /// Returns the segment that covers a [`PREFIX_BITS`]-bit prefix, with the first prefix that it
-    /// covers and the number of such prefixes.
-    fn interval(&self, prefix: u64) -> (&Segment, u64, u64) {
-        let segment = &self.segments[self.route(prefix << (64 - PREFIX_BITS))];
-        let width = 1 << (PREFIX_BITS - u32::from(segment.depth));
-        (segment, prefix & !(width - 1), width)
-    }
-
-    /// Visits items from `cursor` until at least `budget` cells have been examined. Returns the
-    /// next cursor. A cursor of 0 marks both the start and the end. The module documentation states
-    /// the guarantees.
-    ///
-    /// Any number is accepted as a cursor. One that was never returned starts at an arbitrary
-    /// position.
-    pub(crate) fn scan<'a>(
-        &'a self,
-        cursor: u64,
-        budget: usize,
-        visit: &mut dyn FnMut(ItemRef<'a>),
-    ) -> u64 {
-        let mut left = budget.max(1);
-        let Cursor { mut prefix, mut depth, mut tag } = Cursor::decode(cursor);
-        loop {
-            let (segment, start, width) = self.interval(prefix);
-            if u32::from(segment.depth) < depth {
-                tag = 0;
-            }
-            let (examined, next) = segment.scan(tag, left, visit);
-            if let Some(tag) = next {
-                return Cursor { prefix: start, depth: segment.depth.into(), tag }.encode();
-            }
-            // The next segment's depth is unknown here, so use the maximum. With tag 0, the scan
-            // starts at the beginning of that segment for any depth.
-            (prefix, depth, tag) = (start + width, PREFIX_BITS, 0);
-            if prefix == 1 << PREFIX_BITS {
-                return 0;
-            }
-            left = left.saturating_sub(examined);
-            if left == 0 {
-                return Cursor { prefix, depth, tag }.encode();
-            }
-        }
-    }
-
-    /// Visits all items whose hashes start with the `count`-bit prefix `bits`, and possibly other
-    /// items from the same segments.
-    pub(crate) fn for_each_with_prefix<'a>(
-        &'a self,
-        bits: u64,
-        count: u32,
-        visit: &mut dyn FnMut(ItemRef<'a>),
-    ) {
-        let width = 1 << (PREFIX_BITS - count);
-        let mut prefix = bits * width;
-        while prefix < (bits + 1) * width {
-            let (segment, start, width) = self.interval(prefix);
-            segment.scan(0, usize::MAX, visit);
-            prefix = start + width;
-        }
-    }
-
-    /// Returns an item that satisfies `wanted`, selected roughly uniformly by the random bits in
-    /// `random`. Returns `None` if there is no such item.
-    pub(crate) fn pick(
-        &self,
-        random: u64,
-        wanted: impl Fn(ItemRef<'_>) -> bool,
-    ) -> Option<ItemRef<'_>> {
-        let (segment, prefix, _) = self.interval(random >> (64 - PREFIX_BITS));
-        let mut cursor =
-            Cursor { prefix, depth: segment.depth.into(), tag: random as u16 }.encode();
-        let mut picked = None;
-        let mut ends = 0;
-        // Scan from the random position to the end, and then once more from the start.
-        while picked.is_none() && ends < 2 {
-            cursor = self.scan(cursor, PICK_CELLS, &mut |item| {
-                if picked.is_none() && wanted(item) {
-                    picked = Some(item);
-                }
-            });
-            ends += usize::from(cursor == 0);
-        }
-        picked
+        self.totals.push(moved);
     }
 
     /// Returns the handle for prefetching the key with this hash.

@@ -27,6 +27,7 @@ mod keyspace;
 mod observers;
 mod overlay;
 mod restore;
+mod seal;
 mod undo;
 mod verification;
 
@@ -36,7 +37,7 @@ use crate::events::{CHANGED, EventCode, event};
 use crate::eventual::progress::ImageWatermark;
 use crate::item::Item;
 pub use crate::item::ItemRef;
-pub use crate::key::{KeyHasher, KeyRef};
+pub use crate::key::{KeyHasher, KeyRef, slot_in};
 use crate::key_state::{HeldValue, KeyState};
 use crate::pages::PagedItem;
 pub use crate::table::CopyPurpose;
@@ -53,6 +54,7 @@ pub use observers::Observers;
 pub use overlay::Overlay;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, TableIndex, TableSet};
+pub use seal::{FENCE_KEY, SEAL_KEY, Seal, SlotKeys};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 pub use undo::{Savepoint, UndoLog};
@@ -85,6 +87,8 @@ pub struct Tables {
     now: Millis,
     access: Access,
     garbage: Garbage,
+    /// The decoded item [`SEAL_KEY`], if the partition is sealed.
+    seal: Option<Seal>,
     /// A reusable buffer for editing a packed collection.
     packed: Vec<u8>,
     /// The counter from which `random` derives its values. Each call increments it, and `seed` sets
@@ -179,6 +183,7 @@ impl Tables {
             now: Millis(0),
             access: Access::Write,
             garbage: Garbage::default(),
+            seal: None,
             packed: Vec::new(),
             random_counter: 0,
         }
@@ -218,7 +223,7 @@ impl Tables {
     pub fn random(&mut self) -> u64 {
         self.random_counter += 1;
         let moment = [self.random_counter.to_le_bytes(), self.now.0.to_le_bytes()];
-        self.keyspace.hasher.hash(moment.as_flattened())
+        self.keyspace.hasher.digest(moment.as_flattened())
     }
 }
 
@@ -530,8 +535,8 @@ impl Tables {
         let item = Item::of(key, value.into(), expires);
         let (items, place) = self.keyspace.insert(table, hash, item);
         items.at(place).set_access_stats(AccessStats::at(last_access));
-        if table == TableIndex::CATALOG && key == holds::KEY {
-            self.expiry.set_held(true);
+        if table == TableIndex::CATALOG {
+            self.reload_catalog();
         }
         true
     }
@@ -674,13 +679,13 @@ impl Tables {
         Expiries::of(self.stored(table, key), now)
     }
 
-    /// Runs one step of active expiry: scans like [`Tables::scan`] and records the expired keys for
+    /// Runs one step of active expiry: visits about `budget` cells, and records the expired keys for
     /// [`ExpiryTracker::take_expired`].
     pub fn sweep(&mut self, table: TableIndex, cursor: u64, budget: usize) -> u64 {
         if self.keyspace.volatile(table) == 0 || self.expiry.is_held() {
             return 0;
         }
-        self.keyspace.scan(table, cursor, budget, &mut |item| {
+        self.keyspace.sweep(table, cursor, budget, &mut |item| {
             if item.is_due(self.now) {
                 self.expiry.record(table, item.key());
             }

@@ -105,7 +105,7 @@ impl<'a> Value<'a> {
         }
         out.extend_from_slice(encoding.value_type().name().as_bytes());
         let mut digest: u64 = 0;
-        self.for_each_element(&mut |element| digest = digest.wrapping_add(hasher.hash(element)));
+        self.for_each_element(&mut |element| digest = digest.wrapping_add(hasher.digest(element)));
         out.extend_from_slice(&digest.to_le_bytes());
     }
 

@@ -7,8 +7,7 @@ use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::{Answered, Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpCode, OpHead};
-use quorate_store::tables::Access;
-use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::tables::{Access, KeyHasher, Tables};
 
 /// Returns the keys' lists.
 pub const READ: OpCode = OpCode(0);

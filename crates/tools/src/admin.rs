@@ -20,6 +20,7 @@ mod import;
 mod load;
 mod manifest;
 mod membership;
+mod partitions;
 pub mod progress;
 mod replicas;
 mod report;
@@ -112,7 +113,7 @@ enum AdminCommand {
     /// Make a node the leader of a partition, until the nodes restart
     TransferLeader {
         /// Partition number
-        partition: u16,
+        partition: u32,
         /// ID of the new leader, which must have a replica of the partition
         node: u16,
     },
@@ -137,6 +138,11 @@ enum AdminCommand {
     Moves {
         #[command(subcommand)]
         command: membership::MovesCommand,
+    },
+    /// List, split or merge partitions, or pause the automatic splits and merges
+    Partitions {
+        #[command(subcommand)]
+        command: Option<partitions::PartitionsCommand>,
     },
     /// Show the versions of the nodes, or finalize a rolling upgrade
     Upgrade {
@@ -293,6 +299,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Decommission(options) => membership::decommission(cluster, options),
         AdminCommand::Drain { node, force } => membership::drain(cluster, *node, *force),
         AdminCommand::Undrain { node } => membership::undrain(&cluster, *node),
+        AdminCommand::Partitions { command } => partitions::run(cluster, command.clone()),
         AdminCommand::Moves { command } => membership::moves(cluster, command),
         AdminCommand::Upgrade { command } => upgrade::run(cluster, command),
         AdminCommand::Snapshot => snapshot(&cluster),
@@ -603,7 +610,7 @@ impl Cluster {
     }
 
     /// Returns the leader of a partition: the node that claims leadership in the highest term.
-    fn leader(&self, partition: u16) -> Option<u16> {
+    fn leader(&self, partition: u32) -> Option<u16> {
         let replicas = self.nodes.iter().filter_map(|node| {
             let replicas = node.status.as_ref()?["replicas"].as_array()?;
             let of = |one: &&Json| one["id"] == partition && one["role"] == "leader";
@@ -638,7 +645,7 @@ fn unexpected_reply(value: &Value) -> String {
 }
 
 /// Checks that a node can lead a partition, so that an impossible transfer fails immediately.
-fn check_transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> {
+fn check_transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> {
     let ids = |ids: &mut dyn Iterator<Item = u64>| -> String {
         ids.map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
     };
@@ -674,7 +681,7 @@ fn held(node: &Node) -> impl Iterator<Item = u64> {
     replicas.into_iter().flatten().filter_map(|one| one["id"].as_u64())
 }
 
-fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> {
+fn transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> {
     check_transfer(cluster, partition, node)?;
     let before = cluster.leader(partition);
     let args = ["CLUSTER", "TRANSFER", &partition.to_string(), &node.to_string()];

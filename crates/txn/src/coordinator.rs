@@ -38,8 +38,10 @@ use crate::protocol::{
 use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
 use interactive::PartitionWrites;
-use quorate_base::ids::Term;
-use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
+use quorate_base::ids::{
+    Age, CoordinatorId, Incarnation, Millis, NodeId, Now, PartitionId, Term, TxnId,
+};
+use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TxnCost, TxnReplyBytes};
@@ -125,9 +127,10 @@ pub struct Transactions<M> {
     /// Locates keys that an evaluated command reads without naming them. If `None`, such keys are
     /// treated as missing.
     slot_map: Option<SlotMap>,
-    /// The durability level of each partition, indexed by partition id. It determines the primary
-    /// and the voters.
-    durability_levels: Vec<DurabilityLevel>,
+    /// The durability level of each partition, which determines the primary and the voters.
+    durability_levels: PartitionMap<DurabilityLevel>,
+    /// The partitions that still exist, but have passed their keys on in a split or merge.
+    sealed: BTreeSet<PartitionId>,
     /// The incarnations of the reachable nodes, including this one.
     reachable: BTreeMap<NodeId, Incarnation>,
     /// The reachable nodes that do not respond to pings.
@@ -301,7 +304,8 @@ impl<M: StateMachine> Transactions<M> {
         hasher: KeyHasher,
         wait_ms: u64,
     ) -> Transactions<M> {
-        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.placement().len()];
+        let durability_levels =
+            topology.placement().partitions().map(|id| (id, DurabilityLevel::WEAKEST)).collect();
         let group_commit = GroupCommit::new(&topology.placement());
         Transactions {
             node,
@@ -309,6 +313,7 @@ impl<M: StateMachine> Transactions<M> {
             group_commit,
             topology,
             slot_map: None,
+            sealed: BTreeSet::new(),
             durability_levels,
             reachable: BTreeMap::from([(node, incarnation)]),
             suspected: BTreeSet::new(),
@@ -369,7 +374,7 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Sets a partition's durability level. The default is [`DurabilityLevel::WEAKEST`].
     pub fn set_durability_level(&mut self, id: PartitionId, durability: DurabilityLevel) {
-        if let Some(stored) = self.durability_levels.get_mut(id.index()) {
+        if let Some(stored) = self.durability_levels.get_mut(id) {
             *stored = durability;
         }
     }
@@ -601,7 +606,7 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn durability_level(&self, id: PartitionId) -> DurabilityLevel {
-        self.durability_levels.get(id.index()).copied().unwrap_or(DurabilityLevel::WEAKEST)
+        self.durability_levels.get(id).copied().unwrap_or(DurabilityLevel::WEAKEST)
     }
 
     fn is_replicated(&self, id: PartitionId) -> bool {
@@ -635,6 +640,10 @@ impl<M: StateMachine> Transactions<M> {
         let leaderless = self.first_leaderless(&txn.request);
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
+        }
+        if (txn.id.attempt > 0 || txn.leaderless_since.is_some()) && self.is_outdated(&txn.request)
+        {
+            return self.refuse(sequence, Refusal::Replaced, effects);
         }
         if let Some(leaderless) = leaderless {
             self.pause(sequence, leaderless, now);

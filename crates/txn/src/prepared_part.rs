@@ -6,9 +6,9 @@
 //! numbers below are field sizes in bytes.
 //!
 //! ```text
-//! | txn, 22 | age, 18 | primary, 2 | primary's incarnation, 8 | done below, 8 | flags, 1 |
+//! | txn, 22 | age, 18 | primary, 4 | primary's incarnation, 8 | done below, 8 | flags, 1 |
 //! | checked, 8, if flagged | voters, 2 |
-//! | participant count, 2 | 2 each .. | length of locks, 4 | locks .. | operations .. |
+//! | participant count, 2 | 4 each .. | length of locks, 4 | locks .. | operations .. |
 //!
 //!   lock: | access, 1 | table or whole partition, 1 | key length, 4 | key |
 //! ```
@@ -107,8 +107,8 @@ pub struct PreparedPart<'a> {
 impl<'a> PreparedPart<'a> {
     /// Returns all participants, the voters first.
     pub fn participants(&self) -> impl Iterator<Item = PartitionId> + use<'a> {
-        let (ids, _) = self.participants.as_chunks::<2>();
-        ids.iter().map(|id| PartitionId(u16::from_le_bytes(*id)))
+        let (ids, _) = self.participants.as_chunks::<4>();
+        ids.iter().map(|id| PartitionId(u32::from_le_bytes(*id)))
     }
 
     /// Decodes a part that begins at offset `at` of its entry, or returns `None` if it is
@@ -125,7 +125,7 @@ impl<'a> PreparedPart<'a> {
         let (checked, rest) = rest.split_at_checked(if flags & CHECKED == 0 { 0 } else { 8 })?;
         let (voters, rest) = rest.split_first_chunk()?;
         let (participants, rest) = rest.split_first_chunk()?;
-        let participants = usize::from(u16::from_le_bytes(*participants)) * 2;
+        let participants = usize::from(u16::from_le_bytes(*participants)) * 4;
         let (participants, rest) = rest.split_at_checked(participants)?;
         let (locks, rest) = rest.split_first_chunk()?;
         let (locks, ops) = rest.split_at_checked(u32::from_le_bytes(*locks) as usize)?;
@@ -136,7 +136,7 @@ impl<'a> PreparedPart<'a> {
                 node: NodeId(u16::from_le_bytes(*node)),
                 tie: u64::from_le_bytes(*tie),
             },
-            primary: PartitionId(u16::from_le_bytes(*primary)),
+            primary: PartitionId(u32::from_le_bytes(*primary)),
             primary_incarnation: Incarnation(u64::from_le_bytes(*incarnation)),
             done_below: u64::from_le_bytes(*below),
             synced: flags & SYNCED != 0,

@@ -238,6 +238,38 @@ pub enum ToPartition {
 }
 
 impl ToPartition {
+    /// Returns the answer of the partition `deleted` to this message, with its recipient. Any node can give it.
+    ///
+    /// A partition is deleted only when it has no intent, and all participants have confirmed its commits. A participant
+    /// that is still in doubt must therefore abort. A Coordinator confirms nothing, so it gets no answer: its
+    /// transaction may have committed.
+    pub fn answer_for_deleted(&self, deleted: PartitionId) -> Option<(PartitionId, ToPartition)> {
+        Some(match *self {
+            ToPartition::Poll { txn, requester } => {
+                (requester?, ToPartition::Polled { txn, from: deleted, status: TxnStatus::Aborted })
+            }
+            ToPartition::Resolve { txn, requester, .. } => (
+                requester,
+                ToPartition::Decide(Decide {
+                    txn,
+                    decision: Decision::Abort,
+                    primary: deleted,
+                    deciding: false,
+                }),
+            ),
+            ToPartition::Decide(Decide {
+                txn,
+                decision: Decision::Commit,
+                primary,
+                deciding: false,
+            }) => (
+                primary,
+                ToPartition::Applied { watermarks: Vec::new(), txns: vec![txn], from: deleted },
+            ),
+            _ => return None,
+        })
+    }
+
     /// Returns the transaction and the `TxnPart` of a lock request or a prepare. Returns `None` for
     /// other messages, and for prepares that carry key states.
     pub fn part(&self) -> Option<(TxnId, &TxnPart)> {

@@ -10,8 +10,7 @@
 
 use super::prepared_part::{self, PreparedPart};
 use crate::protocol::{LockRequest, Prepare, Prepared, TxnPart, Watched};
-use quorate_base::ids::TableIndex;
-use quorate_base::ids::Term;
+use quorate_base::ids::{TableIndex, Term};
 use serde::de::value::SeqAccessDeserializer;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;

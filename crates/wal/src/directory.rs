@@ -37,9 +37,8 @@ use quorate_base::ids::{
 };
 use quorate_base::rules::{Rule, enabled};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -377,6 +376,14 @@ impl<D: Disk> Directory<D> {
         self.change(|record| *record = next)
     }
 
+    /// Forgets the generations of released partitions that no longer exist, so that splits and merges do not grow
+    /// the file. The highest generation stays on record. The next change persists this.
+    pub fn forget(&mut self, is_deleted: impl Fn(PartitionId) -> bool) {
+        let IdentityFile { replaced, held, .. } = &mut self.record;
+        let highest = replaced.iter().max_by_key(|(_, generation)| **generation).map(|(id, _)| *id);
+        replaced.retain(|id, _| !is_deleted(*id) || held.contains_key(id) || Some(*id) == highest);
+    }
+
     /// Persists new, empty replicas, each with a generation that its partition has never had on this
     /// node, and returns them with these generations. `describe` returns a replica, given its index
     /// in `partitions` and its generation. `second` is the wall clock, as for
@@ -688,8 +695,8 @@ fn load<D: Disk>(
     if let Some(problem) = record.layout_changes(&new.layout) {
         return Err(Error::Directory(format!(
             "data directory {shown} does not match the configuration: {problem}; revert the \
-             setting (`admin apply` changes tables in a running cluster; other changes need a backup \
-             and a restore into a new cluster)"
+             setting (`admin apply` changes tables and `partitions` in a running cluster; other changes \
+             need a backup and a restore into a new cluster)"
         )));
     }
     let marker = path.join(SYNCED);

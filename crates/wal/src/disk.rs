@@ -13,11 +13,10 @@
 
 use quorate_base::error::{DiskFull, Error};
 use std::fs::{self, TryLockError};
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 #[cfg(not(feature = "simulation"))]
 pub use self::RealDisk as NodeDisk;

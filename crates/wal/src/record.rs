@@ -1,7 +1,7 @@
 //! The encoding of the records that a node's raft groups write to the log.
 //!
 //! ```text
-//! crc 4 | length 4 | kind 1 | 0 | group 2 | index 8 | payload
+//! crc 4 | length 4 | kind 1 | group 4 | index 8 | payload
 //! ```
 //!
 //! Sizes are in bytes, and numbers are little-endian. The checksum covers the rest of the record,
@@ -11,7 +11,7 @@
 use quorate_base::ids::PartitionId;
 
 /// The size of a record's header, in bytes.
-pub(super) const RECORD_HEADER: usize = 20;
+pub(super) const RECORD_HEADER: usize = 21;
 
 /// The highest valid entry index. No log reaches it, and larger values could overflow index
 /// arithmetic.
@@ -170,7 +170,7 @@ impl Records {
         self.bytes.reserve(RECORD_HEADER + length);
         self.bytes.extend_from_slice(&[0; 4]);
         self.bytes.extend_from_slice(&(length as u32).to_le_bytes());
-        self.bytes.extend_from_slice(&[kind as u8, 0]);
+        self.bytes.push(kind as u8);
         self.bytes.extend_from_slice(&group.0.to_le_bytes());
         self.bytes.extend_from_slice(&index.to_le_bytes());
         for part in payload {
@@ -230,11 +230,11 @@ fn parse(bytes: &[u8]) -> Option<Record<'_>> {
     let length = payload_length(bytes)?;
     let end = RECORD_HEADER.checked_add(length)?;
     let record = bytes.get(..end)?;
-    let index = u64::from_le_bytes(array(record, 12));
+    let index = u64::from_le_bytes(array(record, 13));
     (index <= INDEX_MAX).then_some(())?;
     Some(Record {
         kind: Kind::from_byte(record[8])?,
-        group: PartitionId(u16::from_le_bytes(array(record, 10))),
+        group: PartitionId(u32::from_le_bytes(array(record, 9))),
         index,
         payload: &record[RECORD_HEADER..],
         at: 0,

@@ -103,7 +103,7 @@ impl<D: Disk + Clone> Snapshots<D> {
         header.extend_from_slice(&MAGIC);
         header.extend_from_slice(&[0; 4]);
         header.extend_from_slice(&FORMAT.to_le_bytes());
-        header.extend_from_slice(&u32::from(partition.0).to_le_bytes());
+        header.extend_from_slice(&partition.0.to_le_bytes());
         header.extend_from_slice(&(meta.len() as u32).to_le_bytes());
         header.extend_from_slice(&index.to_le_bytes());
         header.extend_from_slice(meta);
@@ -398,10 +398,7 @@ impl<D: Disk> SnapshotReader<D> {
                 format!("{} has unknown format {format}; upgrade Quorate", path.display());
             return Err(Error::Directory(problem));
         }
-        let Ok(partition) = u16::try_from(u32::from_le_bytes(array(&header, 16))) else {
-            return Err(corrupt(path, 16, "invalid partition number"));
-        };
-
+        let partition = u32::from_le_bytes(array(&header, 16));
         let end = bytes.saturating_sub(FOOTER as u64);
         let footer = read(end, bytes)?;
         let whole_footer = end >= first

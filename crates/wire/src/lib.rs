@@ -24,9 +24,9 @@ pub use self::raft::{RaftMessage, RaftMessages};
 
 use quorate_acl::lease::UsersGossip;
 use quorate_base::eviction::AlarmScope;
-use quorate_base::ids::TABLES;
-use quorate_base::ids::Term;
-use quorate_base::ids::{AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId};
+use quorate_base::ids::{
+    AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId, TABLES, Term,
+};
 use quorate_base::node::Node;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
@@ -293,14 +293,14 @@ const TIME_MAX: u64 = 1 << 62;
 /// The cluster layout against which an incoming packet is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketBounds {
-    /// The number of partition ids that the cluster can use. The sender may know a partition that the
-    /// receiver has not created yet.
-    pub partitions: usize,
+    /// The lowest partition id that is invalid. The sender may know partitions that the receiver has not
+    /// created yet.
+    pub partitions: u32,
 }
 
 impl PacketBounds {
     fn partition(&self, id: PartitionId) -> Result<(), String> {
-        match id.index() < self.partitions {
+        match id.0 < self.partitions {
             true => Ok(()),
             false => Err(format!("unknown partition {}", id.0)),
         }
@@ -516,6 +516,8 @@ pub enum Transfer {
         index: u64,
         /// The size of the snapshot file, in bytes.
         bytes: u64,
+        /// Whether the snapshot was taken after a split or merge had removed the keys.
+        is_keyless: bool,
         /// The accompanying raft message, opaque to this crate.
         message: serde_bytes::ByteBuf,
     },
@@ -611,7 +613,7 @@ mod tests {
         TxnId { node: NodeId(node), incarnation: Incarnation(1), sequence: 1, attempt: 1 }
     }
 
-    fn decide(node: u16, primary: u16) -> ToPartition {
+    fn decide(node: u16, primary: u32) -> ToPartition {
         let primary = PartitionId(primary);
         let (decision, deciding) = (Decision::Commit, false);
         ToPartition::Decide(Decide { txn: txn(node), decision, primary, deciding })

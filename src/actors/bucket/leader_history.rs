@@ -2,8 +2,7 @@
 //! `/status`.
 
 use crate::actors::messages::report::LeaderChange;
-use quorate_base::ids::Term;
-use quorate_base::ids::{Millis, NodeId, PartitionId};
+use quorate_base::ids::{Millis, NodeId, PartitionId, Term};
 use quorate_commands::stats;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -68,7 +67,7 @@ fn runs(set: &BTreeSet<PartitionId>) -> String {
 mod tests {
     use super::*;
 
-    fn ids(list: &[u16]) -> BTreeSet<PartitionId> {
+    fn ids(list: &[u32]) -> BTreeSet<PartitionId> {
         list.iter().map(|id| PartitionId(*id)).collect()
     }
 

@@ -1,23 +1,25 @@
 //! A Bucket's part in changes of the cluster: new maps, and replicas that arrive or leave.
 
-use super::Bucket;
-use super::replication;
+use super::{Bucket, replication};
+use crate::actors::failpoint::Point;
 use crate::actors::messages::bucket::{
-    DisconnectClients, DropReplicas, PlaceReplica, ReplicasAnnounced, ReportLeaders, SetMap,
+    DisconnectClients, DropReplicas, Inherit, PlaceReplica, ReplicasAnnounced, ReportLeaders,
+    SetMap, Vacate,
 };
 use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
+use crate::actors::router::Router;
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::machine::Quorum;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::controller::{PollReport, ReportDetails};
+use quorate_cluster::map::sizing::Survey;
 use quorate_cluster::map::tables::TablePhase;
 use quorate_commands::Redis;
 use quorate_config::{Config, Table, TableMode};
-use quorate_partition::Partition;
-use quorate_partition::bucket as core;
 use quorate_partition::replica::Replica;
+use quorate_partition::{Partition, bucket as core};
 
 /// Passes the tables of a map to the core of a Bucket on node `own`. `config` results from `map`.
 pub fn configure_core(
@@ -28,6 +30,7 @@ pub fn configure_core(
 ) {
     let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
     core.partitions.set_leader_only(map.placement.partitions().filter(is_leader_only));
+    core.succession.set_map(map, own);
     core.eventual.set_partitions(map.schema.virtual_partitions());
     let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
     core.eventual.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
@@ -74,7 +77,11 @@ impl Handler<ReplicasAnnounced> for Bucket {
 impl Handler<PlaceReplica> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, PlaceReplica(id, group): PlaceReplica, ctx: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        PlaceReplica { id, group, founders }: PlaceReplica,
+        ctx: &mut Context<Self>,
+    ) {
         let Some(node) = self.worker.as_ref().map(|worker| worker.router.node) else { return };
         let (incarnation, hasher) = (self.core.incarnation(), self.setup.hasher);
         match group {
@@ -85,8 +92,44 @@ impl Handler<PlaceReplica> for Bucket {
             }
             None => self.core.place(Partition::new(id, node, incarnation, hasher)),
         }
+        founders.into_iter().for_each(|voters| self.core.await_keys(id, voters));
         self.core.campaign_if_founder(id);
         self.own = replication::own(self.core.eventual.has_replicas(), ctx);
+    }
+}
+
+impl Handler<Vacate> for Bucket {
+    type Result = MessageResult<Vacate>;
+
+    fn handle(
+        &mut self,
+        Vacate { snapshot, message }: Vacate,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
+        let now = self.now();
+        MessageResult(
+            self.core.vacate(snapshot.partition, &message, snapshot.index, now).map(Box::new),
+        )
+    }
+}
+
+impl Handler<Inherit> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, Inherit(inheritance): Inherit, _: &mut Context<Self>) {
+        self.failpoint.pass(|| Some(Point::Inheriting));
+        self.core.inherit(inheritance, self.now(), &mut self.out);
+    }
+}
+
+/// Sends the keys of sealed partitions to their children's Buckets, or to the thread that frees them.
+#[cold]
+pub(super) fn send_inheritances(router: &Router, out: &mut core::Outbox) {
+    for inheritance in out.inheritances.drain(..) {
+        router.buckets[router.bucket_of(inheritance.child)].do_send(Inherit(inheritance));
+    }
+    if let Some(store) = router.snapshot_store.as_ref().filter(|_| !out.discarded.is_empty()) {
+        store.do_send(FreeReplicas(Box::new(std::mem::take(&mut out.discarded))));
     }
 }
 
@@ -109,7 +152,7 @@ impl Handler<DropReplicas> for Bucket {
         let are_deleted = self.core.drop_replicas(&deleted, &mut removed);
         let store = self.worker.as_ref().and_then(|worker| worker.router.snapshot_store.as_ref());
         if let Some(store) = store.filter(|_| !removed.is_empty()) {
-            store.do_send(FreeReplicas(removed));
+            store.do_send(FreeReplicas(Box::new(removed)));
         }
         are_deleted && are_closed
     }
@@ -118,7 +161,11 @@ impl Handler<DropReplicas> for Bucket {
 impl Handler<ReportLeaders> for Bucket {
     type Result = MessageResult<ReportLeaders>;
 
-    fn handle(&mut self, ReportLeaders(own): ReportLeaders, _: &mut Context<Self>) -> Self::Result {
+    fn handle(
+        &mut self,
+        ReportLeaders { own, survey }: ReportLeaders,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
         let limit =
             self.worker.as_ref().map_or(0, |one| one.node.stats().settings.size("maxmemory"));
         let mut report = PollReport { capacity: limit as u64, ..PollReport::default() };
@@ -133,6 +180,16 @@ impl Handler<ReportLeaders> for Bucket {
                 .clients
                 .have_finished_earlier_requests(map.closed_tables(), worker.setup.steady());
             self.core.report_details(checked, self.now(), &mut details);
+            details.repartitions = self.core.report_succession();
+            details.survey = survey.map(|oversized| {
+                let survey = self.surveyor.survey(
+                    &self.core,
+                    &oversized,
+                    (self.setup.thread_cpu_ms)(),
+                    (self.clock)().mono,
+                );
+                Survey { requests: worker.hot_keys.requests(), ..survey }
+            });
             report.details = details;
         }
         MessageResult(report)

@@ -173,6 +173,7 @@ impl Handler<Observe> for Bucket {
         report.bytes = self.core.memory.eviction_bytes();
         report.tables = vec![(0, 0); TABLES];
         let now = self.now().wall;
+        let map = self.worker.as_ref().map(|worker| worker.router.map());
         for partition in self.core.partitions() {
             let replica = partition.replica();
             report.bytes += replica.tables().bytes();
@@ -183,7 +184,10 @@ impl Handler<Observe> for Bucket {
             own.rebuilding |=
                 self.core.eventual.awaits_refill(&self.core.partitions, partition.id());
             own.peer_replicas = self.peer_replicas_of(partition.id());
-            report.partitions.push(own);
+            // No client depends on a planned or sealed partition, so its state is no concern of the operator.
+            if map.as_ref().is_none_or(|map| map.is_serving(partition.id())) {
+                report.partitions.push(own);
+            }
             for table in TableIndex::all() {
                 let (items, volatile) = &mut report.tables[table.index()];
                 *items += replica.tables().keyspace.len(table);

@@ -11,8 +11,7 @@ use quorate_commands::Redis;
 use quorate_console::workload::{
     KeyPrefix, LargeKey, LargeKeys, NodeWorkload, RANKED_MAX, WATCH_MS,
 };
-use quorate_partition::Partition;
-use quorate_partition::bucket as core;
+use quorate_partition::{Partition, bucket as core};
 use quorate_store::item::ItemRef;
 use quorate_store::tables::Tables;
 use quorate_store::value::Value;
@@ -36,7 +35,7 @@ pub(super) struct LargeKeyScan {
     /// The time in ms until the next pass.
     rest_ms: u64,
     /// The partition and table that are being scanned, and the cursor in that table.
-    position: (u16, u8),
+    position: (u32, u8),
     cursor: u64,
     /// The number of keys that this pass has examined.
     examined: u64,

@@ -11,7 +11,7 @@ use crate::actors::messages::{bucket, snapshot_store};
 use crate::actors::router::Router;
 use crate::actors::wal_writer as disk;
 use futures::future::try_join_all;
-use quorate_base::ids::{AnnouncedReplica, NodeId, PartitionId};
+use quorate_base::ids::{AnnouncedReplica, NodeId, PartitionId, ReplicaId};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::holdings::{Holding, ReplicaStep, next_step};
 use quorate_cluster::map::ClusterMap;
@@ -46,6 +46,20 @@ pub struct LoggedReplica {
 }
 
 impl LoggedReplica {
+    /// Returns the group's first voters, if this replica is one of them and gets its keys from a split or merge.
+    pub fn awaited_founders(&self, map: &ClusterMap) -> Option<Vec<ReplicaId>> {
+        (map.origin_of(self.id).is_some() && !self.held.founders.is_empty())
+            .then(|| self.held.founders.clone())
+    }
+
+    /// Returns the replica as it starts without any state. The child of a split or merge knows no voters then, so that
+    /// it neither leads nor applies entries without its keys.
+    pub fn starting_empty(&self, map: &ClusterMap) -> LoggedReplica {
+        let mut replica = self.clone();
+        replica.held.founders.retain(|_| map.origin_of(self.id).is_none());
+        replica
+    }
+
     /// Returns the announcements of the replica's generation, unless it is a founding replica, and of
     /// a later writer id.
     fn announcements(&self) -> impl Iterator<Item = AnnouncedReplica> + use<> {
@@ -153,7 +167,8 @@ impl Replicas {
     /// from before this process.
     pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
         let (node, mut changes, mut has_changes) = (self.node, ReplicaChanges::default(), false);
-        for (id, assignment) in map.placement.iter() {
+        let held = self.logged.keys().chain(&self.obsolete).copied();
+        for id in BTreeSet::from_iter(map.placement.partitions().chain(held)) {
             let log = self.logged.get(&id).map(|one| Holding::Logged(one.held.since));
             let holding = log.or(self.in_memory.get(&id).map(|since| Holding::InMemory(*since)));
             let step = match next_step(map, id, node, holding, is_current) {
@@ -162,7 +177,8 @@ impl Replicas {
                 None => continue,
             };
             has_changes = true;
-            let founders = assignment.founders.clone();
+            let founders =
+                map.placement.assignment(id).map_or(Vec::new(), |one| one.founders.clone());
             self.logged.remove(&id);
             self.in_memory.remove(&id);
             self.unverified.remove(&id);
@@ -205,9 +221,13 @@ impl Replicas {
             self.latest = self.latest.max(Some(generation));
             let replica =
                 LoggedReplica { id, held, generation, writer: 0, may_have_lost_writes: false };
-            if let Some(group) = self.factory.group(&replica, map) {
-                router.buckets[router.bucket_of(id)]
-                    .do_send(bucket::PlaceReplica(id, Some(Box::new(group))));
+            let founders = replica.awaited_founders(map);
+            if let Some(group) = self.factory.group(&replica.starting_empty(map), map) {
+                router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica {
+                    id,
+                    group: Some(Box::new(group)),
+                    founders,
+                });
             }
             announced.extend(replica.announcements());
             self.logged.insert(id, replica);
@@ -316,7 +336,11 @@ impl ReplicaChanges {
     ) -> Option<Vec<(PartitionId, HeldReplica, u32)>> {
         let ReplicaChanges { mut deleted, closed, opened, created, in_memory } = self;
         for id in in_memory {
-            router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica(id, None));
+            router.buckets[router.bucket_of(id)].do_send(bucket::PlaceReplica {
+                id,
+                group: None,
+                founders: None,
+            });
         }
         if deleted.is_empty() && closed.is_empty() && opened.is_empty() {
             return Some(Vec::new());
@@ -329,7 +353,7 @@ impl ReplicaChanges {
             sleep(RELEASE_RETRY).await;
         }
         deleted.extend(closed.into_iter().chain(opened));
-        log.send(disk::ReleaseReplicas(deleted.clone())).await.ok()?.then_some(())?;
+        log.send(disk::ReleaseReplicas(deleted.clone(), router.map())).await.ok()?.then_some(())?;
         snapshots.send(snapshot_store::DeleteSnapshots(deleted)).await.ok()?.then_some(())?;
         log.send(disk::AcquireReplicas { node: router.node, replicas: created, second })
             .await

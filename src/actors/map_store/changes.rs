@@ -12,7 +12,7 @@ use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::Term;
 use quorate_cluster::map::controller::ControllerAction;
 use quorate_cluster::map::edit::{self, MapEdit};
-use quorate_cluster::map::{ClusterMap, MemberState};
+use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
 use quorate_commands::catalog::CatalogQuery;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -90,6 +90,16 @@ impl MapStore {
         match self.controller.step(&self.known, (self.setup.env.clock)().mono) {
             ControllerAction::Propose(map) => self.write(*map, None, ctx),
             ControllerAction::Poll => {
+                self.poll(ctx);
+                self.schedule(BUSY_ROUND, ctx);
+            }
+            ControllerAction::Survey(oversized) => {
+                self.broadcast(&MapMessage::Survey(oversized.clone()));
+                self.report_to(self.own(), Some(oversized), ctx);
+                self.schedule(BUSY_ROUND, ctx);
+            }
+            ControllerAction::Seal(orders) => {
+                orders.into_iter().for_each(|order| self.seal(&router, order, ctx));
                 self.poll(ctx);
                 self.schedule(BUSY_ROUND, ctx);
             }
@@ -230,6 +240,9 @@ pub(super) fn log_differences(earlier: &ClusterMap, map: &ClusterMap) {
         if member.is_dead && before.is_some_and(|before| !before.is_dead) {
             log::warn!(target: "map", "node {node} counts as dead: nodes with room will rebuild its replicas");
         }
+    }
+    for (_, decision) in map.decisions.iter().filter(|(revision, _)| *revision > earlier.revision) {
+        log::info!(target: "map", "{decision}");
     }
     if map.version > earlier.version {
         log::info!(target: "map", "the upgrade to version {} has been finalized", map.version);

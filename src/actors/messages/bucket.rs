@@ -11,8 +11,7 @@ use bytes::Bytes;
 use quorate_acl::denials::DenialLog;
 use quorate_acl::lease::LeaseDeadlines;
 use quorate_acl::users::Users;
-use quorate_base::ids::AnnouncedReplica;
-use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
+use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::controller::PollReport;
@@ -21,17 +20,16 @@ use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
-use quorate_config::Config;
-use quorate_config::{Encryption, Limits};
-use quorate_consensus::Fetch;
-use quorate_consensus::Group;
+use quorate_config::{Config, Encryption, Limits};
+use quorate_consensus::{Fetch, Group};
 use quorate_console::workload::NodeWorkload;
+use quorate_partition::replica::{Inheritance, Replica};
 use quorate_partition::snapshots::FromSnapshotStore;
 use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
-use quorate_wal::Records;
+use quorate_wal::{Records, Snapshot};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
@@ -41,7 +39,8 @@ address! {
     BucketAddress:
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
     ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
-    FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
+    FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
+    Vacate, Invalidate, NodeBusy, NodeDown,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteCacheRooms,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
@@ -98,7 +97,29 @@ pub struct BumpIncarnation(pub Incarnation);
 /// in-memory replica of the partition, that one receives the group instead.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct PlaceReplica(pub PartitionId, pub Option<Box<Group>>);
+pub struct PlaceReplica {
+    /// The partition.
+    pub id: PartitionId,
+    /// The raft group, unless the replica has no log.
+    pub group: Option<Box<Group>>,
+    /// The group's first voters, if a split or merge will supply the replica's keys.
+    pub founders: Option<Vec<ReplicaId>>,
+}
+
+/// Passes keys from a sealed replica to the replica of its child.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Inherit(pub Inheritance);
+
+/// Takes the replica that a received snapshot will replace, if the partition can give it up before that is loaded.
+#[derive(Message)]
+#[rtype(result = "Option<Box<Replica<Redis>>>")]
+pub struct Vacate {
+    /// The snapshot's partition and index.
+    pub snapshot: Snapshot,
+    /// The leader's raft message that accompanies the snapshot.
+    pub message: Bytes,
+}
 
 /// Deletes replicas or their logs. Returns false if one must still answer requests, so that the sender
 /// must try again.
@@ -127,7 +148,12 @@ pub struct SetMap {
 /// Bucket leads.
 #[derive(Message)]
 #[rtype(result = "PollReport")]
-pub struct ReportLeaders(pub NodeId);
+pub struct ReportLeaders {
+    /// This node.
+    pub own: NodeId,
+    /// The partitions whose quantiles are needed, if the report must include a survey.
+    pub survey: Option<Vec<PartitionId>>,
+}
 
 /// Closes the current client connections after they have received their replies.
 #[derive(Message)]

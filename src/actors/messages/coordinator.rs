@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 address! {
     /// The address of a Coordinator.
     CoordinatorAddress:
-    Begin, BeginInteractive, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
+    Begin, BeginInteractive, BeginSeal, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
     LeaderElected, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Proceed, SetMap,
 }
 
@@ -38,6 +38,11 @@ pub struct BlockingAttempt {
     /// The transaction to start, or `None` to cancel the connection's current one.
     pub start: Option<Start>,
 }
+
+/// Starts the transaction that seals partitions. Their clients queue behind it, so it waits only briefly for locks.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct BeginSeal(pub Start);
 
 /// A transaction to start.
 #[derive(Debug)]

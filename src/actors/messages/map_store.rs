@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 address! {
     /// The address of the MapStore.
     MapStoreAddress:
-    Edit, Formed, JoinRequested, MapReceived, Reachable, Removed, Supports,
+    ChildElected, Edit, Formed, JoinRequested, MapReceived, Reachable, Removed, Supports,
 }
 
 /// A notification that the node serves in the cluster with this id.
@@ -64,3 +64,8 @@ pub enum EditError {
     /// The edit may succeed later. The text is an error reply with its code.
     Unavailable(&'static str),
 }
+
+/// A notification that a planned partition has a leader, so its parents must be sealed.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct ChildElected;

@@ -57,7 +57,7 @@ pub struct Report {
 #[derive(Clone, Debug, Serialize)]
 pub struct PartitionReport {
     /// The partition id.
-    pub id: u16,
+    pub id: u32,
     /// This replica's role: `leader`, `follower` or `candidate`.
     pub role: &'static str,
     /// Whether this replica is the leader and is serving requests.
@@ -125,7 +125,7 @@ pub struct PartitionReport {
 #[derive(Clone, Debug, Serialize)]
 pub struct PeerReplicaReport {
     /// The replica's partition id.
-    pub partition: u16,
+    pub partition: u32,
     /// The replica's node.
     pub node: Option<u16>,
     /// The number of keys waiting to be sent to the replica.
@@ -161,7 +161,7 @@ pub struct LeaderChange {
     /// The time at which this node learned of the change, in ms since the Unix epoch.
     pub at_ms: u64,
     /// The partition whose leader changed.
-    pub partition: u16,
+    pub partition: u32,
     /// The new leader's node.
     pub leader: u16,
     /// The new leader's term.

@@ -2,8 +2,6 @@
 
 use actix::Message;
 use quorate_base::ids::{NodeId, PartitionId};
-use quorate_commands::Redis;
-use quorate_partition::Partition;
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_wire::Transfer;
 use std::path::PathBuf;
@@ -44,4 +42,4 @@ pub struct DeleteSnapshots(pub Vec<PartitionId>);
 /// Deleted replicas, whose memory the store frees so that no worker thread pauses.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct FreeReplicas(pub Vec<Partition<Redis>>);
+pub struct FreeReplicas(pub Box<dyn Send>);

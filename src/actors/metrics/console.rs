@@ -24,7 +24,7 @@ pub(super) struct IntervalStart {
     counters: Counters,
     timings: Timings,
     /// The served operations and the applied index of each partition.
-    partitions: BTreeMap<u16, (u64, u64)>,
+    partitions: BTreeMap<u32, (u64, u64)>,
 }
 
 impl IntervalStart {

@@ -8,7 +8,6 @@ use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
 use crate::actors::coordinator::{self, Connector, Coordinator, LoggedReplica, Replicas, Startup};
-use crate::actors::link;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
@@ -21,25 +20,24 @@ use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, WalWriter};
-use crate::actors::watchdog;
 use crate::actors::worker::WorkerSetup;
-use crate::actors::{maps, memory_alarm};
+use crate::actors::{link, maps, memory_alarm, watchdog};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId};
+use quorate_base::slots::SlotRanges;
 use quorate_batch::admission::BufferBudgets;
 use quorate_cluster::barrier::{Barrier, Hello};
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::slots::{SlotMap, SlotRanges};
+use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_cluster::version;
 use quorate_commands::Redis;
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Limits, digest};
-use quorate_partition::Partition;
-use quorate_partition::bucket as core;
+use quorate_partition::{Partition, bucket as core};
 use quorate_scripting::{Evaluator, ScriptLimits};
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::Transactions;
@@ -164,10 +162,8 @@ pub async fn start(
     let plan =
         StartupContext { setup, slot_maps, candidate_id, file, config, own, id, layout, env };
 
-    let topology = Arc::new(Topology::with_capacity(
-        map.schema.ids_max().max(map.placement.len()),
-        Arc::new(map.placement.clone()),
-    ));
+    let topology =
+        Arc::new(Topology::with_capacity(PartitionId::INDEXES, Arc::new(map.placement.clone())));
     let cores = plan.place(&mut persisted, &topology)?;
     let hello = plan.hello(&persisted, &cores);
     let cluster_id = hello.cluster_id.settled().filter(|_| hello.formed);
@@ -341,7 +337,7 @@ fn setup(
     credentials: LatestCredentials,
     shutdown: mpsc::Sender<ShutdownMode>,
 ) -> WorkerSetup {
-    let slot_map = SlotMap::new(SlotRanges::new(config.partitions()), |_| 0);
+    let slot_map = SlotMap::new(SlotRanges::new(1), |_| 0);
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
@@ -364,6 +360,7 @@ fn setup(
         limits: config.limits,
         settings: users.settings(),
         clock: env.clock,
+        thread_cpu_ms: env.thread_cpu_ms,
         begun: (env.clock)(),
         connected: Arc::new(AtomicUsize::new(0)),
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
@@ -416,9 +413,16 @@ impl StartupContext {
         let in_memory: BTreeMap<_, _> =
             in_memory.filter_map(|(id, one)| Some((id, one.since(self.id)?))).collect();
         let numbers = 0..self.layout.workers.len();
-        let cores =
-            numbers.map(|number| self.core(number, (&logged, &in_memory), persisted, topology));
-        let cores: Vec<_> = cores.collect::<Result<_>>()?;
+        let mut cores: Vec<_> =
+            numbers.map(|number| self.core(number, &in_memory, persisted, topology)).collect();
+        for replica in &logged {
+            let Some(recovered) = &mut persisted.recovered else { continue };
+            let core = &mut cores[bucket_index(&map.schema, replica.id, self.layout.workers.len())];
+            if replica.may_have_lost_writes {
+                core.participation.mark_unverified(replica.id);
+            }
+            recovered.place(core, &self.config, replica, self.id, self.setup.hasher)?;
+        }
         let mut unverified: BTreeSet<_> =
             cores.iter().flat_map(|core| core.participation.unverified()).collect();
         // The node may have crashed before it created a replica.
@@ -427,17 +431,18 @@ impl StartupContext {
         Ok(Cores { cores, logged, in_memory, unverified })
     }
 
-    /// Builds one Bucket's core with its partitions.
+    /// Builds one Bucket's core with its in-memory partitions.
     fn core(
         &self,
         number: usize,
-        (logged, in_memory): (&[LoggedReplica], &BTreeMap<PartitionId, u64>),
-        persisted: &mut PersistedState,
+        in_memory: &BTreeMap<PartitionId, u64>,
+        persisted: &PersistedState,
         topology: &Arc<Topology>,
-    ) -> Result<core::Bucket<Redis>> {
+    ) -> core::Bucket<Redis> {
         let (config, hasher) = (&self.config, self.setup.hasher);
-        let is_here =
-            |id: &PartitionId| bucket_index(config, *id, self.layout.workers.len()) == number;
+        let is_here = |id: &PartitionId| {
+            bucket_index(config.schema(), *id, self.layout.workers.len()) == number
+        };
         // Give each Bucket its own range of lock tickets.
         let first_ticket = (number as u64) << 48;
         let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
@@ -452,20 +457,13 @@ impl StartupContext {
             core.place(Partition::new(partition, id, incarnation, hasher));
         }
         core.maintenance.set_thresholds(&mut core.partitions, self.setup.settings.collections());
-        for replica in logged.iter().filter(|replica| is_here(&replica.id)) {
-            let Some(recovered) = &mut persisted.recovered else { continue };
-            recovered.place(&mut core, config, replica, id, hasher)?;
-            if replica.may_have_lost_writes {
-                core.participation.mark_unverified(replica.id);
-            }
-        }
         // With a new disk, the groups stay paused until the cluster is formed, because the disk may
         // replace a lost one. A node without peers need not wait.
         if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
             core.participation.pause();
         }
         core.maintenance.backup_bytes_max = config.limits.backup / config.threads.max(1);
-        Ok(core)
+        core
     }
 
     /// Builds the node's handshake message. `seen` is filled in later, for each peer.
@@ -559,7 +557,13 @@ impl StartupContext {
             Transactions::new(self.id, incarnation, topology.view(), hasher, wait)
                 .on_worker(worker as u8);
         transactions.set_slot_map(self.slot_maps[worker].clone());
-        coordinator::set_durability_levels(&mut transactions, &self.config);
+        coordinator::set_partitions(
+            &mut transactions,
+            topology.placement().clone(),
+            &self.config,
+            clock(),
+            &mut Vec::new(),
+        );
         Worker {
             coordinator: thread
                 .start(move || Coordinator::new(transactions, startup, clock, failpoint)),

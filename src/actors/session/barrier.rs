@@ -3,17 +3,17 @@
 //! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
 //! commands that follow the commit of an `EXEC`, and the requests behind `SYNC`.
 
-use super::transaction::write_result;
-use super::{Session, catalog, killed, place};
+use super::outcome::write_result;
+use super::{Session, catalog, cluster_mode, killed, place};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
-use quorate_commands::session;
 use quorate_commands::spec::Spec;
 use quorate_commands::transaction::{ExecReplyPlan, Queue};
+use quorate_commands::{is_replaced, session, spec};
 use quorate_pubsub::TopicKind;
 use quorate_txn::protocol::TxnRequest;
 use std::io;
@@ -76,8 +76,37 @@ impl Session {
         Ok(())
     }
 
-    /// Executes a plan and appends its reply.
+    /// Executes a command's plan and appends its reply. Plans the command again if a split or merge intervenes.
     pub(super) async fn execute(
+        &mut self,
+        mut plan: Plan,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let start = out.len();
+        loop {
+            let has_parts = matches!(plan, Plan::MultiPartition { .. } | Plan::FanOut { .. });
+            self.execute_once(plan, argv, out).await?;
+            let Some(spec) =
+                (has_parts && is_replaced(&out[start..])).then(|| spec::find(argv)).flatten()
+            else {
+                return Ok(());
+            };
+            out.truncate(start);
+            let (client, place) = (&self.state.client, place(&self.state.client, &self.worker));
+            let counts_share =
+                client.is_cluster_mode && client.last.is_some_and(|last| last.name == "dbsize");
+            plan = match counts_share
+                .then(|| cluster_mode::share(&self.worker).count_keys(spec, &place))
+                .flatten()
+            {
+                Some((batches, layout)) => Plan::FanOut { batches, layout },
+                None => plan::plan(spec, argv, &place),
+            };
+        }
+    }
+
+    async fn execute_once(
         &mut self,
         plan: Plan,
         argv: Argv<'_>,

@@ -7,9 +7,8 @@
 
 use super::executor::ReplyLimit;
 use super::input::Input;
-use super::outcome::stopping;
+use super::outcome::{stopping, write_result};
 use super::retry::{execute_on_leader, send};
-use super::transaction::write_result;
 use super::{Session, place};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{ClientEntry, LeaderTenure, WakeReason, WorkerState};
@@ -20,6 +19,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
+use quorate_commands::is_replaced;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::WRITE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
@@ -150,6 +150,7 @@ impl Session {
         mut wait: Wait,
     ) -> io::Result<Vec<u8>> {
         loop {
+            call.follow_partitions(&self.worker.setup.slot_map);
             if call.has_slept() {
                 self.mark_blocked(true);
                 if call.owes_check_in() {
@@ -251,7 +252,11 @@ impl Session {
             wait.budget = RetryBudget::default();
         }
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call, &mut wait.budget).await?;
+        let (mut reply, left) = self.run_once(call, &mut wait.budget).await?;
+        if is_replaced(&reply) {
+            // An attempt without a reply was never started, and is repeated without a delay.
+            reply.clear();
+        }
         self.note_last(begun);
         if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
@@ -288,7 +293,9 @@ impl Session {
             Pop::One(partition, batch, at) => {
                 let limit = if reads { ReplyLimit::Each } else { ReplyLimit::None };
                 let count = batch.len();
+                executor.is_partial = true;
                 let replies = executor.execute(partition, (batch, at), limit, budget).await?;
+                executor.is_partial = false;
                 let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 return Ok((out, has_left.then_some(partition)));
             }

@@ -5,8 +5,8 @@ use super::barrier::Barrier;
 use super::request::Next;
 use super::{State, place};
 use crate::actors::worker::WorkerState;
-use quorate_base::ids::{NodeId, PartitionId, Slot};
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_base::ids::{NodeId, PartitionId, Slot, TableIndex};
+use quorate_commands::argv::Argv;
 use quorate_commands::cluster_mode::{NodeShare, Reach, beyond_cut, moved};
 use quorate_commands::plan::{Plan, RoutingContext};
 use quorate_commands::reply::Reply;
@@ -18,7 +18,11 @@ const OVERTAKES: &str = "TRYAGAIN an earlier command of this pipeline was redire
 
 /// Returns the slot ranges that this node currently covers.
 pub(super) fn share(worker: &WorkerState) -> NodeShare {
-    NodeShare::new(worker.router.node, &worker.router.topology, worker.setup.slot_map.slot_ranges())
+    NodeShare::new(
+        worker.router.node,
+        &worker.router.topology,
+        &worker.setup.slot_map.stored(TableIndex::default()),
+    )
 }
 
 /// Breaks with `None` after redirecting or rejecting a request, or with the action for a `DBSIZE`.
@@ -45,7 +49,7 @@ pub(super) fn intercept(
     {
         worker.statistics.count_call(spec);
         let plan = Plan::FanOut { batches, layout };
-        return Break(Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default()))));
+        return Break(Some(Next::Run(Barrier::Plan(plan, argv.into()))));
     } else {
         return Continue(());
     };
@@ -57,7 +61,10 @@ pub(super) fn intercept(
 
 /// Returns the node that serves a slot, or `None` if this node does.
 fn server(slot: Slot, place: &RoutingContext<'_>, worker: &WorkerState) -> Option<NodeId> {
-    let partition = place.slot_map.slot_ranges().partition_of(slot);
+    let partition = match place.slot_map.is_eventual(TableIndex::default()) {
+        true => place.slot_map.stored(TableIndex::default()).find(slot.0).0,
+        false => place.slot_map.partition_of(TableIndex::default(), slot),
+    };
     match worker.router.leader(partition) {
         own if own == worker.router.node => {
             detour(partition, worker).filter(|_| worker.needs_quorum(place.table))
@@ -80,7 +87,10 @@ fn detour(partition: PartitionId, worker: &WorkerState) -> Option<NodeId> {
 
 /// Returns whether this node reaches a majority of no partition in the slot map.
 fn is_cut_off(worker: &WorkerState) -> bool {
-    // The slot map describes table 0, whose partitions come first.
-    let count = worker.node.stats().partitions.len() as u16;
-    count > 0 && (0..count).all(|id| detour(PartitionId(id), worker).is_some())
+    worker
+        .setup
+        .slot_map
+        .stored(TableIndex::default())
+        .iter()
+        .all(|id| detour(id, worker).is_some())
 }

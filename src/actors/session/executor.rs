@@ -8,32 +8,32 @@
 //! comes next. This module does the I/O: each destination has at most one batch in flight, and transactions
 //! that start together share one message.
 
-use super::outcome::{into_replies, stopping};
+use super::outcome::{into_replies, stopping, write_result};
 use super::retry::retry_on_leader;
 use super::scripts::Calls;
 use super::statistics::Recorder;
-use super::transaction::{write_exec_result, write_result};
+use super::transaction::write_exec_result;
 use super::{killed, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::worker::{ClientEntry, WorkerState};
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::admission::ClientAllowance;
 use quorate_batch::in_flight::{InFlight, op_keys, pipeline_key};
 use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
-use quorate_commands::Redis;
-use quorate_commands::argv::Argv;
-use quorate_commands::latency::SlowArgs;
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::client::Client;
 use quorate_commands::plan::ReplyLayout;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
-use quorate_commands::transaction::{Counts, ExecReplyPlan, Step};
-use quorate_store::tables::Access;
-use quorate_store::tables::KeyHasher;
+use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Step, WatchedKeys};
+use quorate_commands::{Redis, plan};
+use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::protocol::{LockKey, TxnRequest, TxnResult};
 use std::future::poll_fn;
 use std::io;
@@ -76,6 +76,8 @@ pub(super) struct Executor {
     pub allowance: ClientAllowance,
     /// The share of the node's budget that large replies hold until they are written.
     pub share: Option<Share>,
+    /// Whether the operations are parts of a command that its caller plans again after a split or merge.
+    pub is_partial: bool,
 }
 
 /// The way in which the size of replies is limited.
@@ -174,8 +176,42 @@ struct RunningTxn {
 struct TxnReplyInfo {
     finish: Finish,
     spec: &'static Spec,
-    slowlog_args: SlowArgs,
+    args: ArgvBuf,
+    table: TableIndex,
     resp3: bool,
+}
+
+impl TxnReplyInfo {
+    /// Plans the command for the current partitions, after a split or merge.
+    #[cold]
+    fn plan_again(&mut self, worker: &WorkerState) -> Option<TxnRequest> {
+        let work;
+        let (place, argv) =
+            (worker.setup.routing_context(self.table, self.resp3), self.args.argv());
+        match &mut self.finish {
+            Finish::One(layout) => {
+                (work, *layout) =
+                    plan::plan(self.spec, argv, &place).into_transaction(self.spec, argv).ok()?
+            }
+            Finish::Exec(script) => {
+                // A pipelined transaction watches nothing, and has no command that concerns the connection.
+                let client = Client {
+                    table: self.table,
+                    resp3: self.resp3,
+                    ..Client::new(0, String::new(), String::new(), worker.setup.steady())
+                };
+                let planned = std::mem::take(&mut script.queue).plan(
+                    &client,
+                    &worker.node.stats(),
+                    &WatchedKeys::default(),
+                    &place,
+                );
+                let Exec::Run(again, plan) = planned else { return None };
+                (work, *script) = (again, plan);
+            }
+        }
+        Some(work)
+    }
 }
 
 impl Executor {
@@ -191,6 +227,7 @@ impl Executor {
             running: Vec::new(),
             slot: Rc::default(),
             share: None,
+            is_partial: false,
         }
     }
 
@@ -223,7 +260,7 @@ impl Executor {
         finish: Finish,
         spec: &'static Spec,
         argv: Argv<'_>,
-        resp3: bool,
+        client: &Client,
     ) {
         let TxnRequest { parts, coordinator_ops, .. } = &work;
         let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
@@ -235,7 +272,13 @@ impl Executor {
         }
         self.pending.push(Some((
             work,
-            TxnReplyInfo { finish, spec, slowlog_args: slowlog_args(argv), resp3 },
+            TxnReplyInfo {
+                finish,
+                spec,
+                args: argv.into(),
+                table: client.table,
+                resp3: client.resp3,
+            },
         )));
     }
 
@@ -299,8 +342,14 @@ impl Executor {
                 (self.worker.router.route(partition), Replies::within(allowance));
             (batch, replies, _) = self.attempt(lane, batch, replies).await?;
             if !replies.not_leader.is_empty() {
-                (batch, replies) =
-                    retry_on_leader(batch, replies, allowance, &self.worker, budget).await?;
+                (batch, replies) = retry_on_leader(
+                    batch,
+                    replies,
+                    (allowance, self.is_partial),
+                    &self.worker,
+                    budget,
+                )
+                .await?;
             }
             // A blocked client replans a longer batch that has stopped for a reason other than size.
             if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
@@ -563,17 +612,17 @@ impl Executor {
 
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
-        let allowance = self.round.allowance(destination);
+        let limits = (self.round.allowance(destination), self.is_partial);
         let (worker, mut budget) = (self.worker.clone(), RetryBudget::default());
         let redirected =
-            async move { retry_on_leader(batch, replies, allowance, &worker, &mut budget).await };
+            async move { retry_on_leader(batch, replies, limits, &worker, &mut budget).await };
         self.batches[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }
 
     fn end(
         &mut self,
-        RunningTxn { number, txn, at, .. }: RunningTxn,
+        RunningTxn { number, mut txn, at, .. }: RunningTxn,
         ended: TxnResult,
         recorder: Recorder<'_>,
     ) {
@@ -581,10 +630,16 @@ impl Executor {
             self.pending[number as usize] = Some((*work, txn));
             return self.round.defer(number, needed);
         }
+        if matches!(ended, TxnResult::Refused(Refusal::Replaced))
+            && let Some(work) = txn.plan_again(&self.worker)
+        {
+            self.pending[number as usize] = Some((work, txn));
+            return self.begin(vec![number], 0);
+        }
         let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         txn.finish.reply(ended, &mut Reply::new(&mut reply, txn.resp3));
         self.worker.statistics.note_reply(Some(txn.spec), &reply);
-        recorder.command(&self.worker, txn.spec, txn.slowlog_args, at);
+        recorder.command(&self.worker, txn.spec, || slowlog_args(txn.args.argv()), at);
         self.round.end(number, reply);
     }
 }

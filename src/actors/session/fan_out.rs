@@ -6,6 +6,7 @@ use super::statistics::Recorder;
 use super::{Session, cluster_mode};
 use quorate_base::ids::PartitionId;
 use quorate_batch::{Batch, OpHead, Replies};
+use quorate_commands::is_replaced;
 use quorate_commands::plan::ReplyLayout;
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
@@ -29,7 +30,9 @@ impl Session {
         let keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
         let limit =
             ReplyLimit::Merged.for_reads(batches.iter().flat_map(|(_, batch)| batch.heads()));
+        self.executor.is_partial = true;
         self.executor.run(limit, Recorder::Parts(&self.state), keep).await?;
+        self.executor.is_partial = false;
         layout.merge(&replies, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
@@ -70,14 +73,19 @@ impl Session {
         self.scans += 1;
         let seed = [self.worker.node.stats().now.0, self.state.client.id, self.scans]
             .map(u64::to_le_bytes);
-        scan.seed(self.worker.setup.hasher.hash(seed.as_flattened()));
+        scan.seed(self.worker.setup.hasher.digest(seed.as_flattened()));
         let mut batch = Batch::new();
         while let Some(partition) = scan.step(&mut batch) {
             let destination = self.executor.lane_of(partition);
             self.executor.round.ops(destination, &batch);
             batch.clear();
-            let keep = |_, reply: &[u8]| scan.on_reply(reply);
+            let keep = |_, reply: &[u8]| match is_replaced(reply) {
+                true => scan.follow_partitions(&self.worker.setup.slot_map),
+                false => scan.on_reply(reply),
+            };
+            self.executor.is_partial = true;
             self.executor.run(ReplyLimit::None, Recorder::Parts(&self.state), keep).await?;
+            self.executor.is_partial = false;
             // Tasks that keep waking each other run dozens of times before the runtime polls the
             // sockets. Yielding waits for that poll.
             tokio::task::yield_now().await;

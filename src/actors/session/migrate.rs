@@ -12,14 +12,15 @@
 //! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
 //! another `MIGRATE`, and the target then has the only copy.
 
+use super::outcome::write_result;
 use super::persistence::{error_text, parse_reply};
-use super::retry::{execute_on_leader, send};
-use super::transaction::{begin, write_result};
+use super::retry::{begin, execute_on_leader, send};
 use super::{Session, killed};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
 use futures::future::join_all;
 use quorate_batch::Batch;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
@@ -271,7 +272,15 @@ impl Source<'_> {
         let result = match work.parts.is_empty() {
             // Planning has rejected the commands, for example because the key is too long.
             true => TxnResult::Done(Vec::new()),
-            false => begin(self.worker, work).await.map_err(|_| STOPPING)?,
+            false => match begin(self.worker, work).await.map_err(|_| STOPPING)? {
+                TxnResult::Refused(Refusal::Replaced) if watched.watched().next().is_some() => {
+                    TxnResult::Changed
+                }
+                TxnResult::Refused(Refusal::Replaced) => {
+                    return Box::pin(self.exec(names, key, watched)).await;
+                }
+                ended => ended,
+            },
         };
         let mut out = Vec::new();
         write_result(result, &mut Reply::new(&mut out, false), |replies, reply| {

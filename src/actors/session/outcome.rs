@@ -4,11 +4,12 @@ use crate::actors::messages::execute::{Failure, Outcome};
 use quorate_base::ids::NodeId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::round;
-use quorate_batch::{Batch, Replies};
-use quorate_commands::Redis;
+use quorate_batch::refusal::Refusal;
+use quorate_batch::{Batch, Replies, round};
 use quorate_commands::reply::Reply;
+use quorate_commands::{Redis, refusal_text};
 use quorate_store::tables::Access;
+use quorate_txn::protocol::TxnResult;
 use std::io;
 use tokio::sync::oneshot;
 
@@ -67,5 +68,29 @@ pub(super) fn unknown(lost: Option<(NodeId, Access)>, out: &mut Vec<u8>) {
         None => reply.error(
             "UNKNOWN a node was lost during the transaction: it was applied in full or not at all",
         ),
+    }
+}
+
+/// Writes the reply for a transaction's result. `done` builds it on success.
+pub(super) fn write_result(
+    ended: TxnResult,
+    reply: &mut Reply<'_>,
+    done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
+) {
+    match ended {
+        TxnResult::Done(replies) => done(replies, reply),
+        TxnResult::Changed => reply.nil_array(),
+        // A caller that sets an allowance handles this result itself.
+        TxnResult::Deferred(..) => reply.error(&refusal_text(&Refusal::ReplyBudgetExceeded)),
+        TxnResult::Refused(refusal) => {
+            let mut out = Vec::new();
+            Redis::refuse(&refusal, &mut out);
+            reply.raw(&out);
+        }
+        TxnResult::Unknown(_) => {
+            let mut out = Vec::new();
+            unknown(None, &mut out);
+            reply.raw(&out);
+        }
     }
 }

@@ -13,7 +13,7 @@ use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_batch::OpHead;
 use quorate_batch::machine::Scope;
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::argv::Argv;
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, SessionAction};
 use quorate_commands::gate::waits_for_exec;
@@ -237,7 +237,7 @@ fn plan_control(
     match control_transaction(control, state, worker, &mut reply) {
         Some(Barrier::Exec(work, plan)) if can_pipeline_exec(&work, &plan) => {
             state.info_changed = true;
-            executor.add_transaction(work, Finish::Exec(plan), spec, argv, state.client.resp3);
+            executor.add_transaction(work, Finish::Exec(plan), spec, argv, &state.client);
             None
         }
         Some(barrier) => Some(Next::Run(barrier)),
@@ -263,7 +263,7 @@ fn plan_watch(
             executor.round.op(worker.routes.of(head.partition), head, new.argv().from(1))
         }
         Some(Plan::MultiPartition { work, layout }) => {
-            executor.add_transaction(work, Finish::One(layout), spec, argv, place.resp3)
+            executor.add_transaction(work, Finish::One(layout), spec, new.argv(), &state.client)
         }
         Some(Plan::Rejected(error)) => return fail(spec, &error, worker, executor),
         Some(_) => return fail(spec, "ERR these keys cannot be watched", worker, executor),
@@ -333,7 +333,7 @@ fn plan_other(
         Plan::Rejected(error) => fail(spec, &error, worker, executor),
         Plan::One(head) => return Continue(head),
         Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
-            executor.add_transaction(work, Finish::One(layout), spec, argv, client.resp3);
+            executor.add_transaction(work, Finish::One(layout), spec, argv, client);
             None
         }
         Plan::Script(ScriptCommand::Call(callee)) => {
@@ -343,9 +343,9 @@ fn plan_other(
             None
         }
         Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),
-        // These plans contain their arguments.
+
         plan @ (Plan::MultiPartition { .. } | Plan::FanOut { .. }) => {
-            Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default())))
+            Some(Next::Run(Barrier::Plan(plan, argv.into())))
         }
         plan => plan_local(plan, spec, argv, state, worker, executor),
     })

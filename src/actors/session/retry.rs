@@ -1,8 +1,12 @@
 //! Resends operations that have reached a node other than their partition's leader. They were not executed, so
 //! that is always safe. They wait for a leader for as long as their [`RetryBudget`] allows. Operations on the same
 //! partition are resent together, in their original order.
+//!
+//! A sealed partition rejects operations in the same way. Once this node routes to its children, each command is
+//! planned again. `MGET a b` may then span partitions. It runs as a transaction, and the later operations wait for it.
 
-use super::outcome::into_replies;
+use super::outcome::{into_replies, stopping, write_result};
+use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
@@ -11,8 +15,13 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_batch::round::Redirect;
-use quorate_batch::{Batch, Replies};
-use quorate_commands::Redis;
+use quorate_batch::{Batch, Op, OpHead, Replies};
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::plan::{self, Plan};
+use quorate_commands::reply::Reply;
+use quorate_commands::spec::Spec;
+use quorate_commands::{Redis, refusal_text, spec};
+use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::borrow::BorrowMut;
 use std::io;
 use std::rc::Rc;
@@ -51,21 +60,24 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
         let (batch, replies) = into_replies(outcome.await)?;
         match replies.not_leader.is_empty() {
             true => Ok((batch, replies)),
-            false => retry_on_leader(batch, replies, 0, &worker, budget.borrow_mut()).await,
+            false => {
+                retry_on_leader(batch, replies, (0, false), &worker, budget.borrow_mut()).await
+            }
         }
     }
 }
 
 /// Resends the operations that reached a non-leader until a leader answers them or the timeout
 /// expires. Returns the batch and the combined replies. Operations that a leader has deferred stay
-/// unanswered. `allowance` is the batch's [`Replies::allowance`].
+/// unanswered. `allowance` is the batch's [`Replies::allowance`]. If the operations are only parts of a
+/// command (`is_partial`), a split or merge fails them with [`Refusal::Replaced`].
 ///
 /// # Errors
 /// When the node is stopping.
 pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
-    allowance: u32,
+    (allowance, is_partial): (u32, bool),
     worker: &WorkerState,
     budget: &mut RetryBudget,
 ) -> io::Result<(Batch, Replies)> {
@@ -79,21 +91,102 @@ pub(super) async fn retry_on_leader(
             break;
         };
         let begun = Instant::now();
-        sleep(delay).await;
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
         let mut pending = Vec::new();
-        for (destination, (indices, part)) in
-            redirect.take_by_destination(&batch, |partition| worker.router.route(partition))
+        let route = |op: &Op<'_>| {
+            let head = match is_replaced(op.head, worker) {
+                false => op.head,
+                true => match plan_again(op, is_partial, worker)?.2 {
+                    Plan::One(head) if !is_replaced(head, worker) => head,
+                    _ => return None,
+                },
+            };
+            Some((worker.router.route(head.partition), head))
+        };
+        let mut parts = redirect.take_by_destination(&batch, route);
+        while parts.is_empty()
+            && let Some(index) = redirect.take_first()
         {
+            let replies =
+                Box::pin(run_as_transaction(&batch.op(index as usize), is_partial, worker)).await?;
+            redirect.take(&[index], &replies);
+            (parts, *budget) =
+                (redirect.take_by_destination(&batch, route), RetryBudget::default());
+        }
+        for (destination, (indices, part)) in parts {
             let outcome = worker.router.execute(destination, part, Replies::within(allowance));
             pending.push((indices, outcome));
         }
+        let mut is_waiting = false;
         for (indices, outcome) in pending {
             let (_, replies) = into_replies(outcome.await)?;
+            is_waiting |= !replies.not_leader.is_empty();
             redirect.take(&indices, &replies);
         }
         let took = if enabled(Rule::LeaderWaitsTimeOut) { begun.elapsed() } else { Duration::ZERO };
-        budget.on_resent(took);
+        // A pipeline whose commands alternate between operations and transactions needs many rounds, but waits for no leader.
+        if is_waiting {
+            budget.on_resent(took);
+        }
     }
     let replies = redirect.finish::<Redis>(&batch, &replies);
     Ok((batch, replies))
+}
+
+fn is_replaced(head: OpHead, worker: &WorkerState) -> bool {
+    let slot_map = &worker.setup.slot_map;
+    slot_map.is_replaced(head.partition)
+        && !(Redis::ignores_seal(head.code) && slot_map.is_stored(head.partition))
+}
+
+/// Plans the client's command behind an operation for the current partitions. Returns `None` for a part of a
+/// command, and for an internal operation.
+fn plan_again(
+    op: &Op<'_>,
+    is_partial: bool,
+    worker: &WorkerState,
+) -> Option<(&'static Spec, ArgvBuf, Plan)> {
+    let (spec, _) = spec::by_code(op.head.code)
+        .filter(|(spec, _)| !is_partial && !spec.name.starts_with('('))?;
+    let args: ArgvBuf = std::iter::once(spec.name.as_bytes()).chain(op.args.iter()).collect();
+    let plan =
+        plan::plan(spec, args.argv(), &worker.setup.routing_context(op.head.table, op.head.resp3));
+    Some((spec, args, plan))
+}
+
+/// Runs the command of an operation that no single partition can run any more, and returns its reply.
+async fn run_as_transaction(
+    op: &Op<'_>,
+    is_partial: bool,
+    worker: &WorkerState,
+) -> io::Result<Replies> {
+    let mut replies = Replies::default();
+    let mut reply = Reply::new(&mut replies.bytes, op.head.resp3);
+    loop {
+        // A command that names its partition cannot follow it.
+        let planned = plan_again(op, is_partial, worker)
+            .filter(|(.., plan)| !matches!(plan, Plan::One(head) if is_replaced(*head, worker)));
+        match planned.map(|(spec, args, plan)| plan.into_transaction(spec, args.argv())) {
+            Some(Ok((work, layout))) => match begin(worker, work).await? {
+                TxnResult::Refused(Refusal::Replaced) => continue,
+                ended => write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply)),
+            },
+            Some(Err(error)) => reply.error(&error),
+            None => reply.error(&refusal_text(&Refusal::Replaced)),
+        }
+        replies.end();
+        return Ok(replies);
+    }
+}
+
+/// Sends a transaction to the Coordinator, and waits for its result.
+///
+/// # Errors
+/// When the node is stopping.
+pub(super) async fn begin(worker: &WorkerState, work: TxnRequest) -> io::Result<TxnResult> {
+    let (ended, result) = oneshot::channel();
+    worker.router.coordinator.do_send(Begin(vec![Start { work, ended }]));
+    result.await.map_err(|_| stopping())
 }

@@ -157,6 +157,12 @@ pub(super) async fn run(
             return Ok(results);
         };
         let TxnResult::Refused(refusal) = &ended else { return Err(ended) };
+        if *refusal == Refusal::Replaced {
+            match watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
+                true => return Err(TxnResult::Changed),
+                false => continue,
+            }
+        }
         budget.on_refused(refusal, begun.elapsed());
         // The transaction may have failed because of a predicted key that no call needs.
         let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());

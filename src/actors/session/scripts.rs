@@ -5,7 +5,8 @@
 //! That partition's leader executes them in order, and one log entry commits them all. Any other command
 //! runs in an earlier or a later round.
 
-use super::transaction::{forget_watched, write_exec_result, write_result};
+use super::outcome::write_result;
+use super::transaction::{forget_watched, write_exec_result};
 use super::{Session, State, catalog, place, script_batch, slowlog_args};
 use crate::actors::worker::{ScriptTxnResult, WorkerState};
 use crate::metrics::CommandClass;
@@ -16,14 +17,13 @@ use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
-use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::plan::{self, Plan, RoutingContext};
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
-use quorate_commands::session;
 use quorate_commands::spec::{self, BLOCKING, Run, Spec};
 use quorate_commands::transaction::Queue;
+use quorate_commands::{Redis, session};
 use quorate_pubsub::TopicKind;
 use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
 use quorate_scripting::call::{CallList, CallResult, Notice, is_call};

@@ -60,7 +60,7 @@ impl Recorder<'_> {
         self,
         worker: &WorkerState,
         spec: &'static Spec,
-        args: SlowArgs,
+        args: impl FnOnce() -> SlowArgs,
         begun: Instant,
     ) {
         let Recorder::Commands(state) = self else { return };
@@ -70,7 +70,7 @@ impl Recorder<'_> {
             false => CommandClass::Other,
         };
         worker.statistics.record_time(spec, class, took);
-        worker.slow.record(took, Some(spec), &state.client, || args);
+        worker.slow.record(took, Some(spec), &state.client, args);
     }
 }
 
@@ -93,7 +93,7 @@ impl Session {
     pub(super) fn note_last(&mut self, begun: Instant) {
         let args = std::mem::take(&mut self.slowlog_args);
         if let Some(spec) = self.state.client.last {
-            Recorder::Commands(&self.state).command(&self.worker, spec, args, begun);
+            Recorder::Commands(&self.state).command(&self.worker, spec, || args, begun);
         }
     }
 }

@@ -1,22 +1,19 @@
 //! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
 
 use super::barrier::Barrier;
-use super::outcome::{stopping, unknown};
-use super::retry::send;
+use super::outcome::write_result;
+use super::retry::{begin, send};
 use super::{Session, State, node_query, place};
-use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
-use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
+use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Spec};
 use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step};
-use quorate_commands::{Redis, refusal_text};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Session {
@@ -30,14 +27,33 @@ impl Session {
     /// Runs an `EXEC` and appends its reply.
     pub(super) async fn exec(
         &mut self,
-        work: TxnRequest,
-        script: ExecReplyPlan,
+        mut work: TxnRequest,
+        mut script: ExecReplyPlan,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         self.state.info_changed = true;
-        let ended = match work.parts.is_empty() {
-            true => TxnResult::Done(Vec::new()),
-            false => self.coordinate(work).await?,
+        let ended = loop {
+            let ended = if work.parts.is_empty() {
+                TxnResult::Done(Vec::new())
+            } else {
+                self.coordinate(work).await?
+            };
+            if ended != TxnResult::Refused(Refusal::Replaced) {
+                break ended;
+            }
+            let State { client, watching, .. } = &self.state;
+            if watching.watched().any(|(id, _)| self.worker.setup.slot_map.is_replaced(id)) {
+                break TxnResult::Changed;
+            }
+            match std::mem::take(&mut script.queue).plan(
+                client,
+                &self.worker.node.stats(),
+                watching,
+                &place(client, &self.worker),
+            ) {
+                Exec::Run(again, plan) => (work, script) = (again, plan),
+                Exec::Rejected(_) => break ended,
+            }
         };
         forget_watched(&mut self.state, &self.worker);
         if let TxnResult::Done(replies) = ended {
@@ -57,16 +73,6 @@ impl Session {
         }
         Ok(())
     }
-}
-
-/// Sends a transaction to the Coordinator, and waits for its result.
-///
-/// # Errors
-/// When the node is stopping.
-pub(super) async fn begin(worker: &WorkerState, work: TxnRequest) -> io::Result<TxnResult> {
-    let (ended, result) = oneshot::channel();
-    worker.router.coordinator.do_send(Begin(vec![Start { work, ended }]));
-    result.await.map_err(|_| stopping())
 }
 
 /// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
@@ -163,30 +169,6 @@ pub(super) fn control_transaction(
         }
     }
     None
-}
-
-/// Writes the reply for a transaction's result. `done` builds it on success.
-pub(super) fn write_result(
-    ended: TxnResult,
-    reply: &mut Reply<'_>,
-    done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
-) {
-    match ended {
-        TxnResult::Done(replies) => done(replies, reply),
-        TxnResult::Changed => reply.nil_array(),
-        // A caller that sets an allowance handles this result itself.
-        TxnResult::Deferred(..) => reply.error(&refusal_text(&Refusal::ReplyBudgetExceeded)),
-        TxnResult::Refused(refusal) => {
-            let mut out = Vec::new();
-            Redis::refuse(&refusal, &mut out);
-            reply.raw(&out);
-        }
-        TxnResult::Unknown(_) => {
-            let mut out = Vec::new();
-            unknown(None, &mut out);
-            reply.raw(&out);
-        }
-    }
 }
 
 /// Writes the reply for the result of an `EXEC`. Memory and cost limits produce `EXECABORT`.

@@ -20,23 +20,24 @@
 //! A complete snapshot is verified, made durable under its final name and restored on this thread.
 //! The Bucket keeps serving, and only swaps in the restored replica. The previous snapshot is kept
 //! until then, because a snapshot that cannot be restored is deleted and a restart needs a usable
-//! one.
+//! one. One partition may fill half of the memory, so a large replica is freed before its successor is loaded.
 
 use super::{SnapshotStore, log_error};
+use crate::actors::messages::bucket::Vacate;
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::messages::snapshot_store::TransferReceived;
-use actix::{AsyncContext, Context, Handler, Message};
+use actix::{ActorFutureExt, AsyncContext, Context, Handler, Message, WrapFuture};
 use bytes::Bytes;
 use quorate_base::error::Error;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_commands::Redis;
 use quorate_consensus::{OutgoingSnapshot, ReplicaId, SnapshotMeta};
 use quorate_partition::snapshot::Restorer;
-use quorate_partition::snapshots::{FromSnapshotStore, ReceivedSnapshot};
+use quorate_partition::snapshots::{FromSnapshotStore, ReceivedSnapshot, vacated_bytes_min};
 use quorate_wal::{Snapshot, SnapshotReader, SnapshotReceiver};
 use quorate_wire::{Packet, Transfer};
 use serde_bytes::ByteBuf;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -63,6 +64,8 @@ pub(super) struct Transfers {
     /// The queue for each receiving node. Only the first transfer of a queue is in progress.
     sending: BTreeMap<NodeId, VecDeque<Sending>>,
     receiving: BTreeMap<PartitionId, Receiving>,
+    /// The partitions that have no replica until their snapshot is loaded.
+    vacated: BTreeSet<PartitionId>,
     /// The last replica on each node that has received a snapshot of each partition.
     delivered: BTreeMap<(PartitionId, NodeId), ReplicaId>,
     /// The limits on writing the snapshots that followers wait for, on sending and on receiving.
@@ -92,6 +95,7 @@ impl Pacer {
 struct Sending {
     to: ReplicaId,
     snapshot: Snapshot,
+    is_keyless: bool,
     message: Bytes,
     reader: SnapshotReader,
     last_activity: Instant,
@@ -157,7 +161,13 @@ impl Sending {
     fn offer(&mut self) -> Transfer {
         self.offered = Instant::now();
         let Snapshot { partition, index, bytes } = self.snapshot;
-        Transfer::Offer { partition, index, bytes, message: ByteBuf::from(self.message.to_vec()) }
+        Transfer::Offer {
+            partition,
+            index,
+            bytes,
+            is_keyless: self.is_keyless,
+            message: ByteBuf::from(self.message.to_vec()),
+        }
     }
 }
 
@@ -196,7 +206,12 @@ impl SnapshotStore {
     /// Queues a snapshot for a follower, replacing any queued transfer of the same partition to
     /// that node. If the requested snapshot is no longer the latest or cannot be read, reports a
     /// failed transfer and schedules a new snapshot.
-    pub(super) fn send(&mut self, partition: PartitionId, outgoing: OutgoingSnapshot) {
+    pub(super) fn send(
+        &mut self,
+        partition: PartitionId,
+        outgoing: OutgoingSnapshot,
+        is_keyless: bool,
+    ) {
         let OutgoingSnapshot { to, index, message, .. } = outgoing;
         let latest = self.snapshots.latest(partition);
         let latest = latest.map(|latest| latest.filter(|snapshot| snapshot.index == index));
@@ -217,6 +232,7 @@ impl SnapshotStore {
         let sending = Sending {
             to,
             snapshot,
+            is_keyless,
             message,
             reader,
             last_activity: now,
@@ -265,6 +281,7 @@ impl SnapshotStore {
 
     /// Ends all transfers of a partition whose replica has been deleted.
     pub(super) fn cancel_transfers(&mut self, partition: PartitionId) {
+        self.transfers.vacated.remove(&partition);
         self.transfers.receiving.remove(&partition).into_iter().for_each(drop_file);
         for queue in self.transfers.sending.values_mut() {
             queue.retain(|sending| sending.snapshot.partition != partition);
@@ -348,7 +365,7 @@ impl SnapshotStore {
             {
                 Ok(stage) => {
                     receiving(stage);
-                    ctx.notify(Restore(partition));
+                    self.begin_restore(snapshot, ctx);
                 }
                 Err(error) => self.reject_unrestorable(from, snapshot, &error),
             }
@@ -430,10 +447,26 @@ impl SnapshotStore {
             Ok(stage) => {
                 let receiving = Receiving { from, index, bytes, message, last_activity, stage };
                 self.transfers.receiving.insert(partition, receiving);
-                ctx.notify(Restore(partition));
+                self.begin_restore(snapshot, ctx);
             }
             Err(error) => self.reject_unrestorable(from, snapshot, &error),
         }
+    }
+
+    /// Starts loading a received snapshot. The replica that a large one replaces is freed first.
+    fn begin_restore(&mut self, snapshot: Snapshot, ctx: &mut Context<Self>) {
+        let partition = snapshot.partition;
+        let router = self.router.as_ref().filter(|_| snapshot.bytes >= vacated_bytes_min() as u64);
+        let Some((router, receiving)) = router.zip(self.transfers.receiving.get(&partition)) else {
+            return ctx.notify(Restore(partition));
+        };
+        let earlier = router.buckets[router.bucket_of(partition)]
+            .send(Vacate { snapshot, message: receiving.message.clone() });
+        ctx.spawn(earlier.into_actor(self).map(move |earlier, store, ctx| {
+if let Ok(Some(replica)) = earlier { drop(replica);
+log::info!(target: "snapshot", "freed partition {partition} to make room for its snapshot");
+store.transfers.vacated.insert(partition); }
+ctx.notify(Restore(partition)); }));
     }
 
     /// Loads the next chunk of a received snapshot into memory. Returns true when no chunk is left,
@@ -458,6 +491,7 @@ impl SnapshotStore {
         let Stage::Restoring { reader, meta, restorer } = stage else { return };
         match restorer.finish().map_err(|damaged| reader.damaged(&damaged.to_string())) {
             Ok(replica) => {
+                self.transfers.vacated.remove(&partition);
                 self.remove_older(partition, index);
                 let arrived = ReceivedSnapshot { meta, replica, message, bytes };
                 self.notify(partition, FromSnapshotStore::ReceivedSnapshot(Box::new(arrived)));
@@ -478,6 +512,9 @@ impl SnapshotStore {
             && let Err(error) = self.snapshots.remove(&snapshot)
         {
             self.stop_if_fatal(&error);
+        }
+        if self.transfers.vacated.remove(&snapshot.partition) {
+            (self.stop)(&format!("{error}; restart the node to load its previous snapshot"));
         }
         self.refuse(from, snapshot, error);
     }
@@ -510,7 +547,12 @@ impl Handler<TransferReceived> for SnapshotStore {
         ctx: &mut Context<Self>,
     ) {
         match transfer {
-            Transfer::Offer { partition, index, bytes, message } => {
+            Transfer::Offer { partition, index, is_keyless: true, .. }
+                if self.needs_keys_of(partition) =>
+            {
+                self.send_transfer(from, Transfer::Ended { partition, index, arrived: false });
+            }
+            Transfer::Offer { partition, index, bytes, message, .. } => {
                 let snapshot = Snapshot { partition, index, bytes };
                 self.on_offer(from, snapshot, message.into_vec().into(), ctx);
             }

@@ -105,7 +105,8 @@ impl BlockedClients {
         }
     }
 
-    fn notify_leader_change(&self) {
+    /// Lets the blocked clients check whether they are still in the right queues.
+    pub(super) fn notify_leader_change(&self) {
         // This includes clients that are still joining the queues.
         self.clients.for_each(|entry| entry.waker.wake(WakeReason::LeaderChanged));
     }

@@ -14,7 +14,8 @@ use quorate_commands::stats::NodeStats;
 use quorate_config::Limits;
 use quorate_store::stream::BlockSize;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ pub struct NodeView {
     idle: Cell<Duration>,
     stream_block: Cell<BlockSize>,
     changes: Cell<u64>,
-    /// The client hosts that this thread has reported to the Sentinel actor.
-    hosts: Cell<HostSet>,
+    /// The client hosts that this thread has reported to the Sentinel actor. Each connection holds a reference.
+    hosts: RefCell<BTreeMap<HostSet, Rc<()>>>,
 }
 
 impl NodeView {
@@ -51,7 +52,7 @@ impl NodeView {
             idle: Cell::new(setup.limits.idle),
             stream_block: Cell::new(setup.settings.collections().stream_block()),
             changes: Cell::new(1),
-            hosts: Cell::default(),
+            hosts: RefCell::default(),
         }
     }
 
@@ -165,11 +166,28 @@ impl NodeView {
         (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
     }
 
-    /// Reports the host of a data connection to the Sentinel actor, unless it is already known.
-    pub fn report_host(&self, client: &Client) {
-        let hosts = self.hosts.get().union(HostSet::of(&client.address));
-        if self.hosts.replace(hosts) != hosts {
-            self.router.notify_sentinel(AvailabilityEvent::Connected(hosts));
+    /// Reports the host of a data connection to the Sentinel actor, for as long as the result exists.
+    pub fn report_host(&self, client: &Client) -> Rc<()> {
+        let known = self.hosts.borrow().len();
+        let reference =
+            self.hosts.borrow_mut().entry(HostSet::of(&client.address)).or_default().clone();
+        self.report_hosts(known);
+        reference
+    }
+
+    /// Forgets the hosts that have no connection any more.
+    pub(super) fn expire_hosts(&self) {
+        let known = self.hosts.borrow().len();
+        self.hosts.borrow_mut().retain(|_, reference| Rc::strong_count(reference) > 1);
+        self.report_hosts(known);
+    }
+
+    /// Sends the hosts to the Sentinel actor, unless their number still is `known`.
+    fn report_hosts(&self, known: usize) {
+        let hosts = self.hosts.borrow();
+        if hosts.len() != known {
+            let all = hosts.keys().copied().fold(HostSet::default(), HostSet::union);
+            self.router.notify_sentinel(AvailabilityEvent::Connected(self.router.worker, all));
         }
     }
 }

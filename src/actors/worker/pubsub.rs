@@ -108,7 +108,7 @@ impl PubSub {
             own,
             subscriptions: RefCell::new(SubscriptionTable::new(
                 own,
-                setup.hasher.hash(b"channels"),
+                setup.hasher.digest(b"channels"),
             )),
             announcements: RefCell::new(announcements),
             batches: RefCell::default(),

@@ -2,6 +2,7 @@
 
 use crate::actors::router::Router;
 use quorate_base::ids::PartitionId;
+use quorate_base::partition_map::PartitionMap;
 use std::cell::RefCell;
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ pub struct Routes {
 #[derive(Debug)]
 struct Cached {
     epoch: u64,
-    of: Vec<u16>,
+    of: PartitionMap<u16>,
     /// The number of destinations, which exceeds every element of `of`.
     destinations: usize,
 }
@@ -26,7 +27,7 @@ struct Cached {
 impl Cached {
     fn new(router: &Router) -> Cached {
         // The epoch is read first and the number last, because both only increase.
-        let (epoch, of) = (router.topology.epoch(), router.routes().collect());
+        let (epoch, of) = (router.topology.epoch(), router.routes());
         Cached { epoch, of, destinations: router.destinations() }
     }
 }
@@ -52,7 +53,7 @@ impl Routes {
     #[inline(always)]
     pub fn of(&self, partition: PartitionId) -> u16 {
         // The local Bucket rejects a partition that is closed, or newer than the cache.
-        self.cached.borrow().of.get(partition.index()).copied().unwrap_or(self.own as u16)
+        self.cached.borrow().of.get(partition).copied().unwrap_or(self.own as u16)
     }
 
     /// Returns the destination index of this thread's Bucket.

@@ -111,6 +111,6 @@ impl Scripts {
     pub fn seed(&self, micros: u64) -> u64 {
         let call = self.calls.replace(self.calls.get() + 1);
         let parts = [micros, call, self.own.worker.into(), self.own.node.0.into()];
-        self.hasher.hash(parts.map(u64::to_le_bytes).as_flattened())
+        self.hasher.digest(parts.map(u64::to_le_bytes).as_flattened())
     }
 }

@@ -32,6 +32,8 @@ pub struct WorkerSetup {
     pub settings: Settings,
     /// Reads the wall clock and the monotonic clock.
     pub clock: fn() -> Now,
+    /// Returns the CPU time of the calling thread in ms, if the platform reports it.
+    pub thread_cpu_ms: fn() -> Option<u64>,
     /// The clock readings at node startup.
     pub begun: Now,
     /// The number of clients connected to the node.

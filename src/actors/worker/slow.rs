@@ -2,8 +2,7 @@
 
 use quorate_base::ids::{Millis, Now};
 use quorate_commands::client::Client;
-use quorate_commands::latency::SlowArgs;
-use quorate_commands::latency::{LatencyEvents, SlowLog, SlowLogEntry, Spike};
+use quorate_commands::latency::{LatencyEvents, SlowArgs, SlowLog, SlowLogEntry, Spike};
 use quorate_commands::settings::Settings;
 use quorate_commands::spec::{FAST, Spec};
 use std::cell::{Cell, Ref, RefCell, RefMut};

@@ -4,9 +4,12 @@
 //! many partitions and replicas execute it.
 
 use super::clock::TICK;
-use quorate_base::ids::{Millis, NodeId, TABLES, TableIndex};
-use quorate_batch::Batch;
+use quorate_base::ids::{Millis, NodeId, Slot, TABLES, TableIndex};
+use quorate_base::slots::{SlotRange, slot_of};
 use quorate_batch::machine::StateMachine;
+use quorate_batch::{Batch, Op};
+use quorate_cluster::map::sizing::{RequestSample, RequestSampler};
+use quorate_cluster::slots::SlotMap;
 use quorate_commands::Redis;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::ClientInfo;
@@ -15,7 +18,7 @@ use quorate_commands::latency::SlowLogEntry;
 use quorate_commands::spec::{self, Spec, WRITE};
 use quorate_console::text::{escape, prefix};
 use quorate_console::workload::{
-    ClientSummary, KEY_BYTES_MAX, KeyPrefix, KeySketch, NodeWorkload, SlowCommand,
+    ClientSummary, KEY_BYTES_MAX, KeyPrefix, KeySketch, NodeWorkload, SlowCommand, TableLoad,
 };
 use quorate_txn::protocol::TxnRequest;
 use std::cell::RefCell;
@@ -23,47 +26,93 @@ use std::cell::RefCell;
 /// The number of a slow command's arguments that are reported, including its name.
 const ARGS_MAX: usize = 12;
 
-/// A decaying sketch of the keys that this thread's clients access most.
+/// A decaying sketch of the keys that this thread's clients access most, and the slots of the same samples.
 #[derive(Debug)]
-pub struct HotKeys(RefCell<KeySketch>);
+pub struct HotKeys {
+    sketch: RefCell<KeySketch>,
+    requests: RefCell<RequestSampler>,
+}
+
+fn visit_op(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8], bool)) {
+    let writes = spec::by_code(op.head.code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
+    Redis::keys(op, &mut |table, key| visit(table, key, writes));
+}
 
 impl HotKeys {
     pub(super) fn new(seed: u64) -> HotKeys {
-        HotKeys(RefCell::new(KeySketch::new(seed)))
+        HotKeys { sketch: RefCell::new(KeySketch::new(seed)), requests: RefCell::default() }
     }
 
     /// Ages the samples by one tick.
     pub(super) fn tick(&self) {
-        self.0.borrow_mut().advance(TICK.as_millis() as u64);
+        let (mut sketch, elapsed_ms) = (self.sketch.borrow_mut(), TICK.as_millis() as u64);
+        sketch.advance(elapsed_ms);
+        self.requests.borrow_mut().advance(elapsed_ms, sketch.period());
     }
 
-    /// Returns a workload report that has only the hot keys.
-    pub(super) fn report(&self) -> NodeWorkload {
-        NodeWorkload { hot_keys: self.0.borrow_mut().report(), ..NodeWorkload::default() }
+    /// Returns a workload report that has only the hot keys, and one entry in `tables` per sample.
+    pub(super) fn report(&self, slot_map: &SlotMap) -> NodeWorkload {
+        let load = |RequestSample { table, slots, per_minute }| {
+            let [first, last] =
+                [slots.first, slots.last].map(|slot| slot_map.partition_of(table, Slot(slot)));
+            let requests = u64::from(per_minute) * 1000 / 60;
+            TableLoad {
+                table: table.into(),
+                requests,
+                spanning: if first == last { 0 } else { requests },
+            }
+        };
+        NodeWorkload {
+            hot_keys: self.sketch.borrow_mut().report(),
+            tables: self.requests().into_iter().map(load).collect(),
+            ..NodeWorkload::default()
+        }
+    }
+
+    /// Returns the slots of the recently sampled requests.
+    pub fn requests(&self) -> Vec<RequestSample> {
+        self.requests.borrow().samples()
+    }
+
+    /// Observes `count` requests. `keys` visits the keys of a sampled one, each with whether it is written.
+    #[inline]
+    fn observe(&self, count: usize, keys: impl Fn(usize, &mut dyn FnMut(TableIndex, &[u8], bool))) {
+        self.sketch.borrow_mut().observe(count, |index, visit| {
+            let mut span = None;
+            keys(index, &mut |table, key, writes| {
+                if table.index() < TABLES {
+                    visit(table.into(), key, writes);
+                    let slot = slot_of(key).0;
+                    let (_, slots) =
+                        span.get_or_insert((table, SlotRange { first: slot, last: slot }));
+                    *slots = SlotRange { first: slots.first.min(slot), last: slots.last.max(slot) };
+                }
+            });
+            span.into_iter()
+                .for_each(|(table, slots)| self.requests.borrow_mut().record(table, slots));
+        });
     }
 
     /// Samples the keys of a batch's first `count` operations.
     #[inline]
     pub fn sample_batch(&self, batch: &Batch, count: usize) {
-        self.0.borrow_mut().observe(count, |index, visit| {
-            let op = batch.op(index);
-            let writes =
-                spec::by_code(op.head.code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
-            Redis::keys(&op, &mut |table, key| {
-                if table.index() < TABLES {
-                    visit(table.into(), key, writes);
-                }
-            });
-        });
+        self.observe(count, |index, visit| visit_op(&batch.op(index), visit));
     }
 
     /// Samples the keys of a transaction.
     pub fn sample_transaction(&self, work: &TxnRequest) {
-        // If the Coordinator evaluates the client's commands, the parts only fetch data for it.
-        if !work.coordinator_ops.is_empty() {
-            return self.sample_batch(&work.coordinator_ops, work.coordinator_ops.len());
-        }
-        work.parts.iter().for_each(|(_, part)| self.sample_batch(&part.batch, part.batch.len()));
+        self.observe(1, |_, visit| {
+            // If the Coordinator evaluates the client's commands, the parts only fetch data for it.
+            let parts = work
+                .parts
+                .iter()
+                .filter(|_| work.coordinator_ops.is_empty())
+                .map(|(_, part)| &part.batch);
+            parts
+                .chain([&work.coordinator_ops])
+                .flat_map(Batch::iter)
+                .for_each(|op| visit_op(&op, visit));
+        });
     }
 
     /// Samples the keys of `count` requests, which `request` returns by index. The keys of a script
@@ -75,9 +124,9 @@ impl HotKeys {
         count: usize,
         request: impl Fn(usize) -> (&'a Spec, Argv<'a>),
     ) {
-        self.0.borrow_mut().observe(count, |index, visit| {
+        self.observe(count, |index, visit| {
             let (spec, argv) = request(index);
-            visit_keys(spec, argv, &mut |key| visit(table.into(), key, spec.may_write()));
+            visit_keys(spec, argv, &mut |key| visit(table, key, spec.may_write()));
         });
     }
 

@@ -44,7 +44,7 @@ pub struct Health {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct UnavailablePartition {
     /// The partition.
-    pub partition: u16,
+    pub partition: u32,
     /// The tables that have keys in it.
     pub tables: Vec<u8>,
     /// A human-readable reason.

@@ -1,6 +1,6 @@
 //! Log compaction, and how a node catches up after downtime.
 
-use crate::scripted::{Cluster, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Point, Setup, TIMEOUT, ms, seconds};
 use quorate_wal::disk::{Disk, File};
 use std::path::PathBuf;
 
@@ -206,14 +206,11 @@ fn node_that_dies_while_it_makes_snapshots_loses_nothing() {
     compacting().run(|cluster| {
         for round in 0..4 {
             write(cluster, 1, 0..KEYS, 2 * round);
-            let before = count_logged(cluster, 2, "snapshot of partition");
             let mut operator = cluster.connect(2);
             operator.send("CLUSTER SNAPSHOT");
             // Each round finishes one snapshot more before the crash.
-            cluster.step_until("node 2 is writing a snapshot", || {
-                !cluster.files(2, ".part").is_empty()
-                    && count_logged(cluster, 2, "snapshot of partition") >= before + round
-            });
+            cluster.kill_at(2, Point::SnapshotWritten, round as u32);
+            cluster.wait_stopped(2);
             kill(cluster, 2);
             let partial = cluster.files(2, ".part");
             write(cluster, 1, 0..KEYS, 2 * round + 1);
@@ -245,5 +242,20 @@ fn node_that_dies_while_it_receives_snapshots_catches_up_later() {
         check(cluster, 3, 0..KEYS, 3);
         write(cluster, 3, 0..KEYS, 4);
         check(cluster, 1, 0..KEYS, 4);
+    });
+}
+
+#[test]
+fn large_replica_is_freed_before_its_snapshot_is_loaded() {
+    Setup::elastic().with(FREQUENT_SNAPSHOTS).run(|cluster| {
+        quorate_base::rules::use_small_limits();
+        write(cluster, 1, 0..KEYS, 0);
+        cluster.call(3, "CLUSTER SNAPSHOT");
+        cluster.advance(seconds(1));
+        leave_node_3_behind(cluster, 1);
+        cluster.start(3);
+        cluster.wait_for_log(3, &["freed partition 0"]);
+        cluster.admin("transfer-leader 0 3");
+        check(cluster, 3, 0..KEYS, 1);
     });
 }

@@ -351,7 +351,7 @@ scenarios! {
 
 #[test]
 fn every_point_has_a_scenario() {
-    let tested = [NORMAL_CASE, IN_RECOVERY, FORMATION].concat();
+    let tested = [NORMAL_CASE, IN_RECOVERY, FORMATION, &super::split_faults::POINTS].concat();
     for point in Point::ALL {
         assert!(tested.contains(point), "no scenario crashes at {point:?}");
     }

@@ -42,7 +42,11 @@ fn partitions_in(status: &Json) -> BTreeSet<u16> {
 }
 
 fn is_moving(map: &Json) -> bool {
-    map["placement"].as_array().into_iter().flatten().any(|one| one["moving"].is_object())
+    map["placement"]
+        .as_object()
+        .into_iter()
+        .flat_map(|all| all.values())
+        .any(|one| one["moving"].is_object())
 }
 
 /// Waits until `nodes` are the only members, no move is in progress, and their shares of each
@@ -61,7 +65,8 @@ pub fn wait_balanced(cluster: &Cluster, nodes: &[u16], replicas: usize) {
             let schema = parse_map(&status["map"]).schema;
             for partition in partitions_in(&status) {
                 // The copies of an eventual class are balanced together.
-                let class = schema.class_of(PartitionId(partition))?.replica_classes().next();
+                let class =
+                    schema.class_of(PartitionId(partition.into()))?.replica_classes().next();
                 shares.entry(class).or_insert(vec![0; nodes.len()])[index] += 1;
             }
         }

@@ -26,7 +26,7 @@ const IN_MEMORY_TABLE: &str = "tables: [{ index: 1, replicas: 1, durability: non
 pub fn stored_keys(cluster: &Cluster, nodes: &[u16], is_eventual: bool) -> usize {
     let schema = parse_map(&map(cluster, nodes[0])).schema;
     let is_selected = |replica: &Json| {
-        let class = schema.class_of(PartitionId(replica["id"].as_u64().unwrap() as u16));
+        let class = schema.class_of(PartitionId(replica["id"].as_u64().unwrap() as u32));
         class.unwrap().is_eventual() == is_eventual
     };
     let replicas = nodes.iter().flat_map(|id| cluster.replicas(*id)).filter(is_selected);

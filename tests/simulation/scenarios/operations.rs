@@ -107,7 +107,7 @@ fn transferred_leadership_stays_on_its_target() {
         for (arguments, error) in [
             ("0 9", "-ERR unknown node 9"),
             ("x 1", "-ERR value is not an integer or out of range"),
-            ("60 1", "-ERR unknown partition 60: expected 0 to 59"),
+            ("60 1", "-ERR unknown partition 60"),
         ] {
             assert_eq!(cluster.call(2, &format!("CLUSTER TRANSFER {arguments}")), error);
         }

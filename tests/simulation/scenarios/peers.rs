@@ -111,9 +111,9 @@ fn forgeries(known: &Hello) -> Vec<Vec<u8>> {
     let packets = [
         Packet::Leads(PartitionId(0), NodeId(u16::MAX), Term(1 << 40)),
         Packet::Leads(PartitionId(0), known.node, Term(u64::MAX >> 16)),
-        Packet::Leads(PartitionId(u16::MAX), known.node, Term(1)),
+        Packet::Leads(PartitionId(u32::MAX), known.node, Term(1)),
         Packet::Raft(Default::default()),
-        Packet::Verified(vec![PartitionId(u16::MAX)]),
+        Packet::Verified(vec![PartitionId(u32::MAX)]),
         Packet::VerifyNonce(known.nonce),
         Packet::NonceVerified(known.nonce, true),
         Packet::Ping { number: u64::MAX, seen: u64::MAX, epoch: u64::MAX },

@@ -304,7 +304,7 @@ fn table_with_keys_changes_its_settings_but_not_its_partitions() {
         edit_file(cluster, &format!("defaults: {{ durability: interval }}\n{tables}"));
         cluster.admin("apply");
         cluster.admin("moves wait");
-        assert_eq!(map(cluster, 2)["placement"].as_array().unwrap().len(), 2 * 3);
+        assert_eq!(map(cluster, 2)["placement"].as_object().unwrap().len(), 2 * 3);
         cluster.wait_for("the classes have their new settings", seconds(1), || {
             let classes = &cluster.status(2)?["tables"];
             (classes[0]["durability"] == "interval" && classes[1]["replicas"] == 3).then_some(())

@@ -166,7 +166,10 @@ impl Cluster {
                 zone.map(|zone| format!("zone: {zone}, ")).unwrap_or_default(),
             );
         }
-        for (name, value) in [("threads:", "2"), ("replication:", "{ segment: 1MiB }")] {
+        let count = (!self.setup.is_elastic).then_some(("partitions:", "60"));
+        for (name, value) in
+            [("threads:", "2"), ("replication:", "{ segment: 1MiB }")].into_iter().chain(count)
+        {
             if !settings.lines().any(|line| line.starts_with(name)) {
                 yaml += &format!("{name} {value}\n");
             }

@@ -3,7 +3,8 @@
 use super::{Cluster, TIMEOUT};
 use crate::client::{http, status};
 use crate::trace;
-use quorate_cluster::slots::SlotRanges;
+use quorate_base::slots::SlotRanges;
+use quorate_cluster::map::ClusterMap;
 use quorate_transport::socket::blocking::block_on;
 use serde_json::Value as Json;
 
@@ -16,6 +17,13 @@ impl Cluster {
     /// Returns a node's `/status`, or `None` if the node does not respond.
     pub fn status(&self, id: u16) -> Option<Json> {
         block_on(status(id)).ok()
+    }
+
+    /// Returns a node's cluster map.
+    #[track_caller]
+    pub fn map(&self, id: u16) -> ClusterMap {
+        ClusterMap::parse(self.status(id).expect("a status")["map"].to_string().as_bytes())
+            .expect("a valid map")
     }
 
     /// Returns the `replicas` of a node's status.
@@ -85,7 +93,7 @@ impl Cluster {
 
     /// Returns the partition of a key in table 0.
     pub fn partition_of(&self, key: &str) -> u16 {
-        SlotRanges::new(self.partitions()).partition_of_key(key.as_bytes()).0
+        SlotRanges::new(self.partitions()).partition_of_key(key.as_bytes()).0 as u16
     }
 
     /// Returns the leader of a key in table 0, according to node `observer`.
@@ -111,7 +119,8 @@ impl Cluster {
         });
         let mut keys = (0..).map(|number| format!("{prefix}:{number}"));
         let mut key_in = |partition: &u16| {
-            keys.find(|key| ranges.partition_of_key(key.as_bytes()).0 == *partition).unwrap()
+            keys.find(|key| ranges.partition_of_key(key.as_bytes()).0 == u32::from(*partition))
+                .unwrap()
         };
         led.iter().cycle().take(count).map(&mut key_in).collect()
     }

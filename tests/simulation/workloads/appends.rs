@@ -4,8 +4,9 @@
 //! new lists as they go, which keeps the reads short.
 
 use super::history::cycles::{List, Step, Txn, check_history};
-use crate::client::{Call, Checked, Client, Outcome, Request};
-use crate::client::{elements, ensure, ids, number, show, text, tick};
+use crate::client::{
+    Call, Checked, Client, Outcome, Request, elements, ensure, ids, number, show, text, tick,
+};
 use crate::run::{Context, Violation};
 use futures::future::try_join_all;
 use quorate_resp::Value;

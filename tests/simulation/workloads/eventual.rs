@@ -4,8 +4,10 @@
 //! to new keys as they go, so that a value that returns much later is still there at the end.
 
 use super::{MERGE_TABLE, SIBLINGS_TABLE};
-use crate::client::{Call, Checked, Client, Outcome, Request};
-use crate::client::{elements, ensure, eventually, ids, number, status, text, tick};
+use crate::client::{
+    Call, Checked, Client, Outcome, Request, elements, ensure, eventually, ids, number, status,
+    text, tick,
+};
 use crate::faults::FaultKind;
 use crate::plan::Shape;
 use crate::run::Context;

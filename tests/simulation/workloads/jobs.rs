@@ -4,8 +4,9 @@
 //! that is stuck, even if other consumers empty the shared lists.
 
 use super::writes::Additions;
-use crate::client::{Checked, Client, Outcome, Request};
-use crate::client::{elements, eventually, ids, number, show, tick};
+use crate::client::{
+    Checked, Client, Outcome, Request, elements, eventually, ids, number, show, tick,
+};
 use crate::run::Context;
 use futures::future::try_join_all;
 use std::cell::{Cell, RefCell};

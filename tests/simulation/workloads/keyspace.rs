@@ -2,8 +2,9 @@
 
 use super::KEYSPACE_TABLE;
 use super::writes::Additions;
-use crate::client::{Call, Checked, Client, Outcome, Request};
-use crate::client::{elements, ensure, http, ids, number, text, tick};
+use crate::client::{
+    Call, Checked, Client, Outcome, Request, elements, ensure, http, ids, number, text, tick,
+};
 use crate::run::{Context, Violation};
 use futures::future::try_join_all;
 use quorate_resp::Value;

@@ -2,8 +2,9 @@
 //!
 //! Each write gives a pair of keys the same content, which is a repeated unique number.
 
-use crate::client::{Call, Checked, Client, Outcome, Request};
-use crate::client::{elements, ensure, number, show, tick};
+use crate::client::{
+    Call, Checked, Client, Outcome, Request, elements, ensure, number, show, tick,
+};
 use crate::plan::Timing;
 use crate::run::Context;
 use futures::future::try_join_all;

@@ -3,8 +3,9 @@
 //! A message is a unique number. Its publisher first adds that number to a set, in the same
 //! pipeline.
 
-use crate::client::{Checked, Client, Outcome, Request};
-use crate::client::{elements, ensure, eventually, number, tick};
+use crate::client::{
+    Checked, Client, Outcome, Request, elements, ensure, eventually, number, tick,
+};
 use crate::run::Context;
 use futures::future::try_join_all;
 use quorate_resp::Value;

@@ -27,7 +27,7 @@ fn change(schema: &Schema, classes: &[(usize, Class)], occupied: &[u8]) -> Schem
 
 #[test]
 fn added_class_follows_the_virtual_ranges() {
-    let first = Schema::new(12, &tables(&[(1, EVENTUAL)]));
+    let first = Schema::new(Some(12), &tables(&[(1, EVENTUAL)]));
     let next = change(&first, &[(1, EVENTUAL), (2, Class::IN_MEMORY)], &[1]);
     assert_eq!(next.virtual_partitions(), first.virtual_partitions());
     assert_eq!(next.virtual_partitions()[1].id, PartitionId(37));
@@ -39,14 +39,14 @@ fn added_class_follows_the_virtual_ranges() {
 
 #[test]
 fn occupied_table_keeps_its_partitions_and_the_empty_ones_leave() {
-    let first = Schema::new(12, &tables(&[]));
+    let first = Schema::new(Some(12), &tables(&[]));
     let next = change(&first, &[(0, FIVE), (3, FIVE)], &[3]);
     assert_eq!([0, 1, 3].map(|index| next.class_of_table(table(index))), [0, 1, 0]);
 }
 
 #[test]
 fn occupied_table_cannot_leave_its_partitions() {
-    let (first, occupied) = (Schema::new(12, &tables(&[])), [table(3)].into_iter().collect());
+    let (first, occupied) = (Schema::new(Some(12), &tables(&[])), [table(3)].into_iter().collect());
     let error = |classes| first.changed(&tables(classes), occupied).unwrap_err();
     assert_eq!(error(&[(3, FIVE)]), SchemaConflict::SharesClass(table(0), table(3)));
     assert_eq!(error(&[(3, EVENTUAL)]), SchemaConflict::NeedsOtherClass(table(3)));
@@ -55,7 +55,7 @@ fn occupied_table_cannot_leave_its_partitions() {
 
 #[test]
 fn unused_class_is_reused_unless_its_conflict_rules_differ() {
-    let mut schema = Schema::new(12, &tables(&[]));
+    let mut schema = Schema::new(Some(12), &tables(&[]));
     for classes in [&[(1, EVENTUAL), (2, Class::IN_MEMORY)][..], &[]].repeat(3) {
         schema = change(&schema, classes, &[]);
     }
@@ -67,7 +67,7 @@ fn unused_class_is_reused_unless_its_conflict_rules_differ() {
 #[test]
 fn inconsistent_schemas_are_invalid() {
     let damages: [fn(&mut Schema); 6] = [
-        |schema| schema.partitions = 0,
+        |schema| schema.partitions = Some(0),
         |schema| drop(schema.ranges.pop()),
         |schema| drop(schema.ranges.remove(1)),
         |schema| schema.tables[0].0 = 3,
@@ -75,7 +75,7 @@ fn inconsistent_schemas_are_invalid() {
         |schema| schema.tables[1].0 = 2,
     ];
     for (index, damage) in damages.into_iter().enumerate() {
-        let mut schema = Schema::new(12, &tables(&[(1, EVENTUAL)]));
+        let mut schema = Schema::new(Some(12), &tables(&[(1, EVENTUAL)]));
         damage(&mut schema);
         assert!(!schema.is_valid(), "{index}");
     }
@@ -83,7 +83,7 @@ fn inconsistent_schemas_are_invalid() {
 
 #[test]
 fn repeated_virtual_range_and_unusable_names_are_invalid() {
-    let valid = Schema::new(12, &tables(&[(1, EVENTUAL)]));
+    let valid = Schema::new(Some(12), &tables(&[(1, EVENTUAL)]));
     let mut repeated = valid.clone();
     repeated.ranges.extend(valid.ranges.last().cloned());
     assert!(valid.is_valid() && !repeated.is_valid());

@@ -5,10 +5,13 @@
 //! one of their revisions passes the compare-and-swap.
 
 use super::planner::{self, PlannedMove};
+use super::repartition::{RepartitionReport, Repartitioner, SealOrder, SplitPhase};
+use super::sizing::{SURVEY_INTERVAL_MS, Sizer, Survey, surveyed_ranges};
 use super::{ClusterMap, Member, MemberState, tables};
 use crate::placement::{Assignment, Move, MovePhase, MoveResult, is_safe_switch};
 use quorate_base::class::Class;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_base::schema::Stage;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +24,9 @@ const BLOCKED_MS_MAX: u64 = 10_000;
 
 /// The interval in ms at which a balanced cluster is measured again.
 const RECHECK_MS: u64 = 60_000;
+
+/// The time in ms that the nodes have to answer a survey.
+const SURVEY_WAIT_MS: u64 = 900;
 
 /// A node's response to a poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +56,16 @@ impl PollReport {
         details.empty.extend(part.empty);
         details.evictable.extend(part.evictable);
         details.occupied = details.occupied.or(part.occupied);
+        details.repartitions.steady.extend(part.repartitions.steady);
+        details.repartitions.founding.extend(part.repartitions.founding);
+        details.repartitions.saved.extend(part.repartitions.saved);
+        details.repartitions.finished.extend(part.repartitions.finished);
+        if let Some(part) = part.survey {
+            let survey = details.survey.get_or_insert_default();
+            survey.threads.extend(part.threads);
+            survey.led.extend(part.led);
+            survey.requests.extend(part.requests);
+        }
     }
 
     /// Lowers the capacity to at most the `bytes` that the disk can hold.
@@ -79,6 +95,10 @@ pub struct ReportDetails {
     pub is_disk_bound: bool,
     /// The generation of the node's data directory, for [`Assignment::founders`].
     pub generation: u32,
+    /// The node's progress in splits and merges.
+    pub repartitions: RepartitionReport,
+    /// The node's load in detail, if the poll asked for it.
+    pub survey: Option<Survey>,
 }
 
 /// A leader's count of operations at one time, and their rate since the previous count.
@@ -108,6 +128,11 @@ pub enum ControllerAction {
     Propose(Box<ClusterMap>),
     /// Poll all nodes, and take another step soon.
     Poll,
+    /// Like `Poll`, but ask for surveys too, with the quantiles of these partitions.
+    Survey(Vec<PartitionId>),
+    /// Like `Poll`, but also run each of these orders unless it is running. Pass the outcomes to
+    /// [`Controller::on_seal_outcome`].
+    Seal(Vec<SealOrder>),
     /// Poll all nodes, but only occasionally. A step needs time to pass, a node to return or
     /// memory to become free.
     Watch,
@@ -134,6 +159,11 @@ pub struct Controller {
     loads: BTreeMap<PartitionId, OperationSample>,
     /// The revision that began the current phase of a table change, and the time of its first step.
     table_phase: (u64, u64),
+    repartitioner: Repartitioner,
+    sizer: Sizer,
+    /// The answers to the open survey, if there is one, and the time of the last survey's start.
+    surveys: Option<BTreeMap<NodeId, Survey>>,
+    surveyed_ms: u64,
 }
 
 impl Controller {
@@ -160,10 +190,19 @@ impl Controller {
     }
 
     /// Records a node's report.
-    pub fn on_report(&mut self, node: NodeId, report: PollReport) {
+    pub fn on_report(&mut self, node: NodeId, mut report: PollReport) {
         if self.reachable.contains(&node) {
+            if let Some((surveys, survey)) = self.surveys.as_mut().zip(report.details.survey.take())
+            {
+                surveys.insert(node, survey);
+            }
             self.reports.insert(node, report);
         }
+    }
+
+    /// Records whether an order has ended with sealed parents, or with a cancellation.
+    pub fn on_seal_outcome(&mut self, order: &SealOrder, is_sealed: bool) {
+        self.repartitioner.on_outcome(order, is_sealed);
     }
 
     /// Discards the timers, because another node is the controller.
@@ -172,6 +211,7 @@ impl Controller {
         self.blocked_since.clear();
         self.loads.clear();
         self.table_phase = (0, 0);
+        (self.repartitioner, self.sizer, self.surveys) = Default::default();
         self.settled_revision = 0;
     }
 
@@ -196,8 +236,8 @@ impl Controller {
                 }
             }
         }
-        for (id, assignment) in map.placement.partitions().zip(&mut map.placement.assignments) {
-            let load = self.loads.get(&id).filter(|_| !assignment.replicas.is_empty());
+        for (id, assignment) in &mut map.placement.assignments {
+            let load = self.loads.get(id);
             assignment.load = load.and_then(|one| one.per_second).unwrap_or(assignment.load);
         }
         for (node, report) in &self.reports {
@@ -206,14 +246,15 @@ impl Controller {
                 member.is_disk_bound = report.details.is_disk_bound;
             }
             for led in &report.led {
-                let assignment = map.placement.assignments.get_mut(led.partition.index());
-                if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
+                let assignment = map.placement.assignments.get_mut(&led.partition);
+                if let Some(assignment) =
+                    assignment.filter(|_| map.schema.is_in(led.partition, Stage::Serving))
+                {
                     assignment.bytes = led.bytes;
                 }
             }
             for &(id, bytes) in &report.details.evictable {
-                let assignment = map.placement.assignments.get_mut(id.index());
-                if let Some(assignment) = assignment.filter(|one| !one.replicas.is_empty()) {
+                if let Some(assignment) = map.placement.assignments.get_mut(&id) {
                     assignment.evictable = bytes;
                 }
             }
@@ -226,6 +267,9 @@ impl Controller {
 
     /// Returns the next action for `map`, at the monotonic time `now_ms`.
     pub fn step(&mut self, map: &ClusterMap, now_ms: u64) -> ControllerAction {
+        if let Some(action) = self.survey(map, now_ms) {
+            return action;
+        }
         if self.settled_revision == map.revision {
             if now_ms < self.recheck_at_ms {
                 return ControllerAction::Wait;
@@ -234,6 +278,7 @@ impl Controller {
             return ControllerAction::Watch;
         }
         self.sample_loads(now_ms);
+        self.loads.retain(|id, _| map.is_serving(*id));
         let mut next = map.clone();
         self.measure(&mut next);
         next.revision += 1;
@@ -241,6 +286,9 @@ impl Controller {
         self.mark_dead(&mut next, now_ms);
         self.advance_moves(&mut next, now_ms);
         self.advance_tables(&mut next, now_ms);
+        let seals = self.repartitioner.advance(&mut next, &self.reports, &self.reachable, now_ms);
+        let awaits_counts =
+            self.repartitioner.approach_fixed_counts(&mut next, &self.reachable, now_ms);
         let awaits_voters = self.change_voters(&mut next);
         let plan = planner::plan(&next);
         let awaits_reports = self.start_moves(&mut next, &plan, map.revision);
@@ -249,12 +297,22 @@ impl Controller {
         if next != unchanged {
             return ControllerAction::Propose(Box::new(next));
         }
-        if is_moving || awaits_voters || awaits_reports || next.table_change.is_some() {
+        if !seals.is_empty() {
+            return ControllerAction::Seal(seals);
+        }
+        let is_splitting = next.repartitions.iter().any(|one| !self.misses_any(&one.nodes));
+        if is_moving
+            || is_splitting
+            || awaits_voters
+            || awaits_reports
+            || next.table_change.is_some()
+        {
             return ControllerAction::Poll;
         }
         let is_usable = |member: &Member| member.may_hold() && member.unlinked.is_empty();
         let is_complete = self.unreachable_since.is_empty() && next.members.values().all(is_usable);
-        if !is_complete || !plan.is_empty() {
+        let has_sealed = next.placement.partitions().any(|id| !next.is_serving(id));
+        if !is_complete || !plan.is_empty() || awaits_counts || has_sealed {
             return ControllerAction::Watch;
         }
         // The tools plan from the stored measurements, and would wait for obsolete steps.
@@ -262,8 +320,30 @@ impl Controller {
             return ControllerAction::Propose(Box::new(next));
         }
         (self.settled_revision, self.recheck_at_ms) = (map.revision, now_ms + RECHECK_MS);
-        self.reports.clear();
+        self.reports.retain(|_, _| self.surveys.is_some());
         ControllerAction::Wait
+    }
+
+    /// Starts a survey when one is due, or evaluates its answers. Returns `None` if that needs no action.
+    fn survey(&mut self, map: &ClusterMap, now_ms: u64) -> Option<ControllerAction> {
+        surveyed_ranges(map).next()?;
+        let age_ms = now_ms.saturating_sub(self.surveyed_ms);
+        if let Some(surveys) = self.surveys.take_if(|_| age_ms >= SURVEY_WAIT_MS) {
+            let mut next = ClusterMap { revision: map.revision + 1, ..map.clone() };
+            self.measure(&mut next);
+            self.sizer.decide(
+                &mut next,
+                &surveys,
+                self.repartitioner.may_begin(map, now_ms),
+                now_ms,
+            );
+            let has_changed = next.decisions != map.decisions || next.busiest != map.busiest;
+            return has_changed.then(|| ControllerAction::Propose(Box::new(next)));
+        }
+        (age_ms >= SURVEY_INTERVAL_MS).then(|| {
+            (self.surveys, self.surveyed_ms) = (Some(BTreeMap::new()), now_ms);
+            ControllerAction::Survey(self.sizer.oversized.clone())
+        })
     }
 
     /// Updates the load of each partition whose leader has been observed for long enough.
@@ -322,15 +402,13 @@ impl Controller {
         let mut leaders = BTreeMap::new();
         for (leader, report) in self.leader_reports() {
             leaders.insert(report.partition, leader);
-            let assignment = map.placement.assignments.get_mut(report.partition.index());
+            let assignment = map.placement.assignments.get_mut(&report.partition);
             if let Some((assignment, (id, result))) = assignment.zip(report.result) {
                 apply_result(assignment, id, result);
             }
         }
         let (earlier, headroom) = (std::mem::take(&mut self.blocked_since), planner::headroom(map));
-        for (partition, assignment) in
-            map.placement.partitions().zip(&mut map.placement.assignments)
-        {
+        for (&partition, assignment) in &mut map.placement.assignments {
             let is_lost = self.is_lost(partition, assignment);
             let Some(moving) = &mut assignment.moving else { continue };
             if moving.phase == MovePhase::Copy {
@@ -438,16 +516,22 @@ impl Controller {
             !map.moves.is_paused
                 || step.from.is_empty() && tables.iter().any(|table| closed.contains(table))
         });
+        // The children of a split or merge are built from their parents' replicas, also after a restart.
+        first_steps.retain(|step| {
+            !map.schema.is_in(step.partition, Stage::Planned)
+                && map
+                    .repartition_of(step.partition)
+                    .is_none_or(|one| one.phase == SplitPhase::Gather)
+        });
         first_steps.dedup_by_key(|step| map.schema.copies_of(step.partition).next());
         first_steps.retain(|step| !awaits_node || is_rebuild(step));
         first_steps.sort_by_key(|step| !is_rebuild(step));
         let mut is_waiting = false;
         for PlannedMove { partition, from, to } in first_steps {
             // The replicas of an eventual table move one at a time, so that they never share a node.
-            let is_moving =
-                |copy: PartitionId| map.placement.assignments[copy.index()].moving.is_some();
+            let is_moving = |copy: PartitionId| map.placement.assignments[&copy].moving.is_some();
             let is_busy = map.schema.copies_of(partition).any(is_moving);
-            let assignment = &mut map.placement.assignments[partition.index()];
+            let Some(assignment) = map.placement.assignments.get_mut(&partition) else { continue };
             let is_repair = self.misses_any(&assignment.replicas);
             let moving =
                 Move { id: map.revision, from, to, phase: MovePhase::Copy, term: 0, is_repair };

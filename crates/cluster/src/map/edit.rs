@@ -3,12 +3,12 @@
 //! Every edit is idempotent, so it can be repeated after a conflict or an unknown outcome.
 
 use super::controller::has_quorum;
-use super::{ClusterMap, Member, MemberState, planner, tables};
+use super::{ClusterMap, Member, MemberState, planner, repartition, tables};
 use crate::placement::{Assignment, MovePhase};
 use quorate_base::class::{Class, REPLICAS};
 use quorate_base::ids::{NodeId, PartitionId, TableSet};
 use quorate_base::node::{NODES_MAX, Node, Service};
-use quorate_base::schema::Schema;
+use quorate_base::schema::{Schema, SplitPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -70,13 +70,21 @@ pub enum MapEdit {
     SetRate(u64),
     /// Sets the time in ms after which the replicas of an unreachable node are rebuilt.
     SetRebuildAfter(u64),
+    /// Splits a partition so that this slot begins the second part. The default is the middle.
+    Split(PartitionId, Option<u16>),
+    /// Merges adjacent partitions.
+    Merge(Vec<PartitionId>),
+    /// Stops (true) or resumes (false) the splits and merges that no command has requested.
+    PauseSplits(bool),
+    /// Changes the settings for automatic splits and merges.
+    SetSplits(SplitPolicy),
 }
 
 impl MapEdit {
     /// Returns whether the edit is accepted only if the planner can carry it out. That depends on
     /// the sizes of the partitions.
     pub fn needs_plan(&self) -> bool {
-        matches!(self, MapEdit::Decommission(_) | MapEdit::SetReplicas(..))
+        matches!(self, MapEdit::Decommission(_) | MapEdit::SetReplicas(..) | MapEdit::Merge(_))
     }
 }
 
@@ -175,6 +183,16 @@ fn apply_one(
         }
         MapEdit::Pause(is_paused) => map.moves.is_paused = *is_paused,
         MapEdit::Cancel => cancel(map),
+        MapEdit::Split(id, slot) => {
+            let middle = map.schema.extent(*id).map_or(0, |extent| extent.slots.middle());
+            repartition::request(map, vec![*id], Some(slot.unwrap_or(middle)), reachable)?;
+        }
+        MapEdit::Merge(ids) => repartition::request(map, ids.clone(), None, reachable)?,
+        MapEdit::PauseSplits(is_paused) => map.are_splits_paused = *is_paused,
+        MapEdit::SetSplits(policy) if !policy.is_valid() => {
+            return Err("invalid settings for splits".into());
+        }
+        MapEdit::SetSplits(policy) => map.splits = *policy,
         MapEdit::SetRate(rate) if !RATES.contains(rate) => {
             return Err(format!("a rate of {rate} bytes per second is invalid: use 64KiB to 1TiB"));
         }
@@ -366,7 +384,7 @@ fn abandon(
         counts.insert(*id, map.placement.held_by(*id).count());
     }
     for id in map.placement.partitions() {
-        let assignment = &map.placement.assignments[id.index()];
+        let assignment = &map.placement.assignments[&id];
         let &[source] = &assignment.replicas[..] else { continue };
         let moving = assignment.moving.as_ref();
         let is_handed_over =
@@ -393,8 +411,9 @@ fn abandon(
         };
         *count += 1;
         let (replicas, since) = (vec![to], [(to, map.revision + 1)].into());
-        map.placement.assignments[id.index()] =
-            Assignment { replicas, since, ..Assignment::default() };
+        map.placement
+            .assignments
+            .insert(id, Assignment { replicas, since, ..Assignment::default() });
     }
     Ok(())
 }
@@ -419,7 +438,8 @@ fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), String> {
 
 fn cancel(map: &mut ClusterMap) {
     map.moves.is_paused = true;
-    for assignment in &mut map.placement.assignments {
+    map.repartitions.retain(|one| one.phase != repartition::SplitPhase::Gather);
+    for assignment in map.placement.assignments.values_mut() {
         assignment.moving.take_if(|moving| moving.phase == MovePhase::Copy);
     }
     let is_cancelled = |node: &NodeId| !map.is_vacated(*node);

@@ -8,7 +8,7 @@
 //! 2. **Relieve.** Move large replicas off a node that has almost reached its capacity.
 //! 3. **Balance.** Move replicas from the node with the most to the node with the fewest, while
 //!    their counts differ by at least two.
-//! 4. **Even out.** While a node holds far more bytes than the mean, swap one of its large replicas
+//! 4. **Even out.** While a node holds far more or fewer bytes than the mean, swap a large replica
 //!    for a small one.
 //!
 //! The last two steps reduce the sum of the squared counts or, with equal counts, of the squared sizes,
@@ -27,14 +27,15 @@ mod leaders;
 
 pub use self::leaders::choose_leaders;
 
+use super::repartition::SplitPhase;
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
 use quorate_base::class::TableMode;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::schema::Stage;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 /// The share of a node's capacity that the planner may fill, in percent.
 const FILL_PERCENT_MAX: u64 = 90;
@@ -43,7 +44,7 @@ const FILL_PERCENT_MAX: u64 = 90;
 /// [`FILL_PERCENT_MAX`] keeps small changes of size from moving a replica back and forth.
 const RELIEF_PERCENT: u64 = 95;
 
-/// The amount by which a node may exceed the mean size: a tenth of it, and this many bytes.
+/// The amount by which a node may differ from the mean size: a tenth of it, or at least this many bytes.
 const EXCESS_BYTES_MAX: u64 = 64 << 20;
 
 /// The time in ms that each move adds for its destination apart from the copy, with several moves
@@ -97,7 +98,7 @@ pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
     let mut longest_ms = 0;
     for (partition, to) in moving.chain(planned) {
         count += 1;
-        let assignment = &map.placement.assignments[partition.index()];
+        let assignment = &map.placement.assignments[&partition];
         for to in to {
             let copy_ms = assignment.bytes.saturating_mul(1_000) / map.moves.rate;
             let busy_ms = busy_ms.entry(to).or_default();
@@ -125,7 +126,7 @@ pub fn complete(map: &ClusterMap) -> ClusterMap {
         let nodes: Vec<NodeId> = nodes.iter().map(|node| draft.nodes[*node].id).collect();
         let each = (nodes.len() / map.schema.copies_of(id).count()).max(1);
         for (copy, replicas) in map.schema.copies_of(id).zip(nodes.chunks(each)) {
-            let assignment = &mut map.placement.assignments[copy.index()];
+            let Some(assignment) = map.placement.assignments.get_mut(&copy) else { continue };
             let Assignment { bytes, evictable, load, .. } = *assignment;
             *assignment = Assignment {
                 replicas: replicas.into(),
@@ -222,6 +223,8 @@ impl NodeLoad<'_> {
 /// A placement that is being planned.
 struct PlanDraft<'a> {
     map: &'a ClusterMap,
+    /// The partitions in order of id. The planner identifies a partition by its index here.
+    partitions: Vec<(PartitionId, &'a Assignment)>,
     nodes: Vec<NodeLoad<'a>>,
     /// The number of zones. A dead node's zone counts, because the node may return.
     zones: usize,
@@ -235,20 +238,20 @@ struct PlanDraft<'a> {
 impl PlanDraft<'_> {
     fn planned(map: &ClusterMap) -> PlanDraft<'_> {
         let mut draft = PlanDraft::new(map);
-        let count = map.partitions_per_class();
+
         let holders = draft.nodes.iter().filter(|node| node.may_hold).count();
         for (index, class) in map.classes.iter().enumerate().filter(|(_, class)| class.replicas > 0)
         {
             let replicas = match map.schema.class(index).map(|class| class.mode) {
                 Some(TableMode::Eventual { copy: 1.. }) => continue,
                 Some(TableMode::Eventual { .. }) => None,
-                _ if map.is_used(PartitionId((index * count) as u16)) => {
+                _ if map.schema.ids_of(index).any(|id| map.is_used(id)) => {
                     Some(class.replicas.into())
                 }
                 // A class without tables must not keep a node from leaving.
                 _ => Some(usize::from(class.replicas).min(holders.saturating_sub(1) | 1)),
             };
-            draft.plan_class(index * count..(index + 1) * count, replicas);
+            draft.plan_class(index, replicas);
         }
         draft
     }
@@ -279,15 +282,18 @@ impl PlanDraft<'_> {
         // A leaving zone counts while a joining one can replace it, so its replicas wait for that.
         let zones = zones_without(MemberState::Joining).min(zones_without(MemberState::Leaving));
         let mut current = vec![Vec::new(); map.placement.len()];
+        let partitions: Vec<_> = map.placement.iter().collect();
         for (id, assignment) in map.placement.iter() {
             let index = |id| nodes.binary_search_by_key(&id, |node| node.id).ok();
             let held: Vec<usize> =
                 assignment.replicas_after_move().into_iter().filter_map(index).collect();
             held.iter().for_each(|node| nodes[*node].add(assignment));
-            current[map.schema.copies_of(id).next().unwrap_or(id).index()].extend(held);
+            let first = map.schema.copies_of(id).next().unwrap_or(id);
+            current[partitions.partition_point(|(other, _)| *other < first)].extend(held);
         }
         PlanDraft {
             map,
+            partitions,
             nodes,
             zones,
             planned: current.clone(),
@@ -297,7 +303,10 @@ impl PlanDraft<'_> {
     }
 
     /// Plans one class. `replicas` is `None` if their number is fixed.
-    fn plan_class(&mut self, partitions: Range<usize>, replicas: Option<usize>) {
+    fn plan_class(&mut self, range: usize, replicas: Option<usize>) {
+        let map = self.map;
+        let is_in_class = |at: &usize| map.schema.range_of(self.partitions[*at].0) == range;
+        let partitions: Vec<usize> = (0..self.partitions.len()).filter(is_in_class).collect();
         for node in &mut self.nodes {
             (node.partitions, node.class_bytes) = (BTreeSet::new(), 0);
         }
@@ -309,12 +318,29 @@ impl PlanDraft<'_> {
                 node.class_bytes = node.class_bytes.saturating_add(bytes);
             }
         }
+        let mut is_changing = false;
         for partition in partitions {
-            let own = self.map.catalog_replicas(PartitionId(partition as u16)).map(usize::from);
+            let id = self.partitions[partition].0;
+            let change = map.repartition_of(id).filter(|one| one.phase != SplitPhase::Settle);
+            if let Some(change) = change {
+                self.gather(partition, &change.nodes);
+                is_changing = true;
+            }
+            let own = map.catalog_replicas(id).map(usize::from);
             own.or(replicas).into_iter().for_each(|replicas| self.resize(partition, replicas));
-            if !self.awaits_joining_node(partition) {
+            // A repair would undo the gathering, which is cancelled if it loses a node.
+            if change.is_none() && !self.awaits_joining_node(partition) {
                 self.repair(partition);
             }
+            // A partition without keys needs its replicas, but does not count for the balance.
+            if !map.schema.is_in(id, Stage::Serving) {
+                self.planned[partition]
+                    .iter()
+                    .for_each(|node| _ = self.nodes[*node].partitions.remove(&partition));
+            }
+        }
+        if is_changing {
+            return;
         }
         (0..self.nodes.len()).for_each(|node| self.relieve(node));
         while self.balance() {}
@@ -322,6 +348,17 @@ impl PlanDraft<'_> {
             let Some((heavy, light, large, small)) = self.best_swap() else { break };
             self.change(large, Some(heavy), Some(light));
             small.into_iter().for_each(|small| self.change(small, Some(light), Some(heavy)));
+        }
+    }
+
+    /// Places a partition on the nodes on which it will split or merge.
+    fn gather(&mut self, partition: usize, nodes: &[NodeId]) {
+        for to in 0..self.nodes.len() {
+            let planned = &self.planned[partition];
+            let from = planned.iter().copied().find(|from| !nodes.contains(&self.nodes[*from].id));
+            if from.is_some() && nodes.contains(&self.nodes[to].id) && !planned.contains(&to) {
+                self.change(partition, from, Some(to));
+            }
         }
     }
 
@@ -420,18 +457,22 @@ impl PlanDraft<'_> {
         }
     }
 
-    /// Returns a node that is far above the mean size, a lighter node, and the partitions that they
+    /// Returns a heavier and a lighter node, one of them far from the mean size, and the partitions that they
     /// should exchange. The lighter node gives none if it has fewer.
     fn best_swap(&self) -> Option<(usize, usize, usize, Option<usize>)> {
         let mut order: Vec<usize> =
             (0..self.nodes.len()).filter(|node| self.nodes[*node].may_hold).collect();
         order.sort_by_key(|node| self.nodes[*node].bytes);
         let total = order.iter().map(|node| self.nodes[*node].bytes).fold(0, u64::saturating_add);
-        let (heavy, mean) = (*order.last()?, total / order.len() as u64);
-        if self.nodes[heavy].bytes.saturating_sub(mean) <= mean / 10 + EXCESS_BYTES_MAX {
-            return None;
-        }
-        order.into_iter().find_map(|light| {
+        let (lightest, heaviest, mean) =
+            (*order.first()?, *order.last()?, total / order.len() as u64);
+        let is_outlier =
+            |node: usize| self.nodes[node].bytes.abs_diff(mean) > (mean / 10).max(EXCESS_BYTES_MAX);
+        let relieving =
+            order.iter().map(|light| (heaviest, *light)).filter(|_| is_outlier(heaviest));
+        let filling =
+            order.iter().rev().map(|heavy| (*heavy, lightest)).filter(|_| is_outlier(lightest));
+        relieving.chain(filling).find_map(|(heavy, light)| {
             let gap = self.nodes[heavy].bytes - self.nodes[light].bytes;
             let has_fewer = self.load(light).0 < self.load(heavy).0;
             let smalls = self.movable(light, heavy).map(Some).chain(has_fewer.then_some(None));
@@ -452,11 +493,11 @@ impl PlanDraft<'_> {
     }
 
     fn bytes(&self, partition: usize) -> u64 {
-        self.map.placement.assignments[partition].bytes
+        self.partitions[partition].1.bytes
     }
 
     fn charge(&self, partition: usize, node: usize) -> u64 {
-        self.nodes[node].member.charge(&self.map.placement.assignments[partition])
+        self.nodes[node].member.charge(self.partitions[partition].1)
     }
 
     /// Returns whether a node can take a replica without evicting keys.
@@ -514,7 +555,7 @@ impl PlanDraft<'_> {
     /// Returns whether node `to` has links to the partition's leader, and to the replicas that stay.
     fn is_linked(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
         let unlinked = &self.nodes[to].member.unlinked;
-        let leader = match &self.map.placement.assignments[partition].replicas[..] {
+        let leader = match &self.partitions[partition].1.replicas[..] {
             [leader, _, ..] => Some(*leader),
             _ => from.map(|from| self.nodes[from].id),
         };
@@ -549,7 +590,7 @@ impl PlanDraft<'_> {
             let (current, planned) = (&self.current[*partition], &self.planned[*partition]);
             let copies = usize::from(current.contains(&from)) + usize::from(!current.contains(&to));
             let changes = planned.iter().filter(|node| !current.contains(node)).count();
-            let is_moving = self.map.placement.assignments[*partition].moving.is_some();
+            let is_moving = self.partitions[*partition].1.moving.is_some();
             (copies, changes + usize::from(is_moving), self.bytes(*partition).abs_diff(ideal))
         };
         self.movable(from, to).take(CANDIDATES_MAX).min_by_key(cost)
@@ -565,7 +606,7 @@ impl PlanDraft<'_> {
     }
 
     fn change(&mut self, partition: usize, from: Option<usize>, to: Option<usize>) {
-        let assignment = &self.map.placement.assignments[partition];
+        let assignment = self.partitions[partition].1;
         let planned = &mut self.planned[partition];
         let position = planned.iter().position(|node| Some(*node) == from);
         let range = position.map_or(planned.len()..planned.len(), |at| at..at + 1);
@@ -589,7 +630,7 @@ impl PlanDraft<'_> {
     /// a replica stays in its zone if it can, so that no step crowds a zone.
     fn steps(&self, partition: usize) -> Vec<PlannedMove> {
         let (mut current, planned) = (self.current[partition].clone(), &self.planned[partition]);
-        let id = PartitionId(partition as u16);
+        let id = self.partitions[partition].0;
         let missing = |nodes: &[usize], others: &[usize]| -> Vec<usize> {
             nodes.iter().copied().filter(|node| !others.contains(node)).collect()
         };

@@ -17,9 +17,9 @@
 use super::controller::PollReport;
 use super::{ClusterMap, planner, policies};
 use crate::placement::Assignment;
-use quorate_base::class::TableMode;
+
 use quorate_base::ids::{NodeId, PartitionId, ReplicaId, TableIndex};
-use quorate_base::schema::Schema;
+use quorate_base::schema::{Schema, Stage};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,7 +58,7 @@ impl TableChange {
     pub(super) fn is_valid(&self, map: &ClusterMap) -> bool {
         let is_client_table = |table: &TableIndex| *table != TableIndex::CATALOG;
         self.next.is_valid()
-            && self.next.extends(&map.schema)
+            && self.next.clone().with_partitions_of(&map.schema).extends(&map.schema)
             && self.closed.iter().all(is_client_table)
     }
 }
@@ -69,15 +69,26 @@ pub(super) fn begin(
     next: &Schema,
     reachable: &BTreeSet<NodeId>,
 ) -> Result<(), String> {
+    if !next.is_valid() && next.has_room() {
+        return Err("the tables are invalid".into());
+    }
+    let current = |schema: &Schema| {
+        if schema.has_room() {
+            schema.clone().with_partitions_of(&map.schema)
+        } else {
+            schema.clone()
+        }
+    };
+    let next = &current(next);
     match &map.table_change {
-        Some(change) if change.next == *next => return Ok(()),
+        Some(change) if current(&change.next) == *next => return Ok(()),
         Some(_) => return Err("the tables are still changing: wait, and try again".into()),
         // Until the map defines the tables, another node's file may have different ones.
         None if map.schema == *next && map.defines_tables => return Ok(()),
         None => {}
     }
     if !next.has_room() {
-        return Err("no partition ids are left: restore a backup into a new cluster".into());
+        return Err("the cluster would have too many partitions: set `partitions` lower".into());
     }
     if !next.is_valid() || !next.extends(&map.schema) {
         return Err("the tables have changed since the plan was made: try again".into());
@@ -139,7 +150,8 @@ pub(super) fn advance(
         }
         TablePhase::Verifying => {
             let empty: BTreeSet<&PartitionId> = details().flat_map(|(_, one)| &one.empty).collect();
-            let mut stored = map.placement.iter().filter(|(_, one)| !one.replicas.is_empty());
+            let mut stored =
+                map.placement.iter().filter(|(id, _)| !map.schema.is_in(*id, Stage::Sealed));
             let unchecked = stored.find(|(id, _)| !empty.contains(id) && !change.closed.is_empty());
             let unchecked = unchecked.map(|(id, _)| id);
             drop(stored);
@@ -182,15 +194,16 @@ fn with_schema(
     generations: &BTreeMap<NodeId, u32>,
 ) -> Result<ClusterMap, String> {
     check_holders(map, next)?;
+    let next = &next.clone().with_partitions_of(&map.schema);
+    if !next.has_room() {
+        return Err("the cluster would have too many partitions".into());
+    }
     let (nodes, first_new, mut map) = (holders(map), map.placement.len(), map.clone());
-    for range in map.classes.len()..next.stored_ranges() {
-        let copy = next.class(range).map(|class| match class.mode {
-            TableMode::Eventual { copy } => usize::from(copy),
-            TableMode::Strong | TableMode::LeaderOnly => 0,
-        });
-        for index in 0..usize::from(next.partitions()) {
-            let replicas = Vec::from_iter(copy.map(|copy| nodes[(index + copy) % nodes.len()]));
-            map.placement.assignments.push(Assignment { replicas, ..Assignment::default() });
+    for (range, _) in next.classes().filter(|(range, _)| *range >= map.classes.len()) {
+        // The replicas of an eventual class have consecutive ranges, and so get different nodes.
+        for (index, id) in next.ids_of(range).enumerate() {
+            let replicas = vec![nodes[(range + index) % nodes.len()]];
+            map.placement.assignments.insert(id, Assignment { replicas, ..Assignment::default() });
         }
     }
     (map.classes, map.schema) = (policies(next), next.clone());
@@ -206,8 +219,9 @@ fn with_schema(
         let since = replicas.iter().map(|node| (*node, map.revision)).collect();
         let founder = |node: &NodeId| ReplicaId::new(*node, generations[node]);
         let founders = replicas.iter().filter(|_| replicas.len() > 1).map(founder).collect();
-        map.placement.assignments[id.index()] =
-            Assignment { replicas, since, founders, ..Assignment::default() };
+        map.placement
+            .assignments
+            .insert(id, Assignment { replicas, since, founders, ..Assignment::default() });
     }
     Ok(map)
 }

@@ -62,7 +62,7 @@ impl Model {
         let placement = Placement::new((0..partitions).map(|at| ring(at).collect()).collect());
         let class = Class { replicas, ..Class::default_for(1) };
         let options = TableOptions::default();
-        let schema = Schema::new(partitions as u16, &vec![(class, options); TABLES]);
+        let schema = Schema::new(Some(partitions as u16), &vec![(class, options); TABLES]);
         let moves = MovePolicy { rate: 1 << 20, rebuild_after_ms: 60_000, is_paused: false };
         let map =
             ClusterMap::new(&nodes, schema, PartitionId(0), placement, moves, version::NEWEST);
@@ -139,6 +139,7 @@ impl Model {
                 unreachable,
                 is_disk_bound: self.small_disk == Some(node),
                 generation: 1,
+                ..ReportDetails::default()
             };
             let report = PollReport { revision: self.map.revision, capacity, led, viable, details };
             self.controller.on_report(node, report);
@@ -152,7 +153,8 @@ impl Model {
         vacated.for_each(|node| self.controller.set_reachable(*node, false));
         match self.controller.step(&self.map, self.now_ms) {
             ControllerAction::Wait => return false,
-            ControllerAction::Watch => {
+            ControllerAction::Seal(_) => unreachable!("the count is fixed"),
+            ControllerAction::Watch | ControllerAction::Survey(_) => {
                 self.poll();
                 return false;
             }
@@ -708,7 +710,7 @@ fn parse_rejects_an_inconsistent_map() {
     let damages: [fn(&mut ClusterMap); 7] = [
         |map| drop(map.members.remove(&NodeId(2))),
         |map| _ = map.removed.insert(NodeId(2)),
-        |map| map.placement.assignments[1].replicas.clear(),
+        |map| map.placement.assignments.get_mut(&PartitionId(1)).unwrap().replicas.clear(),
         |map| map.classes.clear(),
         |map| map.catalog = PartitionId(4),
         |map| map.revision = u64::MAX,
@@ -860,7 +862,7 @@ fn replicas_of_an_eventual_table_never_share_a_node() {
 fn uneven_sizes_are_evened_out_once() {
     for nodes in 4..=15 {
         let mut model = Model::of(nodes, 60, 3);
-        model.bytes = |id| u64::from(1 + id.0 * id.0 % 7 + 12 * u16::from(id.0 % 15 == 0)) << 28;
+        model.bytes = |id| u64::from(1 + id.0 * id.0 % 7 + 12 * u32::from(id.0 % 15 == 0)) << 28;
         model.poll();
         model.settle();
         let bytes = model.total_by_node(|id, one, node| {
@@ -937,4 +939,32 @@ fn decommission_does_not_wait_for_an_unreachable_destination() {
     model.edit(&[MapEdit::Decommission(NodeId(6))]).unwrap();
     model.settle();
     assert!(model.map.removed.contains(&NodeId(6)) && !model.map.members[&NodeId(2)].is_dead);
+}
+
+/// Returns a model without a fixed count, whose partitions are on the given nodes.
+fn elastic(zones: &[&str], replicas: &[&[u16]]) -> Model {
+    let mut model =
+        Model::new((1..).zip(zones).map(|(id, zone)| node(id, Some(zone))), replicas.len(), 3);
+    model.map.schema.partitions = None;
+    model.map.placement = Placement::new(
+        replicas.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect(),
+    );
+    model
+}
+
+#[test]
+fn children_of_a_catalog_with_more_replicas_span_the_zones() {
+    let mut model = elastic(&["a", "a", "b", "b", "c"], &[&[2, 1, 5, 3, 4]]);
+    model.edit(&[MapEdit::Split(PartitionId(0), None)]).unwrap();
+    assert_eq!(model.map.repartitions[0].nodes, [2, 5, 3].map(NodeId));
+}
+
+#[test]
+fn merge_is_cancelled_if_a_zone_would_gain_a_quorum() {
+    let mut model = elastic(&["a", "b", "c", "c"], &[&[1, 2, 3], &[1, 2, 4]]);
+    model.edit(&[MapEdit::Merge(vec![PartitionId(0), PartitionId(1)])]).unwrap();
+    model.edit(&[MapEdit::SetZone(NodeId(3), Some("a".into()))]).unwrap();
+    model.settle();
+    assert_eq!(model.map.repartitions, []);
+    assert_survives_any_zone(&model.map);
 }

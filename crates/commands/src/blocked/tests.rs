@@ -3,12 +3,12 @@
 //! queues.
 
 use super::*;
-use crate::Redis;
 use crate::reply::Reply;
-use crate::spec;
+use crate::{Redis, spec};
 use quorate_base::ids::{Incarnation, Millis, Now, TableIndex};
+use quorate_base::slots::SlotRanges;
 use quorate_cluster::placement::Placement;
-use quorate_cluster::slots::{SlotMap, SlotRanges};
+use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_partition::PartitionEffect;
 use quorate_partition::bucket::{Bucket, Executed, Outbox};
@@ -65,7 +65,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let hasher = KeyHasher::new(7);
-        let partitions: Vec<PartitionId> = (0..PARTITIONS).map(PartitionId).collect();
+        let partitions: Vec<PartitionId> = (0..PARTITIONS.into()).map(PartitionId).collect();
         let placement = Placement::new(partitions.iter().map(|_| vec![NodeId(1)]).collect());
         let topology = Arc::new(Topology::new(Arc::new(placement)));
         let incarnation = Incarnation(1);

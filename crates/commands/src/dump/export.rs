@@ -42,7 +42,7 @@ const REFRESH_MS: u64 = 10_000;
 #[derive(Clone, Debug)]
 pub struct ImageHandle {
     /// The partition's number.
-    pub partition: u16,
+    pub partition: u32,
     /// The token that identifies the image.
     pub token: Vec<u8>,
     /// The number of keys in the image.
@@ -294,7 +294,7 @@ impl UnreadImage {
 /// The error for an image that cannot be decoded.
 #[derive(Debug)]
 pub struct DamagedImage {
-    partition: u16,
+    partition: u32,
     defect: String,
 }
 

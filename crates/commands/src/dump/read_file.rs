@@ -16,7 +16,7 @@ use super::input::{PayloadReader, REDIS_VERSION_MAX, VALKEY_VERSION};
 use super::opcode;
 use super::part::{ValueEnd, ValuePart, read_parts};
 use quorate_base::ids::Millis;
-use quorate_cluster::slots::{SLOTS, slot_of};
+use quorate_base::slots::{SLOTS, slot_of};
 use std::fmt;
 use std::io::{self, BufRead};
 

@@ -1,6 +1,5 @@
 use super::dumped::{Dumped, unpacked_bytes};
-use super::input::BAD_FOOTER;
-use super::input::PayloadReader;
+use super::input::{BAD_FOOTER, PayloadReader};
 use super::payload::PayloadWriter;
 use super::stream::{DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream};
 use super::strings::Strings;

@@ -1,7 +1,6 @@
 //! The state machine, which runs operations in a partition and estimates their cost.
 
-use super::{CODES, by_code, effects, spec_of};
-use super::{WRITE, traits_of};
+use super::{CODES, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
 use crate::command::{
     CommandGroup, DENYOOM, GROWS_VALUES, MOVES_VALUE, RETURNS_VALUES, SCANS_VALUES, Spec,
@@ -113,6 +112,20 @@ impl StateMachine for Redis {
 
     fn is_hint(op: &Op<'_>, reply: &[u8]) -> bool {
         op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
+    }
+
+    fn seals(code: OpCode) -> bool {
+        code == codes::SEAL
+    }
+
+    fn ignores_seal(code: OpCode) -> bool {
+        matches!(
+            code,
+            codes::READ_CATALOG
+                | codes::CHANGE_CATALOG
+                | codes::CANCEL_SEAL
+                | codes::CLUSTER_VERIFY
+        )
     }
 
     fn has_dynamic_keys(op: &Op<'_>) -> bool {

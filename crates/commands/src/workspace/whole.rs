@@ -64,7 +64,7 @@ impl Workspace {
                 list(&corrected(found, &changes, true, wanted), &mut reply);
             }
             "randomkey" => {
-                self.rng_state = place.hasher.hash(&self.rng_state.to_le_bytes());
+                self.rng_state = place.hasher.digest(&self.rng_state.to_le_bytes());
                 let random = self.rng_state.cast_signed().to_string();
                 let changes = self.changes(place.table, source);
                 let pick = |replies: Vec<Vec<u8>>| {

@@ -33,7 +33,7 @@ fn tables_of_one_class_share_partitions() {
     assert_eq!(config.classes(), [class(3, Durability::Sync), none, interval]);
     let of = |index| config.class_of_table(TableIndex::new(index).expect("a table"));
     assert_eq!([0, 1, 2, 3, 9, 15].map(of), [0, 1, 2, 0, 2, 0]);
-    assert_eq!((config.partitions(), config.groups()), (4, 12));
+    assert_eq!((config.partitions(), config.schema().stored_ids().count() as u32), (4, 12));
     assert_eq!(config.class_of(PartitionId(3)).replicas, 3);
     assert_eq!([4, 7].map(|id| config.class_of(PartitionId(id))), [none; 2]);
     assert_eq!([8, 11].map(|id| config.class_of(PartitionId(id))), [interval; 2]);
@@ -74,7 +74,7 @@ fn single_letter_keys_spread_over_all_nodes() {
     let config = cluster(3, 12, "");
     let leaders: BTreeSet<NodeId> = [15495u32, 3300, 7365, 11298]
         .into_iter()
-        .map(|slot| config.leader_of(PartitionId((slot * 12 / 16384) as u16)))
+        .map(|slot| config.leader_of(PartitionId(slot * 12 / 16384)))
         .collect();
     assert_eq!(leaders.len(), 3);
 }
@@ -90,7 +90,7 @@ fn replicas_are_distinct_and_leaders_are_spread() {
             let config = cluster(nodes, partitions, classes);
             let mut leads: BTreeMap<NodeId, usize> =
                 config.nodes().iter().map(|node| (node.id, 0)).collect();
-            for (done, id) in (0..config.groups()).enumerate() {
+            for (done, id) in (0..config.schema().stored_ids().count() as u32).enumerate() {
                 *leads.entry(config.leader_of(PartitionId(id))).or_default() += 1;
                 if (done + 1) % usize::from(partitions) == 0 {
                     let (most, least) = (leads.values().max(), leads.values().min());
@@ -101,10 +101,10 @@ fn replicas_are_distinct_and_leaders_are_spread() {
             if nodes >= 3 {
                 let replicated = cluster(nodes, partitions, "");
                 for id in 0..partitions {
-                    let replicas = replicated.replicas_of(PartitionId(id));
+                    let replicas = replicated.replicas_of(PartitionId(id.into()));
                     let distinct: BTreeSet<&NodeId> = replicas.iter().collect();
                     assert_eq!((replicas.len(), distinct.len()), (3, 3));
-                    assert_eq!(replicas[0], replicated.leader_of(PartitionId(id)));
+                    assert_eq!(replicas[0], replicated.leader_of(PartitionId(id.into())));
                 }
             }
         }

@@ -93,7 +93,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, moves, limits, process_memory, threads, bind, unixsocket, unixsocketperm, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
+            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, moves, splits, limits, process_memory, threads, bind, unixsocket, unixsocketperm, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),
@@ -379,7 +379,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             three(&format!("partitions: 4096\ntables:\n{}", eventual)),
-            "c.yaml:6:13: partitions: too many for 28 storage classes (an eventual class counts as its replicas plus one); the maximum is 2194",
+            "c.yaml:6:13: partitions: too many partitions for 28 storage classes (an eventual class counts as its replicas plus one); the maximum is 16384 in total",
         ),
     ];
     let wrong: Vec<_> = cases
@@ -405,7 +405,7 @@ fn too_many_nodes_are_refused() {
 #[test]
 fn omitted_settings_use_defaults() {
     let config = config(&with("")).expect("valid");
-    assert_eq!(config.partitions, 60);
+    assert_eq!(config.partitions(), 60);
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config.log_level, LevelFilter::Info);
     assert_eq!(config.bind, None);
@@ -487,7 +487,7 @@ limits:
     assert_eq!(hosts, [(1, "db-1.example"), (3, "::1")], "in order of id");
     assert_eq!(config.nodes[1].address(Service::Peer), "[::1]:2");
     assert_eq!(config.bind(&config.nodes[1], Service::Http), ("0.0.0.0".to_owned(), 3));
-    assert_eq!((config.partitions, config.threads), (7, 2));
+    assert_eq!((config.partitions(), config.threads), (7, 2));
     assert_eq!(config.log_level, LevelFilter::Off);
     assert_eq!(config.tables[5].name.as_deref(), Some("carts"));
     let limits = Limits {

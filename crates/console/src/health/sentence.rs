@@ -31,12 +31,12 @@ pub(super) fn compose(
 }
 
 /// Formats ascending numbers after a noun, such as `node 3` or `tables 0, 4-15`.
-pub fn numbered<N: Into<u16>>(noun: &str, numbers: impl IntoIterator<Item = N>) -> String {
-    let numbers: Vec<u16> = numbers.into_iter().map(Into::into).collect();
+pub fn numbered<N: Into<u32>>(noun: &str, numbers: impl IntoIterator<Item = N>) -> String {
+    let numbers: Vec<u32> = numbers.into_iter().map(Into::into).collect();
     let runs = numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next));
     let runs = runs.map(|run| match run {
         [first, .., last] => format!("{first}-{last}"),
-        _ => run.iter().map(u16::to_string).collect(),
+        _ => run.iter().map(u32::to_string).collect(),
     });
     let plural = if numbers.len() == 1 { "" } else { "s" };
     format!("{noun}{plural} {}", runs.collect::<Vec<_>>().join(", "))

@@ -18,7 +18,9 @@ impl Fixture {
         for (table, &(kind, replicas, is_on_disk)) in (0_u8..).zip(tables) {
             let is_eventual = matches!(kind, Eventual { .. });
             let place = |range: u16, copy: u16| ReplicaPlace {
-                partition: u16::from(table) * 100 + range + if is_eventual { copy * 10 } else { 0 },
+                partition: u32::from(
+                    u16::from(table) * 100 + range + if is_eventual { copy * 10 } else { 0 },
+                ),
                 node: (range + copy) % nodes + 1,
             };
             let range = |range| (0..replicas).map(|copy| place(range, copy)).collect();

@@ -112,6 +112,11 @@ impl KeySketch {
         }
     }
 
+    /// Returns the number of commands that a sample currently stands for.
+    pub fn period(&self) -> u32 {
+        self.period
+    }
+
     /// Advances the time. The caller should do so about ten times per second.
     pub fn advance(&mut self, elapsed_ms: u64) {
         self.watched_ms = self.watched_ms.saturating_sub(elapsed_ms);

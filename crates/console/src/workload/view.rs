@@ -12,6 +12,10 @@ use serde_json::{Value as Json, json};
 const KEYS_MAX: usize = 20;
 
 /// The commands that the panels need.
+/// The share of requests across partitions from which they take more than half of a table's work. Each costs
+/// about six times as much as a request to one partition.
+const COSTLY_SHARE: f64 = 0.15;
+
 const INFO: &[&str] = &["info"];
 const SLOWLOG_GET: &[&str] = &["slowlog", "get"];
 const CLIENT_LIST: &[&str] = &["client", "list"];
@@ -46,6 +50,7 @@ pub fn render(cluster: &ClusterWorkload, access: &WorkloadAccess<'_>) -> Json {
         "now_ms": workload.now_ms,
         "missing": cluster.missing,
         "commands": panel(INFO, &|| commands(workload)),
+        "tables": panel(INFO, &|| tables(workload)),
         "hot_keys": panel(INFO, &|| ranking(&workload.hot_keys, access)),
         "large_keys": panel(INFO, &|| large_keys(workload, access)),
         "contention": panel(INFO, &|| {
@@ -69,6 +74,19 @@ pub fn render(cluster: &ClusterWorkload, access: &WorkloadAccess<'_>) -> Json {
             json!({ "connected": connected, "blocked": blocked, "rows": clients })
         }),
     })
+}
+
+fn tables(workload: &NodeWorkload) -> Json {
+    let rows = workload.tables.iter().map(|one| {
+        let share = ratio(one.spanning, one.requests);
+        json!({
+            "table": one.table,
+            "per_second": per_second(one.requests),
+            "spanning_share": share,
+            "costly": share >= COSTLY_SHARE,
+        })
+    });
+    json!({ "rows": rows.collect::<Vec<_>>() })
 }
 
 fn commands(workload: &NodeWorkload) -> Json {

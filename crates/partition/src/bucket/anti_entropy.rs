@@ -12,10 +12,9 @@
 //! Any failure abandons the round. Rounds must complete under constant writes too, because
 //! tombstones are collected only below the watermark.
 
-use super::EventualReplicas;
-use super::PartitionSet;
 use super::memory::MemoryBudget;
 use super::replication::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
+use super::{EventualReplicas, PartitionSet};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
@@ -169,7 +168,7 @@ impl EventualReplicas {
                     active_at: now.mono,
                 });
                 let leaves = copy.leaves().iter().flat_map(|leaf| leaf.to_le_bytes());
-                let digest = tables.hasher().hash(&leaves.collect::<Vec<u8>>());
+                let digest = tables.hasher().digest(&leaves.collect::<Vec<u8>>());
                 requests.push((
                     RepairId { between, number },
                     RepairRequest::Leaves(digest.to_le_bytes()),

@@ -9,6 +9,7 @@ use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
 use quorate_base::eviction::{AlarmScope, EvictionOrder, EvictionPolicy};
 use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
+use quorate_base::slots::SLOTS;
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
@@ -72,7 +73,7 @@ struct Cache {
     pool: TableUsage,
     /// The pool's bytes at the end of the previous round.
     previous: usize,
-    /// The number of the table's partitions on this node, as of the last tick.
+    /// The number of the table's slots on this node, as of the last tick.
     held: usize,
     /// The limits that follow from the room on the pool's followers.
     reports: BTreeMap<NodeId, Report>,
@@ -80,7 +81,7 @@ struct Cache {
     is_stuck: bool,
 }
 
-/// A limit on a pool of `led` partitions, valid until the monotonic time `expires`.
+/// A limit on a pool of `led` slots, valid until the monotonic time `expires`.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     allowed: usize,
@@ -89,10 +90,10 @@ struct Report {
 }
 
 impl Cache {
-    /// Returns the bytes that a node with this room allows a pool of `led` partitions: its share,
+    /// Returns the bytes that a node with this room allows a pool of `led` slots: its share,
     /// or more if the node has free memory.
     fn allowed(&self, room: CacheRoom, led: usize) -> usize {
-        let share = room.share.saturating_mul(led).saturating_add(self.pool.pinned());
+        let share = scale(room.share, led, SLOTS.into()).saturating_add(self.pool.pinned());
         share.max(self.pool.bytes.saturating_add_signed(room.free))
     }
 
@@ -155,7 +156,10 @@ impl Evictor {
     /// Returns the table's partitions that this Bucket led at the start of the last round.
     fn pool_of(&self, table: TableIndex) -> impl Iterator<Item = PartitionId> {
         let ids = self.slot_map.as_ref().map(|map| map.partitions_of(table));
-        self.led.iter().copied().filter(move |id| ids.is_none_or(|ids| ids.contains(*id)))
+        self.led
+            .iter()
+            .copied()
+            .filter(move |id| ids.as_ref().is_none_or(|ids| ids.slots().any(|(one, _)| one == *id)))
     }
 
     fn node_usage(&self) -> MemoryUsage {
@@ -226,7 +230,7 @@ impl Evictor {
         let mut own = self.dormant;
         own += &self.usage_of(partitions, true);
         for at in 0..self.caches.len() {
-            let held = self.partitions_held(partitions, self.caches[at].table);
+            let held = self.slots_held(partitions, self.caches[at].table);
             let cache = &mut self.caches[at];
             (cache.held, cache.is_stuck) = (held, false);
             own.total += cache.selector.bytes();
@@ -341,13 +345,13 @@ impl Evictor {
         self.is_behind
     }
 
-    /// Returns the number of the table's partitions whose keys are on this node.
-    fn partitions_held<M: StateMachine>(
+    /// Returns the number of the table's slots whose keys are on this node.
+    fn slots_held<M: StateMachine>(
         &self,
         partitions: &PartitionSet<M>,
         table: TableIndex,
     ) -> usize {
-        let (Some(slot_map), Some(own)) = (&self.slot_map, partitions.iter().next()) else {
+        let (Some(_), Some(own)) = (&self.slot_map, partitions.iter().next()) else {
             return partitions.iter().count();
         };
         let topology = &self.topology;
@@ -355,7 +359,18 @@ impl Evictor {
             true => topology.leader(*id) == Some(own.node()),
             false => topology.placement().replicas(*id).contains(&own.node()),
         };
-        slot_map.partitions_of(table).iter().filter(is_held).count()
+        self.count_slots(table, is_held)
+    }
+
+    /// Returns the number of slots in some of a table's partitions. Without a slot map, each led one counts as 1.
+    fn count_slots(&self, table: TableIndex, is_counted: impl Fn(&PartitionId) -> bool) -> usize {
+        let Some(slot_map) = &self.slot_map else { return self.led.len() };
+        slot_map
+            .partitions_of(table)
+            .slots()
+            .filter(|(id, _)| is_counted(id))
+            .map(|(_, slots)| usize::from(slots.count()))
+            .sum()
     }
 
     /// Returns this node's room in each replicated table that evicts, for the other nodes.
@@ -381,7 +396,7 @@ impl Evictor {
     pub fn on_cache_room(&mut self, node: NodeId, room: CacheRoom, now: Now) {
         let placement = self.topology.placement();
         let follows = self.pool_of(room.table).any(|id| placement.replicas(id).contains(&node));
-        let led = self.pool_of(room.table).count();
+        let led = self.count_slots(room.table, |id| self.led.binary_search(id).is_ok());
         let cache = self.caches.iter_mut().find(|cache| cache.table == room.table);
         if let Some(cache) = cache.filter(|_| follows) {
             let report =
@@ -398,7 +413,7 @@ impl Evictor {
         let node = self.node_usage();
         self.is_behind = false;
         for cache in caches.iter_mut().filter(|cache| cache.pool.keys > 0 || cache.previous > 0) {
-            let led = self.pool_of(cache.table).count();
+            let led = self.count_slots(cache.table, |id| self.led.binary_search(id).is_ok());
             // A report no longer fits a pool that has gained or lost partitions.
             cache.reports.retain(|_, report| now.mono < report.expires && report.led == led);
             let own = self.limits.room(cache.table, &node, cache.held.max(led));

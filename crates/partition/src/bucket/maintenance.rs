@@ -4,17 +4,19 @@
 use super::{Outbox, PartitionSet};
 use crate::Partition;
 use crate::sweep::Sweep;
-use quorate_base::ids::Now;
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_store::collection::Thresholds;
 
-/// The maximum number of active expiry steps per partition and tick.
-pub(super) const EXPIRE_STEPS_MAX: usize = 16;
+/// The number of active expiry steps per tick that a partition with a backlog gets at least.
+const EXPIRE_STEPS_MAX: usize = 16;
 
-/// The limit on extra expiry steps per tick, shared by all partitions, while clients subscribe to
-/// keyspace events. These steps take a few milliseconds.
-const EXPIRE_SUBSCRIBED_STEPS_MAX: usize = 64;
+/// The number of steps per tick that a Bucket's partitions share, so that one large partition keeps up as
+/// well as several small ones. These steps take a few milliseconds.
+pub(super) const EXPIRE_SHARED_STEPS_MAX: usize = 64;
+
+/// The time in which active expiry tries to visit all keys.
+const EXPIRE_ROUND_SECONDS: usize = 30;
 
 /// The number of calls to [`Bucket::tick`](super::Bucket::tick) per second.
 pub(super) const TICKS_A_SECOND: usize = 10;
@@ -124,7 +126,8 @@ impl Maintenance {
             return;
         }
         let mut busy: Vec<&mut Partition<M>> = partitions.active_mut().collect();
-        for _ in 0..EXPIRE_STEPS_MAX {
+        let most = (EXPIRE_SHARED_STEPS_MAX / busy.len().max(1)).max(1);
+        for _ in 0..EXPIRE_STEPS_MAX.max(most) {
             busy.retain_mut(|partition| {
                 partition.expire_some(now).is_some_and(|removed| removed >= EXPIRE_MORE)
             });
@@ -132,16 +135,13 @@ impl Maintenance {
                 break;
             }
         }
-        if self.events_enabled {
-            // Subscribers expect prompt expiry events, so scan all keys once per second, within the
-            // step limit.
-            let count = partitions.active_mut().count();
-            let most = EXPIRE_SUBSCRIBED_STEPS_MAX / count.max(1);
-            for partition in partitions.active_mut() {
-                let round = Sweep::steps_per_round(partition.replica().tables());
-                for _ in 0..round.div_ceil(TICKS_A_SECOND).min(most.max(1)) {
-                    partition.expire_some(now);
-                }
+        // Subscribers expect prompt expiry events, so they get a round per second.
+        let (seconds, most) =
+            if self.events_enabled { (1, most) } else { (EXPIRE_ROUND_SECONDS, most / 4) };
+        for partition in partitions.active_mut() {
+            let round = Sweep::steps_per_round(partition.replica().tables());
+            for _ in 0..(round / (seconds * TICKS_A_SECOND)).min(most) {
+                partition.expire_some(now);
             }
         }
     }

@@ -213,6 +213,25 @@ impl<M: StateMachine> Bucket<M> {
         report.led.extend(self.leader_reports(are_tables_changing));
     }
 
+    /// Returns whether a partition is led here and may be sealed: all voters would learn of that at once, and no
+    /// backup would have to start again.
+    pub(super) fn is_steady(&self, partition: &Partition<M>) -> bool {
+        let (id, liveness) = (partition.id(), &self.liveness);
+        let Some((pipeline, assignment)) =
+            partition.pipeline().zip(self.leaders.placement().assignment(id))
+        else {
+            return false;
+        };
+        let group = pipeline.group();
+        let (reconciler, voters) =
+            (Reconciler { id, group, assignment, liveness }, &group.members().voters);
+        partition.is_led_here()
+            && !partition.is_backing_up()
+            && group.has_stable_members()
+            && voters.len() == assignment.replicas.len()
+            && voters.iter().all(|voter| reconciler.is_healthy(*voter))
+    }
+
     /// Returns the size of each partition that this node leads, and the result of its move.
     fn leader_reports(&self, are_tables_changing: bool) -> Vec<LeaderReport> {
         let report = |partition: &Partition<M>| {
@@ -263,9 +282,11 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Adopts a new placement. It must have at least as many partitions as the previous one.
+    /// Adopts a new placement.
     pub fn set_placement(&mut self, placement: Arc<Placement>) {
-        self.partitions.grow(placement.len());
+        self.liveness.announcements.forget(|id| {
+            self.leaders.placement().assignment(id).is_some() && placement.assignment(id).is_none()
+        });
         for (id, assignment) in placement.iter() {
             if self.leaders.placement().assignment(id) != Some(assignment) {
                 self.partitions.activate(id);
@@ -297,6 +318,7 @@ impl<M: StateMachine> Bucket<M> {
             self.participation.forget(id);
             self.leaders.forget(id);
             self.eventual.forget(id);
+            self.succession.forget(id);
         }
         is_done
     }

@@ -20,6 +20,7 @@
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex, TableSet};
 use quorate_base::size::MEMORY_PER_RECORD;
+use quorate_base::slots::SLOTS;
 use quorate_batch::refusal::Refusal;
 use quorate_store::eviction::CacheRoom;
 use quorate_store::tables::TableUsage;
@@ -123,17 +124,17 @@ impl MemoryLimits {
         }
     }
 
-    /// Returns the room of a table on a node that has this usage and holds `partitions` of the
-    /// table's partitions, or `None` if there is no limit.
+    /// Returns the room of a table on a node that has this usage and holds `slots` of the
+    /// table's slots, or `None` if there is no limit.
     pub(super) fn room(
         &self,
         table: TableIndex,
         node: &MemoryUsage,
-        partitions: usize,
+        slots: usize,
     ) -> Option<CacheRoom> {
         let allowance = Some(self.allowance(table, node)).filter(|bytes| *bytes < usize::MAX)?;
         let usage = node.tables[table.index()];
-        let share = allowance.saturating_sub(usage.pinned()) / partitions.max(1);
+        let share = scale(allowance.saturating_sub(usage.pinned()), SLOTS.into(), slots.max(1));
         Some(CacheRoom { table, share, free: allowance.wrapping_sub(usage.bytes) as isize })
     }
 }

@@ -158,6 +158,8 @@ impl<M: StateMachine> Parking<M> {
             // The outcome of a held reply closes a second hole.
             waiting.holes += usize::from(status == ExecuteStatus::Held);
             self.fill(waiter, &reply, out);
+        } else if status == Some(ExecuteStatus::NotLeader) {
+            self.redirect_one(waiter, out);
         }
     }
 

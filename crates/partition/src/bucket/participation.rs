@@ -11,10 +11,15 @@ use bytes::Bytes;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::GroupConfig;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of raft messages buffered while the raft groups are paused.
 const PAUSED_MESSAGES_MAX: usize = 4096;
+
+/// How long a new partition's raft messages wait for its keys, in ms, and how many may wait. A replica that answers
+/// without its keys is sent a snapshot, although the keys are usually only a millisecond away.
+const KEYS_WAIT_MS: u64 = 2_000;
+const WAITING_MESSAGES_MAX: usize = 256;
 
 /// The replicas of a Bucket that are held back from raft, or do not count as voters yet.
 #[derive(Debug, Default)]
@@ -26,6 +31,8 @@ pub struct Participation {
     diverged: Vec<PartitionId>,
     /// The raft messages buffered while the groups are paused. `None` while they are running.
     paused_messages: Option<Vec<(PartitionId, Bytes)>>,
+    /// The messages of the replicas that wait for their keys, each with its time of arrival in ms.
+    waiting: BTreeMap<PartitionId, Vec<(u64, Bytes)>>,
 }
 
 impl Participation {
@@ -40,6 +47,7 @@ impl Participation {
     pub(super) fn forget(&mut self, id: PartitionId) {
         self.suspects.remove(&id);
         self.unverified.remove(&id);
+        self.waiting.remove(&id);
     }
 
     /// Makes a replica a suspect until [`Participation::resolve_unverified`], because it may have lost
@@ -98,6 +106,28 @@ impl Participation {
         }
     }
 
+    /// Holds a replica's raft messages back for a while, because a split or merge is about to supply its keys.
+    pub(super) fn wait_for_keys(&mut self, id: PartitionId) {
+        self.waiting.insert(id, Vec::new());
+    }
+
+    /// Delivers the messages of the replica that `has_keys` now, and of those that have waited too long.
+    pub(super) fn end_waits<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        has_keys: Option<PartitionId>,
+        now: Now,
+    ) {
+        let ended = self.waiting.extract_if(.., |id, messages| {
+            has_keys == Some(*id)
+                || messages.first().is_some_and(|(at, _)| at + KEYS_WAIT_MS <= now.mono)
+        });
+        for (id, messages) in ended.collect::<Vec<_>>() {
+            // The next message of a faulty sender is reported.
+            messages.iter().for_each(|(_, message)| _ = self.deliver(partitions, id, message, now));
+        }
+    }
+
     /// Passes a raft message to its replica, if that takes part in raft.
     #[inline]
     pub(super) fn deliver<M: StateMachine>(
@@ -112,6 +142,12 @@ impl Participation {
             if buffered.len() < PAUSED_MESSAGES_MAX {
                 buffered.push((to, message.clone()));
             }
+            return Ok(());
+        }
+        if let Some(waiting) = self.waiting.get_mut(&to) {
+            waiting.extend(
+                (waiting.len() < WAITING_MESSAGES_MAX).then(|| (now.mono, message.clone())),
+            );
             return Ok(());
         }
         if self.suspects.contains(&to) {

@@ -13,6 +13,7 @@ use super::maintenance::TICKS_A_SECOND;
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use quorate_base::ids::PartitionId;
+use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use std::collections::BTreeSet;
@@ -20,16 +21,24 @@ use std::collections::BTreeSet;
 /// The number of ticks between two visits of a dormant partition.
 const VISIT_TICKS: usize = 5 * TICKS_A_SECOND;
 
-/// The partitions of one worker thread. Each vector has one element per partition of the cluster.
+/// A partition with its flags.
+#[derive(Debug)]
+struct HeldPartition<M> {
+    partition: Partition<M>,
+    is_dirty: bool,
+    is_active: bool,
+}
+
+/// The partitions of one worker thread.
 #[derive(Debug)]
 pub struct PartitionSet<M> {
-    /// `None` for the partitions that are placed elsewhere.
-    partitions: Vec<Option<Partition<M>>>,
+    /// The partitions in order of id, and the position of each.
+    held: Vec<HeldPartition<M>>,
+    positions: PartitionMap<u32>,
     /// The cluster's partitions whose keys exist only in their leader's memory.
     leader_only: BTreeSet<PartitionId>,
     dirty: Vec<PartitionId>,
-    is_dirty: Vec<bool>,
-    is_active: Vec<bool>,
+
     /// Whether a partition has become active or dormant since [`PartitionSet::take_activity_change`].
     has_activity_changed: bool,
     /// Whether an active partition may have running raft timers.
@@ -38,23 +47,20 @@ pub struct PartitionSet<M> {
 }
 
 impl<M: StateMachine> PartitionSet<M> {
-    /// Creates a set with these in-memory partitions, in a cluster of `count` partitions.
-    pub(super) fn new(count: usize, owned: impl Iterator<Item = Partition<M>>) -> PartitionSet<M> {
-        let mut partitions: Vec<_> = (0..count).map(|_| None).collect();
-        for partition in owned {
-            let index = partition.id().index();
-            partitions[index] = Some(partition);
-        }
-        PartitionSet {
-            partitions,
-            leader_only: BTreeSet::new(),
-            dirty: Vec::new(),
-            is_dirty: vec![false; count],
-            is_active: vec![true; count],
+    /// Creates a set with these in-memory partitions.
+    pub(super) fn new(owned: impl Iterator<Item = Partition<M>>) -> PartitionSet<M> {
+        let (held, positions, leader_only, dirty) = Default::default();
+        let mut set = PartitionSet {
+            held,
+            positions,
+            leader_only,
+            dirty,
             has_activity_changed: true,
             needs_raft_ticks: true,
             ticks: 0,
-        }
+        };
+        owned.for_each(|partition| set.insert(partition));
+        set
     }
 
     /// Selects the cluster's partitions whose keys exist only in their leader's memory. Call this
@@ -67,38 +73,54 @@ impl<M: StateMachine> PartitionSet<M> {
         self.leader_only.contains(&id)
     }
 
-    /// Returns the number of partitions in the cluster.
-    pub(super) fn capacity(&self) -> usize {
-        self.partitions.len()
-    }
-
-    /// Makes room for a cluster of `count` partitions.
-    pub(super) fn grow(&mut self, count: usize) {
-        self.partitions.resize_with(count, || None);
-        self.is_dirty.resize(count, false);
-        self.is_active.resize(count, true);
+    /// Returns the number of partitions.
+    pub(super) fn len(&self) -> usize {
+        self.held.len()
     }
 
     pub(super) fn insert(&mut self, partition: Partition<M>) {
         let id = partition.id();
-        self.partitions[id.index()] = Some(partition);
+        self.remove(id);
+        let at = self.held.partition_point(|one| one.partition.id() < id);
+        self.held.insert(at, HeldPartition { partition, is_dirty: false, is_active: true });
+        self.renumber(at);
         self.mark_dirty(id);
     }
 
     pub(super) fn remove(&mut self, id: PartitionId) -> Option<Partition<M>> {
-        self.activate(id);
-        self.partitions.get_mut(id.index())?.take()
+        let at = self.held.binary_search_by_key(&id, |one| one.partition.id()).ok()?;
+        let removed = self.held.remove(at);
+        self.positions.remove(id);
+        self.renumber(at);
+        Some(removed.partition)
+    }
+
+    fn renumber(&mut self, from: usize) {
+        for (at, one) in (0..).zip(&self.held).skip(from) {
+            self.positions.insert(one.partition.id(), at);
+        }
+        (self.needs_raft_ticks, self.has_activity_changed) = (true, true);
+    }
+
+    #[inline]
+    fn held(&self, id: PartitionId) -> Option<&HeldPartition<M>> {
+        self.held.get(*self.positions.get(id)? as usize)
+    }
+
+    #[inline]
+    fn held_mut(&mut self, id: PartitionId) -> Option<&mut HeldPartition<M>> {
+        self.held.get_mut(*self.positions.get(id)? as usize)
     }
 
     #[inline]
     pub(super) fn get(&self, id: PartitionId) -> Option<&Partition<M>> {
-        self.partitions.get(id.index())?.as_ref()
+        Some(&self.held(id)?.partition)
     }
 
     /// Returns a partition. The caller must mark it dirty if a change needs a ready cycle.
     #[inline]
     pub(super) fn get_mut(&mut self, id: PartitionId) -> Option<&mut Partition<M>> {
-        self.partitions.get_mut(id.index())?.as_mut()
+        Some(&mut self.held_mut(id)?.partition)
     }
 
     /// Marks a partition dirty, and returns it.
@@ -109,11 +131,11 @@ impl<M: StateMachine> PartitionSet<M> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Partition<M>> {
-        self.partitions.iter().flatten()
+        self.held.iter().map(|one| &one.partition)
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Partition<M>> {
-        self.partitions.iter_mut().flatten()
+        self.held.iter_mut().map(|one| &mut one.partition)
     }
 
     pub(super) fn ids(&self) -> Vec<PartitionId> {
@@ -127,8 +149,8 @@ impl<M: StateMachine> PartitionSet<M> {
     /// Schedules a partition for the next flush.
     #[inline]
     pub(super) fn mark_dirty(&mut self, id: PartitionId) {
-        if let Some(dirty) = self.is_dirty.get_mut(id.index())
-            && !std::mem::replace(dirty, true)
+        if let Some(one) = self.held_mut(id)
+            && !std::mem::replace(&mut one.is_dirty, true)
         {
             self.dirty.push(id);
             if enabled(Rule::RequestsWakePartitions) {
@@ -141,15 +163,15 @@ impl<M: StateMachine> PartitionSet<M> {
     #[inline]
     pub(super) fn pop_dirty(&mut self) -> Option<PartitionId> {
         let id = self.dirty.pop()?;
-        self.is_dirty[id.index()] = false;
+        self.held_mut(id).into_iter().for_each(|one| one.is_dirty = false);
         Some(id)
     }
 
     /// Visits the dirty partitions, which stay dirty.
     #[inline]
     pub(super) fn for_each_dirty(&mut self, mut visit: impl FnMut(&mut Partition<M>)) {
-        for id in &self.dirty {
-            self.partitions[id.index()].iter_mut().for_each(&mut visit);
+        for at in self.dirty.iter().filter_map(|id| self.positions.get(*id)) {
+            visit(&mut self.held[*at as usize].partition);
         }
     }
 
@@ -163,18 +185,20 @@ impl<M: StateMachine> PartitionSet<M> {
     #[inline]
     pub(super) fn activate(&mut self, id: PartitionId) {
         self.needs_raft_ticks = true;
-        if let Some(is_active @ false) = self.is_active.get_mut(id.index()) {
-            (*is_active, self.has_activity_changed) = (true, true);
+        if let Some(one) = self.held_mut(id).filter(|one| !one.is_active) {
+            one.is_active = true;
+            self.has_activity_changed = true;
         }
     }
 
     pub(super) fn activate_all(&mut self) {
-        self.is_active.fill(true);
+        self.held.iter_mut().for_each(|one| one.is_active = true);
         (self.needs_raft_ticks, self.has_activity_changed) = (true, true);
     }
 
     pub(super) fn make_dormant(&mut self, id: PartitionId) {
-        (self.is_active[id.index()], self.has_activity_changed) = (false, true);
+        self.held_mut(id).into_iter().for_each(|one| one.is_active = false);
+        self.has_activity_changed = true;
     }
 
     /// Returns whether the set of dormant partitions may have changed since the last call.
@@ -191,18 +215,16 @@ impl<M: StateMachine> PartitionSet<M> {
     }
 
     pub(super) fn is_active(&self, id: PartitionId) -> bool {
-        self.is_active[id.index()]
+        self.held(id).is_some_and(|one| one.is_active)
     }
 
-    /// Returns the ids that are not dormant, in order. Some may be placed elsewhere.
+    /// Returns the ids that are not dormant, in order.
     pub(super) fn active_ids(&self) -> Vec<PartitionId> {
-        let indexes = (0..self.is_active.len()).filter(|index| self.is_active[*index]);
-        indexes.map(|index| PartitionId(index as u16)).collect()
+        self.held.iter().filter(|one| one.is_active).map(|one| one.partition.id()).collect()
     }
 
     pub(super) fn active_mut(&mut self) -> impl Iterator<Item = &mut Partition<M>> {
-        let active = self.partitions.iter_mut().zip(&self.is_active).filter(|(_, active)| **active);
-        active.filter_map(|(partition, _)| partition.as_mut())
+        self.held.iter_mut().filter(|one| one.is_active).map(|one| &mut one.partition)
     }
 
     /// Returns whether [`Bucket::tick_raft`](super::Bucket::tick_raft) may have work. Any call of the Bucket
@@ -214,6 +236,6 @@ impl<M: StateMachine> PartitionSet<M> {
 
     /// Returns whether all partitions are dormant.
     pub fn is_dormant(&self) -> bool {
-        !self.is_active.contains(&true)
+        !self.held.iter().any(|one| one.is_active)
     }
 }

@@ -17,6 +17,7 @@ use super::tombstones::TombstoneCollector;
 use crate::Partition;
 use quorate_base::class::Conflict;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex};
+use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::VirtualPartition;
 use quorate_batch::machine::{Quorum, StateMachine};
@@ -245,9 +246,8 @@ pub struct EventualReplicas {
     writers: BTreeMap<PartitionId, u32>,
     /// The default read and write quorums of each table.
     pub(super) quorums: [Quorum; TABLES],
-    /// The partition that serves each ID: the local replica for a virtual ID, and otherwise the ID
-    /// itself. Later IDs serve themselves too.
-    served_by: Vec<PartitionId>,
+    /// The local replica that serves each virtual ID.
+    served_by: PartitionMap<PartitionId>,
     /// The remote replicas of each local replica.
     pub(super) others: BTreeMap<PartitionId, Vec<PartitionId>>,
     /// The local replica that last sent queued keys. The replicas take turns, starting after it.
@@ -291,15 +291,13 @@ impl EventualReplicas {
         copy.own = renamed.map_or(first, |number| first.max(ReplicaId::new(node, *number)));
 
         self.others.insert(id, shared.copies.iter().copied().filter(|copy| *copy != id).collect());
-        let known = self.served_by.len() as u16;
-        self.served_by.extend((known..=shared.id.0).map(PartitionId));
-        self.served_by[shared.id.index()] = id;
+        self.served_by.insert(shared.id, id);
     }
 
     /// Discards the state of a replica that has been deleted.
     pub(super) fn forget(&mut self, id: PartitionId) {
         let Some(shared) = self.others.remove(&id).and(self.virtuals.get(&id)) else { return };
-        self.served_by[shared.id.index()] = shared.id;
+        self.served_by.remove(shared.id);
         self.queues.retain(|(from, _), _| *from != id);
         self.collectors.remove(&id);
     }
@@ -320,7 +318,7 @@ impl EventualReplicas {
     /// unchanged.
     #[inline]
     pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
-        self.served_by.get(requested.index()).copied().unwrap_or(requested)
+        self.served_by.get(requested).copied().unwrap_or(requested)
     }
 
     /// Returns whether this Bucket has replicas of eventual tables.
@@ -485,7 +483,7 @@ impl EventualReplicas {
         from: PartitionId,
         now: Now,
     ) -> Vec<ReplicationStatus> {
-        let all = (from, PartitionId(0))..=(from, PartitionId(u16::MAX));
+        let all = (from, PartitionId(0))..=(from, PartitionId(u32::MAX));
         let partition = partitions.get(from);
         let copy = partition.and_then(|partition| partition.local.replica.tables().eventual());
         let delta = copy.map_or(0, |copy| copy.delta.len());

@@ -1,9 +1,8 @@
-use super::maintenance::EXPIRE_STEPS_MAX;
+use super::maintenance::EXPIRE_SHARED_STEPS_MAX;
 use super::*;
 use crate::replica::Replica;
 use quorate_base::ids::{Age, Millis, TableIndex, TxnId};
-use quorate_batch::OpResult;
-use quorate_batch::{OpCode, OpHead};
+use quorate_batch::{OpCode, OpHead, OpResult};
 use quorate_commands::Redis;
 use quorate_consensus::{Group, GroupConfig, Recovered};
 use quorate_store::tables::Access;
@@ -65,7 +64,7 @@ fn run(
     let mut batch = Batch::new();
     let head = OpHead {
         code,
-        partition: PartitionId(args[0].len() as u16 % 2),
+        partition: PartitionId(args[0].len() as u32 % 2),
         table: TableIndex::default(),
         resp3: false,
         hash: hasher.hash(args[0].as_bytes()),
@@ -100,8 +99,8 @@ fn active_expiry_removes_a_bounded_number_of_keys_per_tick() {
     while bucket.counts().expired < KEYS as u64 {
         bucket.tick(at(1005 + ticks), &mut effects);
         let removed = before - held(&bucket);
-        assert!(removed > 0, "every tick makes progress");
-        assert!(removed <= 2 * EXPIRE_STEPS_MAX * 1024, "and none does too much: {removed}");
+        assert!(ticks < 20, "the backlog shrinks quickly");
+        assert!(removed <= EXPIRE_SHARED_STEPS_MAX * 1024, "no tick does too much: {removed}");
         before = held(&bucket);
         ticks += 1;
     }

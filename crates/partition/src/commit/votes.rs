@@ -8,6 +8,7 @@ use crate::replica::Mutation;
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, constant_replies};
+use quorate_batch::refusal::Refusal;
 use quorate_store::tables::Access;
 use quorate_txn::coordinator::{DECIDE_MAX_MS, PREPARING_MAX_MS};
 use quorate_txn::lock_requests::locks_for_part;
@@ -128,6 +129,13 @@ impl Leader {
             && enabled(Rule::GrantsWaitForProposed)
         {
             return self.when_applied(Deferred::Prepare, prepare, cx);
+        }
+        // A backup would have to start again, whereas a split or merge can wait.
+        if cx.local.replica.tables().backups.is_running()
+            && matches!(&prepare.work, Prepared::Part(part) if part.batch.heads().any(|head| M::seals(head.code)))
+        {
+            self.release(txn, cx);
+            return cx.reply(txn, ToCoordinator::Rejected { txn, refusal: Refusal::Locked });
         }
         if self.needs_timestamp(&prepare, cx) {
             self.release(txn, cx);

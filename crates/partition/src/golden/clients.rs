@@ -1,12 +1,12 @@
 //! Blocked clients in the Bucket golden tests. Each client action is a separate step, so tests can
 //! interleave it with any other event.
 
-use super::Failure;
 use super::nodes::Script;
-use super::reply;
+use super::{Failure, reply};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_base::slots::SlotRanges;
 use quorate_batch::Replies;
-use quorate_cluster::slots::{SlotMap, SlotRanges};
+use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::blocked::{BlockedCall, Pop};
 use quorate_commands::plan::RoutingContext;

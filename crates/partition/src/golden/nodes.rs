@@ -13,8 +13,7 @@ use crate::bucket::{Bucket, Executed, Outbox, Parked};
 use crate::replica::Replica;
 use crate::{Partition, PartitionEffect};
 use quorate_base::eviction::EvictionPolicy;
-use quorate_base::ids::Term;
-use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId};
+use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, Term};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::placement::Placement;
 use quorate_cluster::topology::Topology;
@@ -86,7 +85,7 @@ impl Script {
     fn start(&mut self, nodes: u16, partitions: u16, logged: bool) -> Result<(), Failure> {
         let incarnation = Incarnation(1);
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-        let partitions: Vec<PartitionId> = (0..partitions).map(PartitionId).collect();
+        let partitions: Vec<PartitionId> = (0..partitions.into()).map(PartitionId).collect();
         let home = |id: &PartitionId| ids[id.index() % ids.len()];
         let holders = |id: &PartitionId| {
             let mut nodes = ids.clone();

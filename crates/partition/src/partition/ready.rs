@@ -129,7 +129,12 @@ impl<M: StateMachine> Partition<M> {
             // membership changes from the log.
             pipeline.group_mut().withdraw_snapshot();
         }
-        turn.snapshot_requests.extend(output.snapshots.drain(..).map(ToSnapshotStore::Send));
+        turn.snapshot_requests.extend(
+            output
+                .snapshots
+                .drain(..)
+                .map(|outgoing| ToSnapshotStore::Send(outgoing, self.snapshots.is_keyless)),
+        );
         for &follower in &output.wants_snapshot {
             let requests = &mut turn.snapshot_requests;
             self.snapshots.request_for_follower(&self.local, follower, now.mono, requests);

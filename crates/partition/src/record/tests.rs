@@ -1,7 +1,6 @@
 use super::*;
 use quorate_base::ids::Age;
-use quorate_batch::Layout;
-use quorate_batch::{Batch, OpCode, OpHead};
+use quorate_batch::{Batch, Layout, OpCode, OpHead};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
 use quorate_txn::prepared_part::PrepareHead;

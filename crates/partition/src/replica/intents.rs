@@ -88,14 +88,14 @@ impl Write {
 impl<M: StateMachine> Replica<M> {
     /// Returns whether any intent holds a read or write lock on the key.
     pub(crate) fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
-        self.locked.may_lock(self.tables.hasher().hash(key))
+        self.locked.may_lock(self.tables.hasher().digest(key))
             && self.intents.unordered().any(|(_, intent)| intent.locks_key((table, key)))
     }
 
     /// Returns whether any intent holds a lock that conflicts with `lock_request`.
     fn locks(&self, lock_request: LockRequestRef<'_>) -> bool {
         let hasher = self.tables.hasher();
-        let may = lock_request.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.hash(key)));
+        let may = lock_request.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.digest(key)));
         let locked = || {
             self.intents.unordered().flat_map(|(_, intent)| intent.lock_requests.borrow().iter())
         };

@@ -20,7 +20,7 @@ impl LockedHashes {
         for lock_request in lock_requests.iter() {
             match lock_request.key {
                 None => self.whole += 1,
-                Some((_, key)) => *self.keys.entry(hasher.hash(key)).or_default() += 1,
+                Some((_, key)) => *self.keys.entry(hasher.digest(key)).or_default() += 1,
             }
         }
     }
@@ -31,7 +31,7 @@ impl LockedHashes {
                 self.whole -= 1;
                 continue;
             };
-            if let Entry::Occupied(mut count) = self.keys.entry(hasher.hash(key)) {
+            if let Entry::Occupied(mut count) = self.keys.entry(hasher.digest(key)) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
                     count.remove();

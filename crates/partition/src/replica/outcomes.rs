@@ -43,7 +43,7 @@ impl Outcomes {
     /// Returns whether this commit is retained.
     pub fn contains(&self, txn: TxnId) -> bool {
         let of_it =
-            (txn.coordinator(), PartitionId(0))..=(txn.coordinator(), PartitionId(u16::MAX));
+            (txn.coordinator(), PartitionId(0))..=(txn.coordinator(), PartitionId(u32::MAX));
         self.0.range(of_it).any(|(_, queue)| queue.get(txn).is_some())
     }
 

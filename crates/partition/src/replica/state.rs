@@ -8,11 +8,11 @@ use quorate_base::ids::{
     CoordinatorId, Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId,
 };
 use quorate_base::rules::{Rule, enabled};
+use quorate_base::slots::SlotRange;
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{self, BlockKind, put_value};
-use quorate_store::tables::Keyspace;
-use quorate_store::tables::{CopyPurpose, Tables};
+use quorate_store::tables::{CopyPurpose, Keyspace, Tables};
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of a snapshot, which its format version follows.
@@ -26,18 +26,31 @@ pub(crate) struct SnapshotHead {
     pub partition: PartitionId,
     /// The timestamp of the latest mutation in the snapshot.
     pub timestamp: Millis,
-    /// The number of items in each table.
-    pub items: [u64; STORED_TABLES],
+    /// The number of items in each table, by range of slots.
+    pub layouts: [Vec<(SlotRange, u64)>; STORED_TABLES],
+    /// See [`Keyspace::is_flat`].
+    pub is_flat: bool,
+    /// Whether a split or merge had removed the keys.
+    pub is_keyless: bool,
+}
+
+impl SnapshotHead {
+    /// Returns the number of items in each table.
+    pub(crate) fn items(&self) -> [u64; STORED_TABLES] {
+        self.layouts
+            .each_ref()
+            .map(|layout| layout.iter().map(|(_, items)| *items).fold(0, u64::saturating_add))
+    }
 }
 
 impl<M: StateMachine> Replica<M> {
     /// Starts a snapshot of the committed state and appends the start of its stream to `out`. Any
     /// snapshot in progress is abandoned.
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
-        let mut items = [0; STORED_TABLES];
+        let mut layouts = [const { Vec::new() }; STORED_TABLES];
         let mut begin = |keyspace: &mut Keyspace| {
             for table in TableIndex::stored() {
-                items[table.index()] = keyspace.snapshot_len(table) as u64;
+                layouts[table.index()] = keyspace.snapshot_layout(table);
             }
             keyspace.begin_copy(CopyPurpose::Snapshot);
         };
@@ -47,7 +60,13 @@ impl<M: StateMachine> Replica<M> {
         }
         out.extend_from_slice(&MAGIC);
         out.push(VERSION);
-        let head = SnapshotHead { partition: self.id, timestamp: self.timestamp, items };
+        let head = SnapshotHead {
+            partition: self.id,
+            timestamp: self.timestamp,
+            layouts,
+            is_flat: self.tables.keyspace.is_flat,
+            is_keyless: self.is_keyless,
+        };
         put_value(out, BlockKind::Head, &head);
         self.intents.iter().for_each(|intent| put_value(out, BlockKind::Intent, &intent));
         self.outcomes
@@ -61,7 +80,7 @@ impl<M: StateMachine> Replica<M> {
         if let Some(copy) = self.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
-        self.snapshot = Some(items.iter().sum());
+        self.snapshot = Some(head.items().iter().sum());
     }
 
     /// Appends about `budget` more bytes of the snapshot to `out`. Returns false once the stream is
@@ -101,8 +120,9 @@ impl<M: StateMachine> Replica<M> {
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
         self.timestamp = head.timestamp;
+        (self.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
         for table in TableIndex::stored() {
-            self.tables.keyspace.reserve(table, head.items[table.index()] as usize);
+            self.tables.keyspace.reserve(table, &head.layouts[table.index()]);
         }
     }
 
@@ -163,7 +183,7 @@ impl<M: StateMachine> Replica<M> {
         let mut digest: u64 = 0;
         self.describe(&mut |line| {
             // Addition makes the digest independent of iteration order.
-            digest = digest.wrapping_add(hasher.hash(line));
+            digest = digest.wrapping_add(hasher.digest(line));
         });
         digest
     }

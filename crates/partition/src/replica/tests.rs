@@ -127,7 +127,7 @@ impl LogGenerator {
                 lock_requests.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
             });
         }
-        let primary = PartitionId(ID.0 + self.rng.range(0..2) as u16);
+        let primary = PartitionId(ID.0 + self.rng.range(0..2) as u32);
         let prepare = Prepare {
             txn,
             age: Age { time: self.sequence, node, tie: 0 },

@@ -216,7 +216,14 @@ fn impossible_item_count_is_rejected_before_allocation() {
     for (first, length, fits) in [(10, 120, true), (11, 120, false), (u64::MAX, LENGTH, false)] {
         let mut items = [0; STORED_TABLES];
         (items[0], items[1]) = (first - 1, 1);
-        let head = SnapshotHead { partition: ID, timestamp: Millis(1), items };
+        let layouts = items.map(|count| vec![(quorate_base::slots::SlotRange::ALL, count)]);
+        let head = SnapshotHead {
+            partition: ID,
+            timestamp: Millis(1),
+            layouts,
+            is_flat: false,
+            is_keyless: false,
+        };
         let mut stream = [&MAGIC[..], &[VERSION]].concat();
         pages::put_value(&mut stream, BlockKind::Head, &head);
         let taken = Restorer::<Redis>::new(ID, hasher(), length).push(&stream);

@@ -185,7 +185,7 @@ impl Nodes {
         assert!(matches!(due, Some(ToSnapshotStore::Due)), "{due:?}");
         self.nodes[node].orders.retain(|order| !matches!(order, ToSnapshotStore::Awaited(_)));
         self.deliver_event(node, FromSnapshotStore::Begin);
-        let Some(ToSnapshotStore::Begin { meta, index }) = self.nodes[node].orders.pop_front()
+        let Some(ToSnapshotStore::Begin { meta, index, .. }) = self.nodes[node].orders.pop_front()
         else {
             panic!("nothing begins");
         };
@@ -220,7 +220,7 @@ impl Nodes {
     /// Advances time until the leader requests a snapshot transfer, and returns that request.
     fn outgoing(&mut self) -> OutgoingSnapshot {
         for _ in 0..100 {
-            if let Some(ToSnapshotStore::Send(outgoing)) = self.nodes[0].orders.pop_front() {
+            if let Some(ToSnapshotStore::Send(outgoing, _)) = self.nodes[0].orders.pop_front() {
                 return outgoing;
             }
             self.pass(25);

@@ -25,7 +25,7 @@ impl Run {
 
     /// Returns whether node `n` has an intent in partition `n`, which it leads initially.
     fn has_intent(&self, node: usize) -> bool {
-        let partition = self.world.partition(node, PartitionId(node as u16));
+        let partition = self.world.partition(node, PartitionId(node as u32));
         partition.is_some_and(|one| !one.replica().intents().is_empty())
     }
 
@@ -152,7 +152,7 @@ fn commit_with_lost_direct_votes_survives_crashes() {
 
 /// Returns the last log index of partition `n` on node `n`.
 fn entries(run: &Run, node: usize) -> u64 {
-    let partition = run.world.partition(node, PartitionId(node as u16)).unwrap();
+    let partition = run.world.partition(node, PartitionId(node as u32)).unwrap();
     partition.pipeline().unwrap().group().last_index()
 }
 

@@ -519,7 +519,7 @@ impl RecordDigest {
             for _ in 0..4 {
                 take_varint(&mut rest)?;
             }
-            self.add(hasher.hash(&from[..from.len() - rest.len()]));
+            self.add(hasher.digest(&from[..from.len() - rest.len()]));
             let (holding, value) = take_value(&mut rest)?;
             if holding == ValueHeld::Missing {
                 self.add(MISSING);
@@ -528,7 +528,7 @@ impl RecordDigest {
             from = rest;
         }
         if self.siblings == 0 {
-            self.add(hasher.hash(from));
+            self.add(hasher.digest(from));
         }
         Some(())
     }

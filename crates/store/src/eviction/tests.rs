@@ -63,7 +63,7 @@ impl Cache {
         tables
             .accesses
             .take_inserted()
-            .for_each(|(_, hash)| self.selector.on_insert(PartitionId(id), hash));
+            .for_each(|(_, hash)| self.selector.on_insert(PartitionId(id.into()), hash));
         self.selector.set_keys(self.len(), self.len());
         while self.len() > self.capacity {
             if let Some((id, item)) = self.selector.step(&self.pool) {

@@ -364,7 +364,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
     /// Returns the hashes of all elements in insertion order.
     pub(super) fn hashes(&self, hasher: &KeyHasher) -> Vec<u64> {
         let mut hashes = Vec::with_capacity(self.len());
-        hashes.extend(self.iter().map(|element| hasher.hash(element.name.bytes)));
+        hashes.extend(self.iter().map(|element| hasher.digest(element.name.bytes)));
         hashes
     }
 

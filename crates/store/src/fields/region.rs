@@ -193,7 +193,7 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
             let parts = [&self.blocks[left], &self.blocks[left + 1]];
             let mut block = Block::with_capacity(parts[0].used() + parts[1].used());
             for element in parts.into_iter().flat_map(Block::iter) {
-                block.push(hasher.hash(element.name.bytes), element);
+                block.push(hasher.digest(element.name.bytes), element);
             }
             self.heap_bytes = self.heap_bytes + block.heap_bytes()
                 - parts[0].heap_bytes()

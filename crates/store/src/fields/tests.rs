@@ -275,7 +275,8 @@ fn pick_is_uniform() {
 fn insertion_in_hash_order_keeps_blocks_compact() {
     let mut members = MemberSet::new(hasher());
     (0..20_000u32).for_each(|n| assert!(members.insert(&n.to_le_bytes())));
-    let mut hashes: Vec<_> = members.iter().map(|member| (hasher().hash(member), member)).collect();
+    let mut hashes: Vec<_> =
+        members.iter().map(|member| (hasher().digest(member), member)).collect();
     hashes.sort_unstable();
     for order in [hashes.clone(), hashes.into_iter().rev().collect()] {
         let mut copy = MemberSet::new(hasher());

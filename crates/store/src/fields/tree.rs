@@ -97,7 +97,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
 
     #[inline]
     pub(super) fn get(&self, name: &[u8]) -> Option<StoredField<'_>> {
-        let (at, block, spot) = self.find(self.hasher.hash(name), name)?;
+        let (at, block, spot) = self.find(self.hasher.digest(name), name)?;
         spot.map(|spot| self.regions[at].blocks()[block].element(spot))
     }
 
@@ -130,7 +130,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         if self.regions.is_empty() {
             self.insert_region(0, 0, Region::new(0));
         }
-        let hash = self.hasher.hash(element.name.bytes);
+        let hash = self.hasher.digest(element.name.bytes);
         let Some((at, block, spot)) = self.find(hash, element.name.bytes) else { return false };
         if let Some(spot) = spot {
             if COLUMNS > 1 {
@@ -178,7 +178,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
 
     /// Removes an element. Returns whether it was present.
     pub(super) fn remove(&mut self, name: &[u8]) -> bool {
-        let Some((at, block, Some(spot))) = self.find(self.hasher.hash(name), name) else {
+        let Some((at, block, Some(spot))) = self.find(self.hasher.digest(name), name) else {
             return false;
         };
         let blocks = self.edit(at, |region, hasher| {
@@ -231,7 +231,9 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
             }
             order.clear();
             order.extend(
-                block.iter().map(|element| (place(self.hasher.hash(element.name.bytes)), element)),
+                block
+                    .iter()
+                    .map(|element| (place(self.hasher.digest(element.name.bytes)), element)),
             );
             order.retain(|&(place, _)| place >= from);
             order.sort_unstable_by_key(|&(place, _)| place);
@@ -302,7 +304,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         for expired in self.expired_by_block(now) {
             let begun = first.len();
             first.extend(
-                expired.map(|element| (self.hasher.hash(element.name.bytes), element.name.bytes)),
+                expired.map(|element| (self.hasher.digest(element.name.bytes), element.name.bytes)),
             );
             first[begun..].sort_unstable();
             if first.len() >= most {

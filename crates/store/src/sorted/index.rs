@@ -108,7 +108,7 @@ impl Index {
     /// Returns the hash of `member`.
     #[inline]
     pub(super) fn hash(&self, member: &[u8]) -> u64 {
-        self.hasher.hash(member)
+        self.hasher.digest(member)
     }
 
     /// Returns the memory usage in bytes.

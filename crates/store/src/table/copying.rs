@@ -1,13 +1,17 @@
 //! Point-in-time copies of a table while writes continue.
 //!
 //! A copy advances through the segments, a few per step. A write to a segment that has not been
-//! copied yet copies it first, so the copy reflects the moment at which it began. This *copy before
+//! copied yet copies its item first, so the copy reflects the moment at which it began. This *copy before
 //! write* resembles a fork, but needs no pause to copy page tables and copies only what changes.
 //! When no copy is in progress, it costs each write one comparison.
 //!
 //! - **Epoch bits** track which segments have been copied. The table's bit flips when a copy
 //!   begins, and a segment's bit flips when it is copied. Segments created during the copy,
 //!   including the halves of a split, start in the new epoch.
+//!
+//! - **Changed keys** are recorded by segment, and skipped when the rest of the segment is copied. Copying
+//!   the whole segment would be simpler, but 20,000 random writes would then copy most of a table of 12
+//!   million keys into memory at once.
 //!
 //! - Each [`CopyPurpose`] has its own epoch bit, so a backup and a snapshot never wait for each
 //!   other.
@@ -27,12 +31,18 @@ use crate::large::Large;
 use crate::pages::{ItemsWriter, PAGE_BYTES, put_page};
 use crate::value::Value;
 use quorate_base::ids::TableIndex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A key with the tag of its hash.
+type TaggedKey = (u16, Box<[u8]>);
 
 /// The size in bytes above which an item is copied separately from its segment.
 const LARGE_BYTES: usize = 2048;
 
 const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "paged items are copied separately");
+
+/// The most keys of one segment that are copied one by one. The next write copies the whole segment.
+const CHANGED_KEYS_MAX: usize = 128;
 
 /// The purpose of a copy. Copies with different purposes are independent, and each has its own
 /// point in time.
@@ -68,6 +78,8 @@ pub(super) struct TableCopy {
     /// Data that writes forced to be copied early. It is emitted before any further segment.
     ahead: VecDeque<EarlyCopy>,
     ahead_bytes: usize,
+    /// For each segment that has not been copied, the tags and names of the keys that have changed, sorted.
+    changed: BTreeMap<usize, Vec<TaggedKey>>,
     /// The keys of large items that still need copying, although their segments have been copied.
     large: BTreeSet<Vec<u8>>,
     /// The value that is being copied page by page, and the position of its next page.
@@ -102,6 +114,7 @@ impl Table {
             next: 0,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
+            changed: BTreeMap::new(),
             large: BTreeSet::new(),
             open: None,
         });
@@ -204,15 +217,47 @@ impl Table {
         place.map(|place| self.at(place))
     }
 
-    /// Copies a segment, and optionally one of its large items, into the buffer of every copy in
-    /// progress that still needs them. Called before a write changes them.
+    /// Keeps a key that is about to be inserted out of every copy in progress.
     #[cold]
-    pub(super) fn copy_before_write(&mut self, segment: usize, cell: Option<usize>) {
+    pub(super) fn copy_before_insert(&mut self, segment: usize, tag: u16, key: &[u8]) {
         let mut copies = std::mem::take(&mut self.copies);
         for copying in &mut copies {
-            let mut block = Vec::new();
-            self.copy_segment(segment, copying, &mut block);
-            let item = cell.and_then(|cell| self.segments[segment].at(cell).item());
+            // A full segment is about to split, and its halves start in the new epoch.
+            if self.is_pending(segment, copying)
+                && (self.segments[segment].is_full()
+                    || copying.note_change(segment, tag, key).is_none())
+            {
+                let mut block = Vec::new();
+                self.copy_segment(segment, copying, &mut block);
+                copying.ahead_bytes += block.len();
+                copying.ahead.push_back(EarlyCopy::Blocks(block));
+            }
+        }
+        self.copies = copies;
+    }
+
+    /// Returns whether a copy has yet to cover a segment.
+    fn is_pending(&self, segment: usize, copying: &TableCopy) -> bool {
+        (self.segments[segment].epochs ^ self.epochs) & copying.purpose.bit() != 0
+    }
+
+    /// Copies an item into the buffer of every copy in progress that still needs it. Called before a write
+    /// changes the item.
+    #[cold]
+    pub(super) fn copy_before_write(&mut self, segment: usize, cell: usize) {
+        let mut copies = std::mem::take(&mut self.copies);
+        for copying in &mut copies {
+            let (mut block, stored) = (Vec::new(), self.segments[segment].at(cell));
+            let small =
+                stored.item().filter(|item| !is_large(item) && self.is_pending(segment, copying));
+            match small.and_then(|item| {
+                Some((item, copying.note_change(segment, stored.tag(), item.key())?))
+            }) {
+                Some((item, true)) => _ = copying.write_item(item, &mut block),
+                Some((_, false)) => {}
+                None => self.copy_segment(segment, copying, &mut block),
+            }
+            let item = self.segments[segment].at(cell).item();
             let mut pages = VecDeque::new();
             if let Some(item) = item.filter(is_large) {
                 // The remaining pages of the open string must precede all other blocks.
@@ -240,19 +285,23 @@ impl Table {
     /// Appends a segment's small items to `out` and records its large items for later, unless this
     /// copy has already covered the segment.
     fn copy_segment(&mut self, index: usize, copying: &mut TableCopy, out: &mut Vec<u8>) {
-        let segment = &mut self.segments[index];
-        let bit = copying.purpose.bit();
-        if (segment.epochs ^ self.epochs) & bit == 0 {
+        if !self.is_pending(index, copying) {
             return;
         }
-        segment.epochs ^= bit;
+        let (segment, changed) =
+            (&mut self.segments[index], copying.changed.remove(&index).unwrap_or_default());
+        segment.epochs ^= copying.purpose.bit();
         let mut items = ItemsWriter::begin(out, copying.label);
         let cells = segment.cells();
         for (at, cell) in cells.iter().enumerate() {
             if let Some(ahead) = cells.get(at + SPLIT_AHEAD) {
                 prefetch(ahead.address());
             }
-            let Some(item) = cell.item() else { continue };
+            let Some(item) =
+                cell.item().filter(|item| search(&changed, cell.tag(), item.key()).is_err())
+            else {
+                continue;
+            };
             if is_large(&item) {
                 copying.large.insert(item.key().to_vec());
             } else {
@@ -264,7 +313,22 @@ impl Table {
     }
 }
 
+fn search(changed: &[(u16, Box<[u8]>)], tag: u16, key: &[u8]) -> Result<usize, usize> {
+    changed.binary_search_by_key(&(tag, key), |(tag, key)| (*tag, key))
+}
+
 impl TableCopy {
+    /// Records that a key changes before its segment is copied, and returns whether this is its first change.
+    /// Returns `None` if the segment has too many such keys.
+    fn note_change(&mut self, segment: usize, tag: u16, key: &[u8]) -> Option<bool> {
+        let changed = self.changed.entry(segment).or_default();
+        let Err(at) = search(changed, tag, key) else { return Some(false) };
+        (changed.len() < CHANGED_KEYS_MAX && key.len() <= LARGE_BYTES).then(|| {
+            changed.insert(at, (tag, key.into()));
+            true
+        })
+    }
+
     /// Writes an item in a block of its own. Returns `true` if its pages must follow.
     fn write_item(&self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
         let mut items = ItemsWriter::begin(out, self.label);

@@ -21,6 +21,9 @@ pub(super) const CELLS_MIN: usize = 16;
 /// The capacity at which a full segment is split instead of doubled, if possible.
 pub(super) const CELLS_SPLIT: usize = 1024;
 
+/// The number of leading tag bits that a scan's position needs. They select one of 1024 cells.
+pub(super) const SCAN_TAG_BITS: u32 = CELLS_SPLIT.ilog2();
+
 pub(super) struct Segment {
     cells: Box<[Cell]>,
     /// The number of occupied cells.
@@ -28,7 +31,7 @@ pub(super) struct Segment {
     /// The right shift that maps a tag, aligned to the top of 32 bits, to its home cell. It is 32
     /// minus the number of bits in a cell index.
     shift: u8,
-    /// The number of top hash bits that all items in the segment share.
+    /// The number of leading bits that all items share: of the slot or, in a nested directory, of the hash.
     pub(super) depth: u8,
     /// The segment's copy epoch, one bit per purpose. See [`super::copying`].
     pub(super) epochs: u8,
@@ -49,6 +52,10 @@ impl Segment {
     #[inline]
     pub(super) fn capacity(&self) -> usize {
         self.cells.len()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len as usize
     }
 
     #[inline]
@@ -192,8 +199,8 @@ impl Segment {
         let mask = capacity - 1;
         let start = self.home(from);
         // End the range on a home cell, so that it corresponds to a tag boundary.
-        let tag_step = (capacity >> 16).max(1);
-        let end = start.saturating_add(budget).next_multiple_of(tag_step).min(capacity);
+        let tag_step = (capacity >> SCAN_TAG_BITS).max(1);
+        let end = start.saturating_add(budget).min(capacity).next_multiple_of(tag_step);
         let mut at = start;
         loop {
             let cell = &self.cells[at & mask];

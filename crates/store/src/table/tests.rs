@@ -4,8 +4,10 @@
 use super::segment::CELLS_MIN;
 use super::*;
 use crate::cursor::TAG_BITS;
+use crate::key::with_slot;
 use goldenscript::{ArgumentConsumer, Context};
 use quorate_base::ids::Millis;
+use quorate_base::slots::SlotRange;
 use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -36,30 +38,38 @@ fn remove(table: &mut Table, key: &[u8]) -> bool {
 impl Table {
     /// Asserts the table's invariants. Every key must start with its hash.
     fn check(&self) {
-        let (mut items, mut bytes, mut volatile, mut expiring, mut cells) = (0, 0, 0, 0, 0);
-        assert_eq!(self.directory.len(), 1 << self.depth);
+        let (mut items, mut cells, mut all) = (0, 0, [0; 3]);
+        let parts = |totals: Totals| [totals.bytes, totals.volatile, totals.expiring_bytes];
         for (index, segment) in self.segments.iter().enumerate() {
-            let depth = u32::from(segment.depth);
-            let mut prefixes = BTreeSet::new();
+            let mut own = [0; 3];
             items += segment.check(|tag, item| {
-                let hash = rehash(item.key());
-                assert_eq!(tag, hash as u16);
-                assert_eq!(self.route(hash), index, "item in the wrong segment");
-                bytes += item.bytes();
-                volatile += usize::from(item.expires().is_some());
-                expiring += item.expires().map_or(0, |_| item.bytes());
-                prefixes.insert(hash >> 1 >> (63 - depth));
+                let (hash, expires) = (rehash(item.key()), usize::from(item.expires().is_some()));
+                assert_eq!((tag, index), (hash as u16, self.route(hash)));
+                for (at, amount) in
+                    [item.bytes(), expires, expires * item.bytes()].into_iter().enumerate()
+                {
+                    own[at] += amount;
+                    all[at] += amount;
+                }
             });
-            assert!(prefixes.len() <= 1);
+            assert_eq!(own, parts(self.totals[index]));
             cells += segment.capacity();
-            let run = self.directory.iter().filter(|entry| **entry == index as u32).count();
-            assert_eq!(run, 1 << (self.depth - depth));
         }
-        assert!(self.directory.len() <= self.segments.len() * DIRECTORY_SLACK);
-        assert_eq!(
-            (items, bytes, volatile, expiring, cells),
-            (self.len, self.item_bytes, self.volatile, self.expiring_bytes, self.cells)
+        for directory in self.nested.iter().map(|one| &one.directory).chain([&self.slots]) {
+            assert_eq!(directory.entries.len(), 1 << directory.depth);
+            for run in directory.entries.chunk_by(u32::eq).filter(|run| run[0] < NESTED) {
+                assert_eq!(
+                    run.len(),
+                    1 << (directory.depth - u32::from(self.segments[run[0] as usize].depth))
+                );
+            }
+        }
+        assert!(
+            self.nested
+                .iter()
+                .all(|one| one.directory.entries.len() <= one.segments * DIRECTORY_SLACK)
         );
+        assert_eq!((items, cells, all), (self.len, self.cells, parts(self.total)));
     }
 
     fn keys(&self, budget: usize) -> Vec<Vec<u8>> {
@@ -90,10 +100,12 @@ fn hash(kind: usize, random: u64) -> u64 {
         4 => random << 32 | 0xffc0 | random >> 58 & 0x3f,
         // Only a few distinct hashes.
         5 => random & 0x8000_0000_0000_8001,
+        // Three hash tags.
+        6 => with_slot(random, [9, 10, 9_000][random as usize % 3]),
         _ => unreachable!(),
     }
 }
-const KINDS: usize = 6;
+const KINDS: usize = 7;
 
 fn steps(many: usize) -> usize {
     if cfg!(miri) { many / 50 } else { many }
@@ -236,6 +248,74 @@ fn cursor_is_valid_on_a_replica_with_different_splits() {
 }
 
 #[test]
+fn scan_misses_nothing_while_partitions_split_and_merge() {
+    for seed in 0..steps(100) {
+        let mut rng = SeededRng::new(seed as u64);
+        let keys: BTreeSet<_> = (0..rng.below(steps(9_000)))
+            .map(|n| key(hash([0, 6][n % 2 * seed % 2], rng.u64()), 0))
+            .collect();
+        let mut partitions = vec![(SlotRange::ALL, Table::new())];
+        keys.iter().for_each(|key| put(&mut partitions[0].1, key));
+        let (mut met, mut next, mut changes) =
+            (BTreeSet::new(), Some(TableCursor::default()), 0..20);
+        while let Some(cursor) = next {
+            let (slots, table) =
+                partitions.iter().find(|(slots, _)| slots.contains(cursor.slot)).unwrap();
+            let after = table.scan(cursor.encode(), rng.below(600), &mut |item| {
+                _ = met.insert(item.key().to_vec())
+            });
+            next = TableCursor::decode(after).within(slots.last);
+            if changes.next().is_some() {
+                let cuts: BTreeSet<u16> =
+                    (0..rng.below(3)).map(|_| rng.below(SLOTS.into()) as u16).collect();
+                partitions = repartition(partitions, &SlotRange::ALL.cut(cuts));
+                partitions.iter().for_each(|(_, table)| table.check());
+            }
+        }
+        assert_eq!(met, keys, "seed {seed}");
+    }
+}
+
+fn repartition(
+    parents: Vec<(SlotRange, Table)>,
+    children: &[SlotRange],
+) -> Vec<(SlotRange, Table)> {
+    let cuts: Vec<u16> =
+        parents.iter().map(|(slots, _)| slots).chain(children).map(|slots| slots.first).collect();
+    let mut blocks = parents
+        .into_iter()
+        .flat_map(|(_, table)| table.into_blocks(cuts.iter().copied(), rehash))
+        .peekable();
+    let child = |slots: &SlotRange| {
+        (
+            *slots,
+            Table::from_blocks(std::iter::from_fn(|| {
+                blocks.next_if(|block| block.slots.last <= slots.last)
+            })),
+        )
+    };
+    children.iter().map(child).collect()
+}
+
+#[test]
+fn sweep_visits_each_item_once_and_mixes_hash_tags() {
+    let (mut rng, mut table) = (SeededRng::new(1), Table::new());
+    for slot in [7, 9_000] {
+        (0..steps(20_000)).for_each(|_| put(&mut table, &key(with_slot(rng.u64(), slot), 0)));
+    }
+    for budget in [8, 1_024] {
+        let (mut met, mut cursor) = (Vec::new(), None);
+        while cursor != Some(0) {
+            cursor = Some(
+                table.sweep(cursor.unwrap_or(0), budget, &mut |item| met.push(rehash(item.key()))),
+            );
+        }
+        assert_eq!([met.len(), BTreeSet::from_iter(&met).len()], [table.len; 2]);
+        assert!(met.chunk_by(|a, b| slot_in(*a) == slot_in(*b)).all(|run| run.len() < 200));
+    }
+}
+
+#[test]
 fn arbitrary_cursors_are_accepted() {
     let mut rng = SeededRng::new(1);
     let mut table = Table::new();
@@ -250,10 +330,8 @@ fn arbitrary_cursors_are_accepted() {
             _ => u64::MAX << (rng.u32() % 64),
         };
         assert!(table.scan(cursor, 1, &mut |_| {}) < 1 << CURSOR_BITS);
-        let Cursor { prefix, depth, .. } = Cursor::decode(cursor);
-        assert!(depth <= PREFIX_BITS && prefix < 1 << PREFIX_BITS);
-        let back = Cursor::decode(cursor).encode();
-        assert_eq!(Cursor::decode(back), Cursor::decode(cursor));
+        let decoded = TableCursor::decode(cursor);
+        assert_eq!(TableCursor::decode(decoded.encode()), decoded);
     }
 }
 
@@ -292,7 +370,7 @@ fn growth_is_incremental_and_load_stays_bounded() {
     }
     table.check();
     assert!(table.segments.iter().all(|segment| segment.capacity() <= CELLS_SPLIT));
-    assert!(table.directory.len() <= table.segments.len() * 3);
+    assert!(table.slots.entries.len() <= table.segments.len() * 3);
 }
 
 #[test]
@@ -306,7 +384,7 @@ fn a_flood_of_one_prefix_grows_a_segment_past_all_tags() {
     if !cfg!(miri) {
         assert!(table.segments.iter().any(|segment| segment.capacity() > 1 << TAG_BITS));
     }
-    assert!(table.directory.len() <= 64, "the directory must not follow a flood");
+    assert!(table.nested[0].directory.entries.len() <= 64, "the directory must not follow a flood");
     assert_eq!(table.keys(10).into_iter().collect::<BTreeSet<_>>(), keys);
     keys.iter().for_each(|key| assert!(remove(&mut table, key)));
     table.check();
@@ -383,9 +461,12 @@ impl goldenscript::Runner for Runner {
                 writeln!(
                     out,
                     "{} items, {} volatile, {} bytes in items, {} cells",
-                    table.len, table.volatile, table.item_bytes, table.cells
+                    table.len,
+                    table.volatile(),
+                    table.item_bytes(),
+                    table.cells
                 )?;
-                writeln!(out, "directory {:?}", table.directory)?;
+                writeln!(out, "directory {:?}", table.nested[0].directory.entries)?;
                 for (index, segment) in table.segments.iter().enumerate() {
                     let (len, cells) = (segment.check(|_, _| {}), segment.capacity());
                     let depth = segment.depth;
@@ -400,10 +481,7 @@ impl goldenscript::Runner for Runner {
                 match self.cursor {
                     0 => writeln!(out, "{met} items, the end")?,
                     cursor => {
-                        let Cursor { prefix, depth, tag } = Cursor::decode(cursor);
-                        let bits = format!("{prefix:0width$b}", width = PREFIX_BITS as usize);
-                        let bits = &bits[..depth as usize];
-                        writeln!(out, "{met} items, next prefix {bits:?} tag {tag:#06x}")?;
+                        writeln!(out, "{met} items, next {:x?}", TableCursor::decode(cursor))?
                     }
                 }
             }
@@ -420,6 +498,7 @@ impl goldenscript::Runner for Runner {
 fn scripts() {
     for script in ["growth", "flood", "scan"] {
         let path = format!("tests/golden/table/{script}");
-        goldenscript::run(&mut Runner::default(), path).unwrap();
+        goldenscript::run(&mut Runner { table: Table::flat(0), ..Runner::default() }, path)
+            .unwrap();
     }
 }

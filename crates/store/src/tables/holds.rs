@@ -19,7 +19,7 @@ pub(super) const KEY: &[u8] = b"holds";
 impl Tables {
     /// Returns the names of the holds, oldest first.
     pub fn holds(&self) -> impl Iterator<Item = &str> {
-        let names = match self.expiry.is_held() {
+        let names = match self.expiry.is_held() && self.seal.is_none() {
             true => self.keyspace.content(self.key(TableIndex::CATALOG, KEY)),
             false => &[],
         };

@@ -9,6 +9,7 @@ use crate::key::{KeyHasher, KeyRef};
 use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
+use quorate_base::slots::SlotRange;
 use std::collections::BTreeMap;
 
 /// The maximum number of items for which a cleared table is freed immediately. A larger table is
@@ -34,6 +35,8 @@ pub struct Keyspace {
     /// Whether snapshots and digests leave out the client tables, because their keys exist only in
     /// the leader's memory.
     pub is_ephemeral: bool,
+    /// Whether new tables ignore slots, as eventual tables do.
+    pub is_flat: bool,
 }
 
 /// Queries.
@@ -104,6 +107,17 @@ impl Keyspace {
         self.table(table).map_or(0, |items| items.scan(cursor, budget, visit))
     }
 
+    /// Like [`Keyspace::scan`], but each call visits a fair sample of the items.
+    pub(crate) fn sweep<'a>(
+        &'a self,
+        table: TableIndex,
+        cursor: u64,
+        budget: usize,
+        visit: &mut dyn FnMut(ItemRef<'a>),
+    ) -> u64 {
+        self.table(table).map_or(0, |items| items.sweep(cursor, budget, visit))
+    }
+
     /// Visits all items of a table, including expired ones, in unspecified order.
     pub fn for_each(&self, table: TableIndex, visit: &mut dyn FnMut(ItemRef<'_>)) {
         self.scan(table, 0, usize::MAX, visit);
@@ -144,6 +158,25 @@ impl Keyspace {
             }
         }
         total.checked_div(keys)
+    }
+
+    /// Returns `count - 1` slots that divide the bytes of the client tables into equal parts, as far as
+    /// slots can. A slot that holds several parts appears several times.
+    pub fn quantiles(&self, count: usize) -> Vec<u16> {
+        let tables = || TableIndex::all().filter_map(|table| self.table(table));
+        let (total, mut parts) = (tables().map(Table::item_bytes).sum::<usize>(), Vec::new());
+        for table in tables() {
+            table.bytes_by_slot(total / count, |key| self.hasher.hash(key), &mut |slot, bytes| {
+                parts.push((slot, bytes))
+            });
+        }
+        parts.sort_unstable();
+        let (mut slots, mut sum) = (Vec::new(), 0);
+        for (slot, bytes) in parts {
+            sum += bytes;
+            slots.resize(sum.saturating_sub(1) * count / total.max(1), slot);
+        }
+        slots
     }
 
     /// Returns the handle for prefetching a key, or `None` if its table has never held one.
@@ -191,15 +224,29 @@ impl Keyspace {
             retired: Vec::new(),
             cleared: BTreeMap::new(),
             is_ephemeral: false,
+            is_flat: false,
         }
     }
 
-    /// Preallocates an empty table for `items` items.
-    pub fn reserve(&mut self, table: TableIndex, items: usize) {
+    /// Preallocates an empty table for the items of a [`Keyspace::snapshot_layout`].
+    pub fn reserve(&mut self, table: TableIndex, layout: &[(SlotRange, u64)]) {
         assert!(self.len(table) == 0, "space is reserved before insertion");
-        if items > 0 {
-            self.tables[table.index()] = Some(Box::new(Table::with_capacity(items)));
-        }
+        self.tables[table.index()] = layout.first().map(|(_, items)| {
+            Box::new(if self.is_flat {
+                Table::flat(*items as usize)
+            } else {
+                Table::with_layout(layout)
+            })
+        });
+    }
+
+    /// Replaces a table, and returns its earlier contents.
+    pub(super) fn replace(
+        &mut self,
+        table: TableIndex,
+        items: Option<Table>,
+    ) -> Option<Box<Table>> {
+        std::mem::replace(&mut self.tables[table.index()], items.map(Box::new))
     }
 
     #[inline]
@@ -228,7 +275,8 @@ impl Keyspace {
         hash: u64,
         item: Item,
     ) -> (&mut Table, CellPosition) {
-        let items = self.tables[table.index()].get_or_insert_default();
+        let create = || Box::new(if self.is_flat { Table::flat(0) } else { Table::new() });
+        let items = self.tables[table.index()].get_or_insert_with(create);
         let hasher = self.hasher;
         let place = items.insert(hash, item, |key| hasher.hash(key));
         (items, place)
@@ -289,9 +337,10 @@ impl Keyspace {
 
 /// Point-in-time copies: snapshots, backups and digests.
 impl Keyspace {
-    /// Returns the number of items of the table that a snapshot would contain.
-    pub fn snapshot_len(&self, table: TableIndex) -> usize {
-        if self.is_ephemeral && table != TableIndex::CATALOG { 0 } else { self.len(table) }
+    /// Returns the number of the table's items that a snapshot would contain, by range of slots.
+    pub fn snapshot_layout(&self, table: TableIndex) -> Vec<(SlotRange, u64)> {
+        let is_included = !self.is_ephemeral || table == TableIndex::CATALOG;
+        self.table(table).filter(|_| is_included).map_or(Vec::new(), Table::layout)
     }
 
     /// Starts a copy of the current contents, abandoning any copy with the same purpose.

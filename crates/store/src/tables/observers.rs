@@ -1,7 +1,6 @@
 //! The observers of a partition's keys. Every change of a key is reported here.
 
-use crate::events::Expired;
-use crate::events::{KeyEvent, KeyEventLog, MISSED};
+use crate::events::{Expired, KeyEvent, KeyEventLog, MISSED};
 use crate::key::KeyRef;
 use crate::waiters::Waiters;
 use crate::watches::Watches;

@@ -24,7 +24,7 @@
 //! That is how a snapshot starts from the committed state ([`Tables::as_committed`]).
 
 use super::keyspace::Keyspace;
-use super::{KeyRef, Tables, holds};
+use super::{KeyRef, Tables};
 use crate::item::{Item, ItemRef};
 use crate::value::{Encoding, Value, ValueBuf};
 use hashbrown::HashMap;
@@ -534,7 +534,7 @@ impl Tables {
         }
         self.undo.nested.clear();
         self.undo.saved = self.undo.outer.take().unwrap_or(self.undo.end());
-        self.expiry.set_held(self.stored(TableIndex::CATALOG, holds::KEY).is_some());
+        self.reload_catalog();
     }
 
     /// Calls `read` with the keyspace as it is without the uncommitted changes. A copy that `read` begins

@@ -45,7 +45,7 @@ fn digest_of(item: &PagedItem<'_>, hasher: KeyHasher) -> u64 {
     line.extend_from_slice(&(item.key.len() as u32).to_le_bytes());
     line.extend_from_slice(item.key);
     item.value.describe(hasher, &mut line);
-    hasher.hash(&line)
+    hasher.digest(&line)
 }
 
 impl Verifier {
@@ -78,7 +78,7 @@ impl Verifier {
             };
             assert!(read.is_ok(), "a fresh copy must be readable: {read:?}");
             for unreadable in reader.take_unreadable() {
-                *digest = digest.wrapping_add(hasher.hash(&unreadable.key));
+                *digest = digest.wrapping_add(hasher.digest(&unreadable.key));
             }
             rest = behind;
         }

@@ -4,14 +4,15 @@
 //! counts follow. A [`Claim`] keeps two runs from mixing their steps.
 
 use super::membership::{map_of, remaining_moves};
-use super::{Cluster, call, settings, show, unexpected_reply};
+use super::{Cluster, call, partitions, settings, show, unexpected_reply};
 use crate::client::link::Link;
 use indicatif::HumanBytes;
 use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
-use quorate_base::schema::{Schema, SchemaConflict, TableOptions};
+use quorate_base::schema::{Schema, SchemaConflict, SplitPolicy, TableOptions};
 use quorate_cluster::barrier::FIXED_SETTINGS;
 use quorate_cluster::map::edit::{self, MapEdit};
+use quorate_cluster::map::repartition::unreached_counts;
 use quorate_cluster::map::tables::TablePhase;
 use quorate_cluster::map::{ClusterMap, MemberState};
 use quorate_config::{Config, Service};
@@ -105,8 +106,9 @@ pub(super) fn run(
     let mut resized = map.schema.clone();
     resized.set_replicas(|range| replicas(&next, range));
     // Unless the map defines the tables, each node derives their partitions from this file.
-    let is_implied =
-        map.defines_tables || (config.schema(), config.catalog()) == (&next, map.catalog);
+    let is_implied = map.defines_tables
+        || (&config.schema().clone().with_partitions_of(&map.schema), config.catalog())
+            == (&next, map.catalog);
     let mut change = Vec::new();
     if resized == next && is_implied && dropped.is_empty() {
         let changed =
@@ -130,7 +132,11 @@ pub(super) fn run(
             _ => format!("the keys were deleted, but {problem}"),
         })?;
     }
-    let result = if edits.is_empty() { None } else { Some(claim.edit(&cluster, &edits)?) };
+    let result = if edits.is_empty() {
+        cluster.map().filter(|map| !unreached_counts(map).is_empty())
+    } else {
+        Some(claim.edit(&cluster, &edits)?)
+    };
     show(&conclusion(result, false).join("\n"))
 }
 
@@ -217,7 +223,7 @@ fn conclusion(map: Option<ClusterMap>, is_dry_run: bool) -> Vec<String> {
         for member in map.members.values_mut().filter(|one| one.state == MemberState::Joining) {
             member.state = MemberState::Active;
         }
-        remaining_moves(&map)
+        remaining_moves(&map).or_else(|| partitions::progress(&map).pop())
     });
     let last = match (is_dry_run, joining.is_empty(), &moves) {
         (true, ..) => "nothing was changed, because of --dry-run".into(),
@@ -245,14 +251,12 @@ fn check_fixed_settings(
         let Some(old) = pair.and_then(|pair| pair[1].as_str()).filter(|old| *old != value) else {
             continue;
         };
-        let remedy = match field.as_str() {
-            "partitions" => format!("add `partitions: {old}` to the file, or {RESTORE}"),
-            _ if has_log && !FIXED_SETTINGS.contains(&field.as_str()) => continue,
-            _ => "stop all nodes, and start them with this file".to_owned(),
-        };
-        return Err(format!(
-            "{field} cannot change from {old} to {value} while the cluster serves: {remedy}"
-        ));
+        if !has_log || FIXED_SETTINGS.contains(&field.as_str()) {
+            return Err(format!(
+                "{field} cannot change from {old} to {value} while the cluster serves: stop all nodes, \
+                 and start them with this file"
+            ));
+        }
     }
     Ok(())
 }
@@ -267,7 +271,7 @@ fn plan_tables(
 ) -> Result<Schema, String> {
     let wanted: Vec<_> = config.tables().iter().map(|table| table.definition()).collect();
     let mut schema = schema.clone();
-    schema.eviction = config.schema().eviction;
+    (schema.eviction, schema.partitions) = (config.schema().eviction, config.schema().partitions);
     if let Ok(next) = schema.changed(&wanted, TableIndex::all().collect()) {
         return Ok(next);
     }
@@ -288,9 +292,9 @@ fn plan_tables(
              new table, pass `--drop {table}` to delete them, or {RESTORE}"
         ),
         SchemaConflict::SharesClass(one, other) => format!(
-            "table {other} has keys in the partitions of table {one}, so both need the same replicas \
-             and durability: change both, copy the keys to a new table, or pass `--drop {other}` to \
-             delete them"
+            "table {other} has keys in the partitions of table {one}, so both need the same placement, \
+             replicas and durability: change both, copy the keys to a new table, or pass \
+             `--drop {other}` to delete them"
         ),
     })
 }
@@ -309,6 +313,8 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
             ("write quorum", eventual(options.write.to_string())),
             ("eviction policy", policy_name(&options).into()),
             ("memory budget", options.memory.to_string()),
+            ("placement", options.placement.clone().unwrap_or_else(|| "none".into())),
+            ("partitions", count_name(options.partitions)),
         ]
     };
     let mut changes: Vec<(_, Vec<u16>)> = Vec::new();
@@ -328,7 +334,21 @@ fn describe_tables(old: &Schema, new: &Schema) -> Vec<String> {
     let (was, now) = (old.eviction.name(), new.eviction.name());
     let default =
         (was != now).then(|| format!("change the default eviction policy from {was} to {now}"));
-    default.into_iter().chain(changes.into_iter().map(line)).collect()
+    let (was, now) = (count_name(old.partitions), count_name(new.partitions));
+    let count = (was != now).then(|| format!("change the default partitions from {was} to {now}"));
+    let kept = new.classes().filter_map(|(range, class)| {
+        let (count, wanted) = (new.ids_of(range).len(), new.fixed_count(range)?);
+        let tables = numbered("table", new.tables_of(range).iter().map(u8::from));
+        (!class.is_elastic()
+            && count != usize::from(wanted)
+            && old.fixed_count(range) != Some(wanted))
+        .then(|| format!("keep the {count} partitions of {tables}, which cannot split or merge"))
+    });
+    default.into_iter().chain(count).chain(changes.into_iter().map(line)).chain(kept).collect()
+}
+
+fn count_name(partitions: Option<u16>) -> String {
+    partitions.map_or("automatic".into(), |count| count.to_string())
 }
 
 /// Returns the value of a table's setting `maxmemory-policy.N`.
@@ -462,6 +482,14 @@ fn differences(
     if rebuild_after != Duration::from_millis(map.moves.rebuild_after_ms) {
         let edit = MapEdit::SetRebuildAfter(rebuild_after.as_millis() as u64);
         add(Some(edit), format!("set moves.rebuild_after to {} s", rebuild_after.as_secs()));
+    }
+    if config.splits != map.splits {
+        let SplitPolicy { cpu_percent, spread_above, merge_after_ms } = config.splits;
+        let values = format!("cpu_percent {cpu_percent}, spread_above {spread_above}");
+        add(
+            Some(MapEdit::SetSplits(config.splits)),
+            format!("set splits to {values} and merge_after {} s", merge_after_ms / 1000),
+        );
     }
     (edits, lines)
 }

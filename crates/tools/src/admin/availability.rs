@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One entry of `unavailable` in `/status`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Unavailable {
-    partition: u16,
+    partition: u32,
     /// The tables that have keys in the partition.
     pub(super) tables: Vec<u8>,
     reason: String,
@@ -19,7 +19,7 @@ pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
     let statuses = nodes.iter().filter_map(|node| node.status.as_ref());
     let lists = statuses.map(|status| Vec::deserialize(&status["unavailable"]).unwrap_or_default());
     let common = lists.reduce(|mut common: Vec<Unavailable>, list| {
-        let listed: BTreeSet<u16> = list.iter().map(|one| one.partition).collect();
+        let listed: BTreeSet<u32> = list.iter().map(|one| one.partition).collect();
         common.retain(|one| listed.contains(&one.partition));
         common
     });
@@ -29,7 +29,7 @@ pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
 /// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of table
 /// 1 are unavailable (its leader, node 3, cannot be reached)`.
 pub(super) fn describe(partitions: &[Unavailable]) -> String {
-    let mut groups: BTreeMap<(&[u8], &str), Vec<u16>> = BTreeMap::new();
+    let mut groups: BTreeMap<(&[u8], &str), Vec<u32>> = BTreeMap::new();
     for Unavailable { partition, tables, reason } in partitions {
         groups.entry((tables, reason)).or_default().push(*partition);
     }

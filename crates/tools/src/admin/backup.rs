@@ -16,6 +16,7 @@ use super::{Cluster, Node, availability, functions, settings, show, unexpected_r
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::export::ImageHandle;
+use quorate_commands::is_replaced;
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
@@ -359,7 +360,10 @@ fn pull(
                 for (pull, answer) in open.into_iter().zip(answers) {
                     match answer {
                         Value::Bulk(piece) => pull.append(&piece)?,
-                        Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
+                        Value::Error(error)
+                            if error.starts_with("NOSNAPSHOT")
+                                || is_replaced(format!("-{error}").as_bytes()) =>
+                        {
                             return Err(Failure::SnapshotLost(error));
                         }
                         Value::Error(error) if is_transient(&error) => {
@@ -387,8 +391,7 @@ mod tests {
     use crate::admin::image::ImageFile;
     use crate::admin::restore::verify;
     use quorate_base::ids::{Incarnation, Millis, TableIndex, TableSet};
-    use quorate_store::tables::Access;
-    use quorate_store::tables::{BackupStarted, Expires, KeyHasher, Tables};
+    use quorate_store::tables::{Access, BackupStarted, Expires, KeyHasher, Tables};
     use tempfile::TempDir;
 
     const KEYS: u64 = 4_000;

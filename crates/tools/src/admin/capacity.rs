@@ -10,10 +10,10 @@ use super::progress::human_bytes;
 use super::retry::RetryingClient;
 use super::settings::Overrides;
 use super::{Cluster, unexpected_reply};
-use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
+use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use quorate_base::size::{MEMORY_PER_RECORD, Size};
+use quorate_base::slots::{SLOTS, slot_of};
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
 use quorate_resp::Value;
 use quorate_store::item::Item;
 use quorate_store::pages::PagedItem;
@@ -61,11 +61,12 @@ impl TableSpace {
         let Some(map) = map else {
             return with_margin(self.slots.iter().map(bytes).sum::<u64>() / nodes);
         };
-        let ranges = SlotRanges::new(map.schema.partitions());
-        let partitions = map.schema.ids_of(map.schema.class_of_table(table));
+        let partitions = map.schema.slots_of(map.schema.class_of_table(table));
         let is_held = |id| map.schema.copies_of(id).any(|copy| map.placement.holds(copy, node));
-        let held = (0..).zip(partitions).filter(|(_, id)| is_held(*id));
-        let held = held.flat_map(|(index, _)| ranges.slots_of(PartitionId(index)));
+        let held = partitions
+            .iter()
+            .filter(|(id, _)| is_held(*id))
+            .flat_map(|(_, slots)| slots.first..=slots.last);
         with_margin(held.filter_map(|slot| self.slots.get(usize::from(slot))).map(bytes).sum())
     }
 

@@ -22,7 +22,7 @@ use super::{Cluster, show};
 use crate::output;
 use clap::Args;
 use quorate_base::ids::TableIndex;
-use quorate_cluster::slots::slot_of;
+use quorate_base::slots::slot_of;
 use quorate_transport::socket::blocking;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::ExitCode;

@@ -5,10 +5,9 @@
 //! far. A concurrent load then joins the new epoch and repeats its rejected writes. A load that has
 //! exited cannot, so its writes stay revoked. A load needs no partition of any other class.
 
-use super::Cluster;
 use super::follow::first_tables;
 use super::retry::RetryingClient;
-use super::unexpected_reply;
+use super::{Cluster, unexpected_reply};
 use quorate_resp::Value;
 
 /// Revokes all writes that loads have sent to any strong table so far.

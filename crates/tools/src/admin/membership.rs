@@ -3,13 +3,14 @@
 //! Each sends a list of edits with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and
 //! carries them out by itself, so interrupting the tool stops only its wait.
 
-use super::{Cluster, Node, call, show, unexpected_reply};
+use super::{Cluster, Node, call, partitions, show, unexpected_reply};
 use crate::client::link::Link;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanDuration};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::size::Size;
 use quorate_cluster::map::edit::{self, MapEdit};
+use quorate_cluster::map::repartition::unreached_counts;
 use quorate_cluster::map::{ClusterMap, MemberState, planner};
 use quorate_console::health::numbered;
 use quorate_resp::Value;
@@ -128,7 +129,7 @@ impl Cluster {
             let replicas = node.status.iter().filter_map(|status| status["replicas"].as_array());
             let rebuilding = replicas.flatten().filter(|one| one["rebuilding"] == true);
             let ids = rebuilding.filter_map(|one| one["id"].as_u64());
-            all.extend(ids.map(|id| (PartitionId(id as u16), NodeId(node.id))));
+            all.extend(ids.map(|id| (PartitionId(id as u32), NodeId(node.id))));
         }
         all
     }
@@ -324,11 +325,13 @@ fn has_lasted(since: &mut Option<Instant>, is_true: bool) -> bool {
     since.is_some_and(|at| at.elapsed() > SETTLE_TIMEOUT)
 }
 
-/// Returns whether no node is joining or leaving, and no move remains.
+/// Returns whether no node is joining or leaving, and no move, split or merge remains.
 fn is_placed(map: &ClusterMap) -> bool {
     let mut states = map.members.values().map(|member| member.state);
     !states.any(|state| matches!(state, MemberState::Joining | MemberState::Leaving))
         && map.table_change.is_none()
+        && map.repartitions.is_empty()
+        && unreached_counts(map).is_empty()
         && planner::is_complete(map)
 }
 
@@ -392,18 +395,34 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
     if map.moves.is_paused {
         lines.push("Moves are paused until `admin moves resume`.".into());
     }
-    let used = map.placement.partitions().filter(|id| map.is_used(*id));
-    let copies = |id| map.schema.copies_of(id).count().max(1) * map.placement.replicas(id).len();
-    let replicas =
-        map.partitions_per_class() * used.map(copies).filter(|count| *count > 0).min().unwrap_or(1);
-    let nodes = map.members.values().filter(|member| member.may_hold()).count().max(1);
-    if replicas < REPLICAS_PER_NODE_MIN * nodes && !replicas.is_multiple_of(nodes) && nodes > 3 {
-        lines.push(format!(
-            "{} partitions spread unevenly over {nodes} nodes: restore a backup into a cluster with more.",
-            map.partitions_per_class()
-        ));
-    }
+    lines.extend(partitions::progress(map));
+    lines.extend(coarse_partitions(map));
     lines
+}
+
+/// Warns about tables whose fixed count gives some nodes much more data than others.
+fn coarse_partitions(map: &ClusterMap) -> Option<String> {
+    let nodes = map.members.values().filter(|member| member.may_hold()).count().max(1);
+    map.schema.classes().find_map(|(range, class)| {
+        let count = map.schema.ids_of(range).len();
+        let replicas = count * usize::from(class.of_keys().replicas);
+        let (is_fixed, remedy) = match class.is_elastic() {
+            // A count of 1 keeps a table whole on purpose.
+            true => (
+                count > 1 && map.schema.fixed_count(range) == Some(count as u16),
+                "raise or remove `partitions`",
+            ),
+            false => (
+                !map.schema.tables_of(range).is_empty(),
+                "restore a backup into a cluster with more",
+            ),
+        };
+        (is_fixed
+            && nodes > 3
+            && replicas < REPLICAS_PER_NODE_MIN * nodes
+            && !replicas.is_multiple_of(nodes))
+        .then(|| format!("{count} partitions spread unevenly over {nodes} nodes: {remedy}."))
+    })
 }
 
 /// Describes the moves in progress and in the plan, if there are any.

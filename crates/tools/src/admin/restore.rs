@@ -363,8 +363,7 @@ mod tests {
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
     use quorate_base::ids::{Millis, TableIndex, TableSet};
-    use quorate_store::tables::Access;
-    use quorate_store::tables::{Expires, KeyHasher, Tables};
+    use quorate_store::tables::{Access, Expires, KeyHasher, Tables};
     use std::collections::BTreeMap;
     use std::fs;
     use tempfile::TempDir;

@@ -101,7 +101,7 @@ fn describe(
 ) -> String {
     let leaders = leaders(cluster);
     let places = layout.iter().flat_map(|tables| &tables.ranges).flatten();
-    let all: BTreeSet<u16> = places.map(|place| place.partition).collect();
+    let all: BTreeSet<u32> = places.map(|place| place.partition).collect();
     let (nodes, count) = (cluster.nodes.len(), format_partition_count(all.len()));
     let plural = if nodes == 1 { "" } else { "s" };
     let mut sections = vec![
@@ -112,10 +112,16 @@ fn describe(
     ];
     let mut changes =
         cluster.map().map(|map| super::membership::summary(cluster, &map)).unwrap_or_default();
+    changes.extend(
+        cluster
+            .map()
+            .and_then(|mut map| map.decisions.pop())
+            .map(|(_, sentence)| format!("Latest decision: {sentence}")),
+    );
     changes.extend(super::upgrade::summary(cluster));
     sections.extend((!changes.is_empty()).then(|| changes.join("\n")));
     let troubled = health.unavailable.iter().chain(&health.under_replicated).copied();
-    let listed: Vec<u16> = match lists_all {
+    let listed: Vec<u32> = match lists_all {
         true => all.into_iter().collect(),
         false if health.level == HealthLevel::Forming => Vec::new(),
         false => troubled.clone().take(LISTED_MAX).collect(),
@@ -169,7 +175,7 @@ fn node_table(cluster: &Cluster) -> String {
 fn class_table(
     cluster: &Cluster,
     layout: &[TableLayout],
-    leaders: &BTreeMap<u16, &Json>,
+    leaders: &BTreeMap<u32, &Json>,
 ) -> String {
     let row = |class: &Json| {
         let tables = Vec::<u8>::deserialize(&class["tables"]).unwrap_or_default();
@@ -197,9 +203,9 @@ fn class_table(
 
 fn partition_table(
     cluster: &Cluster,
-    ids: &[u16],
+    ids: &[u32],
     health: &ClusterHealth,
-    leaders: &BTreeMap<u16, &Json>,
+    leaders: &BTreeMap<u32, &Json>,
 ) -> String {
     let unreachable: BTreeMap<u64, Vec<u16>> = cluster
         .nodes
@@ -207,7 +213,7 @@ fn partition_table(
         .map(|node| (node.id.into(), observe(&(node.id, node.status.as_ref())).unreachable))
         .collect();
     let is_displaced = |leader: &Json| leader["preferred"] != leader["leader"];
-    let row = |id: &u16| {
+    let row = |id: &u32| {
         let state = match (health.unavailable.contains(id), health.under_replicated.contains(id)) {
             (true, _) => "unavailable",
             (_, true) => "under-replicated",
@@ -259,11 +265,11 @@ fn follower(one: &Json, lost: &[u16]) -> String {
 }
 
 /// Returns the report of each partition's leader. Of two leaders, the higher term wins.
-fn leaders(cluster: &Cluster) -> BTreeMap<u16, &Json> {
+fn leaders(cluster: &Cluster) -> BTreeMap<u32, &Json> {
     let replicas = statuses(cluster).flat_map(|status| array(&status["replicas"]));
     let mut leaders: Vec<&Json> = replicas.filter(|one| one["role"] == "leader").collect();
     leaders.sort_by_key(|one| number(&one["term"]));
-    leaders.into_iter().map(|one| (number(&one["id"]) as u16, one)).collect()
+    leaders.into_iter().map(|one| (number(&one["id"]) as u32, one)).collect()
 }
 
 /// Formats rows under a header of space-separated names. A `>` aligns its column to the right.

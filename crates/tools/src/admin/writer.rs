@@ -20,7 +20,7 @@ use super::tables::ClusterTables;
 use super::{Cluster, fence, show_key, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TableIndex;
-use quorate_cluster::slots::{SLOTS, SlotRanges};
+use quorate_base::slots::{SLOTS, SlotRange, SlotRanges};
 use quorate_commands::fence::REVOKED;
 use quorate_commands::reply::Reply;
 use quorate_resp::Value;
@@ -68,10 +68,11 @@ impl<'a> Writer<'a> {
         let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
         let partitions = count.clamp(1, SLOTS.into()) as u16;
         let slots = SlotRanges::new(partitions.min(LANES_MAX));
-        let lane = |lane: u16| {
-            // The leaders of the first storage class are a good guess for the other classes.
-            let partition = u32::from(lane) * u32::from(partitions) / u32::from(slots.partitions());
-            let leader = cluster.leader(partition as u16);
+        // The leaders of the first storage class are a good guess for the other classes.
+        let first_class = cluster.map().map(|map| map.schema.slots_of(0)).unwrap_or_default();
+        let lane = |lane: SlotRange| {
+            let partition = first_class.iter().find(|(_, slots)| slots.contains(lane.first));
+            let leader = partition.and_then(|(id, _)| cluster.leader(id.0));
             let client = RetryingClient::new(cluster, timeout);
             let client = match cluster.nodes.iter().position(|node| Some(node.id) == leader) {
                 Some(node) => client.starting_at(node),
@@ -81,7 +82,7 @@ impl<'a> Writer<'a> {
             Lane::new(client, share.min(LANE_BYTES_MAX))
         };
         Writer {
-            lanes: (0..slots.partitions()).map(lane).collect(),
+            lanes: slots.iter().map(lane).collect(),
             tables: ClusterTables::of(cluster),
             has_unfenced: false,
             slots,
@@ -208,7 +209,7 @@ impl<'a> Writer<'a> {
 
     fn lane(&mut self, args: &[impl AsRef<[u8]>]) -> &mut Lane<'a> {
         let lane = self.slots.partition_of_key(args.get(1).map_or(&[], AsRef::as_ref));
-        &mut self.lanes[usize::from(lane.0)]
+        &mut self.lanes[lane.index()]
     }
 }
 

@@ -14,6 +14,7 @@ use super::{ClientId, Transactions, Txn, TxnEffect};
 use crate::protocol::{Mode, TxnPart, TxnRequest, TxnResult};
 use hashbrown::hash_map::{Entry, HashMap};
 use quorate_base::ids::{Now, PartitionId};
+use quorate_base::partition_map::PartitionMap;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::placement::Placement;
@@ -39,13 +40,13 @@ pub type ClientTxn = (ClientId, TxnRequest);
 
 /// The sorted ids of the replica sets in which a transaction needs a quorum. Only transactions with
 /// equal lists are grouped, so that an outage affects all members alike.
-type ReplicaSets = SmallVec<[u16; 4]>;
+type ReplicaSets = SmallVec<[u32; 4]>;
 
 /// The state that decides which transactions are grouped.
 #[derive(Debug)]
 pub(super) struct GroupCommit {
     /// The replica set id of each partition. Partitions stored on the same nodes have the same id.
-    replica_sets: Vec<u16>,
+    replica_sets: PartitionMap<u32>,
     /// The number of in-flight write operations for each hash of a first key. A transaction that
     /// needs such a key would block its whole group.
     busy_keys: HashMap<u64, u32, foldhash::fast::FixedState>,
@@ -58,12 +59,12 @@ pub(super) struct GroupCommit {
 }
 
 /// Returns the id of each partition's set of nodes.
-fn replica_sets(placement: &Placement) -> Vec<u16> {
+fn replica_sets(placement: &Placement) -> PartitionMap<u32> {
     let mut numbers = BTreeMap::new();
     let number = |id: PartitionId| {
         let mut nodes = placement.replicas(id).to_vec();
         nodes.sort_unstable();
-        *numbers.entry(nodes).or_insert(id.0)
+        (id, *numbers.entry(nodes).or_insert(id.0))
     };
     placement.partitions().map(number).collect()
 }
@@ -172,8 +173,7 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn replica_sets(&self, work: &TxnRequest) -> ReplicaSets {
-        let sets =
-            work.parts.iter().filter_map(|(id, _)| self.group_commit.replica_sets.get(id.index()));
+        let sets = work.parts.iter().filter_map(|(id, _)| self.group_commit.replica_sets.get(*id));
         let mut sets: ReplicaSets = sets.copied().collect();
         sets.sort_unstable();
         sets.dedup();
@@ -181,7 +181,7 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn begin_group(&mut self, members: Vec<ClientTxn>, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(work) = join(&members) else {
+        let Some(work) = join(&members).filter(|work| !self.is_outdated(work)) else {
             return self.begin_each(members, now, effects);
         };
         let Some(txn) = self.admit(members[0].0, work, now, effects) else { return };

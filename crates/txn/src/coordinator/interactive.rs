@@ -136,13 +136,18 @@ impl<M: StateMachine> Transactions<M> {
                 self.confirm(id, Some(replies), effects);
             }
             NextStep::Commit(writes, replies) => {
-                // A table may have closed since its keys were locked. Its writes are then addressed
+                // A table may have closed or split since its keys were locked. Its writes are then addressed
                 // to a partition that is not a participant, and could not commit.
                 let parts = &txn.request.parts;
                 let is_foreign =
                     |id: &&_| parts.binary_search_by_key(*id, |(part, _)| *part).is_err();
-                if let Some(closed) = writes.keys().find(is_foreign) {
-                    return self.refuse(id.sequence, Refusal::NoLeader(*closed), effects);
+                if let Some(&other) = writes.keys().find(is_foreign) {
+                    let refusal = if other.is_closed() {
+                        Refusal::NoLeader(other)
+                    } else {
+                        Refusal::Replaced
+                    };
+                    return self.refuse(id.sequence, refusal, effects);
                 }
                 // With all locks held, the commit waits only for disks, so it does not fail fast.
                 txn.deadline = txn.deadline.saturating_add(self.wait_ms - txn.wait_ms);

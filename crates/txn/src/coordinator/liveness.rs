@@ -7,6 +7,7 @@ use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_cluster::placement::Placement;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl<M: StateMachine> Transactions<M> {
@@ -25,17 +26,50 @@ impl<M: StateMachine> Transactions<M> {
         }
         for (sequence, _) in self.using(|partition| partition == id) {
             self.on_leader_lost(sequence, id, now, effects);
+            // Waiting for the next tick would double the pause of a split.
+            if self.active.get(&sequence).is_some_and(
+                |txn| matches!(txn.phase, Phase::Pausing { leaderless, .. } if leaderless == id),
+            ) {
+                self.attempt(sequence, now, effects);
+            }
         }
     }
 
-    /// Adopts a new placement, which must have at least as many partitions as the previous one.
-    pub fn set_placement(&mut self, placement: Arc<Placement>) {
-        self.durability_levels.resize(placement.len(), super::DurabilityLevel::WEAKEST);
-        for (id, level) in placement.partitions().zip(&mut self.durability_levels) {
-            level.replicas = placement.replicas(id).len() as u8;
-        }
+    /// Adopts a new placement with the durability level of each partition. The `sealed` partitions have no keys any more.
+    pub fn set_placement(
+        &mut self,
+        placement: Arc<Placement>,
+        level: impl Fn(PartitionId) -> super::DurabilityLevel,
+        sealed: BTreeSet<PartitionId>,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        self.durability_levels = placement.partitions().map(|id| (id, level(id))).collect();
         self.group_commit.set_placement(&placement);
         self.topology.set_placement(placement);
+        self.sealed = sealed;
+        for (sequence, id) in self.using(|id| self.is_replaced(id)) {
+            // No leader of a deleted partition will answer.
+            if !self.sealed.contains(&id) {
+                self.on_leader_lost(sequence, id, now, effects);
+            }
+            if self
+                .active
+                .get(&sequence)
+                .is_some_and(|txn| matches!(txn.phase, Phase::Pausing { .. }))
+            {
+                self.attempt(sequence, now, effects);
+            }
+        }
+    }
+
+    fn is_replaced(&self, id: PartitionId) -> bool {
+        self.durability_levels.get(id).is_none() || self.sealed.contains(&id)
+    }
+
+    /// Returns whether a request was planned for other partitions than the current ones.
+    pub(super) fn is_outdated(&self, work: &TxnRequest) -> bool {
+        work.parts.iter().any(|(id, _)| self.is_replaced(*id))
     }
 
     /// Returns the sequence number of each transaction that has an `affected` participant, with the
@@ -166,10 +200,12 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     /// Returns the reason to reject a request without waiting, if any: the Coordinator would have
-    /// to fetch too many keys, a table is closed, or a partition without a log is unreachable.
+    /// to fetch too many keys, a partition is closed or replaced, or a partition without a log is
+    /// unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
-        if let Some((closed, _)) = work.parts.iter().find(|(id, _)| id.is_closed()) {
-            return Some(Refusal::NoLeader(*closed));
+        if self.is_outdated(work) {
+            let closed = work.parts.iter().find(|(id, _)| id.is_closed());
+            return Some(closed.map_or(Refusal::Replaced, |(id, _)| Refusal::NoLeader(*id)));
         }
         // Watched keys are locked too, but have their own limit.
         let keys = work.parts.iter().map(|(_, part)| (part.locks.len(), part.watched.len()));

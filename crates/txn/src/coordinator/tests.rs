@@ -3,8 +3,8 @@
 use super::*;
 use crate::protocol::{LockKey, LockRequest};
 use quorate_base::ids::TableIndex;
+use quorate_base::slots::SlotRanges;
 use quorate_batch::{Batch, OpCode, OpHead};
-use quorate_cluster::slots::SlotRanges;
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::Access;
 use quorate_store::value::ValueBuf;

@@ -110,18 +110,18 @@ fn unsynced_partitions_are_unverified_after_machine_crash() {
     let run = |boot: &str, then: &dyn Fn(&mut Directory<FaultyDisk>) -> Result<()>| {
         let mut directory = open(&disk).expect("the directory");
         directory.mark_running(boot, Millis(5), unsynced).expect("marked");
-        let suspects: Vec<u16> = directory.unverified().iter().map(|id| id.0).collect();
+        let suspects: Vec<u32> = directory.unverified().iter().map(|id| id.0).collect();
         then(&mut directory).expect("changed");
         (suspects, unsynced.map(|id| directory.replica_of(id)))
     };
     let nothing = |_: &mut Directory<FaultyDisk>| Ok(());
     run("boot-1", &nothing);
     // Nothing is acknowledged before the cluster forms.
-    assert_eq!(run("boot-2", &Directory::mark_formed).0, Vec::<u16>::new());
+    assert_eq!(run("boot-2", &Directory::mark_formed).0, Vec::<u32>::new());
     // Only the process crashed: the boot id is unchanged.
-    assert_eq!(run("boot-2", &Directory::mark_clean).0, Vec::<u16>::new());
+    assert_eq!(run("boot-2", &Directory::mark_clean).0, Vec::<u32>::new());
     // The node stopped cleanly before the reboot.
-    assert_eq!(run("boot-3", &nothing).0, Vec::<u16>::new());
+    assert_eq!(run("boot-3", &nothing).0, Vec::<u32>::new());
     assert_eq!(run("boot-4", &nothing).0, [4, 9]);
     // The partitions stay unverified until they are resolved.
     let [replaced, trusted] = unsynced.map(|id| [id]);
@@ -147,7 +147,7 @@ fn unsynced_partitions_are_unverified_after_machine_crash() {
 #[test]
 fn all_partitions_of_the_largest_cluster_are_remembered() {
     let disk = FaultyDisk::new(1);
-    let all: Vec<PartitionId> = (0..u16::MAX).map(PartitionId).collect();
+    let all: Vec<PartitionId> = (0..u16::MAX.into()).map(PartitionId).collect();
     let mut directory = open(&disk).expect("a new directory");
     directory.mark_formed().expect("marked");
     directory.resolve_unverified(&all, &[], u64::from(u32::MAX)).expect("settled");

@@ -4,8 +4,7 @@
 use super::*;
 use crate::faulty::FaultyDisk;
 use crate::log::{Options, SegmentLog, remove_dropped};
-use crate::record::Records;
-use crate::record::{Kind, Record};
+use crate::record::{Kind, Record, Records};
 use crate::segment::END;
 use crate::tests::with_entries;
 use quorate_base::ids::NodeId;
@@ -360,7 +359,7 @@ impl CrashTest {
     fn any_record(&mut self, groups: &Groups, records: &mut Records) {
         // Group 0 writes three entries and then stays idle.
         let idle = groups.get(&PartitionId(0)).is_some_and(|log| log.entries.len() > 2);
-        let group = if idle { PartitionId(1 + self.rng.below(3) as u16) } else { PartitionId(0) };
+        let group = if idle { PartitionId(1 + self.rng.below(3) as u32) } else { PartitionId(0) };
         let log = groups.get(&group).cloned().unwrap_or_default();
         let next = log.entries.last().map_or(log.covered, |(index, _)| *index) + 1;
         match if idle { self.rng.below(20) } else { 0 } {

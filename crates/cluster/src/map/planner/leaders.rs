@@ -5,6 +5,7 @@ use crate::map::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
 use quorate_base::class::TableMode;
 use quorate_base::ids::NodeId;
+use quorate_base::schema::Stage;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,13 +16,18 @@ const EXCESS_LOAD_MAX: u64 = 1_000;
 /// Replaces the preferred leaders that are drained or dead. If `is_balancing`, also evens out the
 /// number and the load of the preferred leaders per node in each class.
 pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
-    let count = map.partitions_per_class();
     let leads = |member: &&Member| member.state == MemberState::Active && !member.is_dead;
     let eligible: Vec<NodeId> = map.members.values().filter(leads).map(|one| one.node.id).collect();
-    for (range, assignments) in map.placement.assignments.chunks_mut(count).enumerate() {
-        if map.classes[range].replicas == 0 {
-            continue;
-        }
+    // The busiest partition follows its clients, and a partition without keys has no work to balance.
+    let mut classes: BTreeMap<_, Vec<&mut Assignment>> = BTreeMap::new();
+    for (&id, assignment) in &mut map.placement.assignments {
+        let is_alone = map.busiest == Some(id) || !map.schema.is_in(id, Stage::Serving);
+        classes
+            .entry((map.schema.range_of(id), is_alone.then_some(id)))
+            .or_default()
+            .push(assignment);
+    }
+    for ((range, _), assignments) in classes {
         let led = eligible.iter().map(|node| (*node, BTreeSet::new())).collect();
         let mut leaders = Leaders { assignments, led };
         leaders.replace_ineligible();
@@ -35,7 +41,7 @@ pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
 
 /// The preferred leaders of one storage class.
 struct Leaders<'a> {
-    assignments: &'a mut [Assignment],
+    assignments: Vec<&'a mut Assignment>,
     /// The partitions that prefer each eligible node, as indexes into `assignments`.
     led: BTreeMap<NodeId, BTreeSet<usize>>,
 }

@@ -10,14 +10,13 @@ use crate::bucket::{Bucket, Outbox};
 use crate::clock::HybridClock;
 use crate::local::LocalReplica;
 use crate::replica::Replica;
-use quorate_base::ids::AnnouncedReplica;
-use quorate_base::ids::Millis;
+use quorate_base::ids::{AnnouncedReplica, Millis};
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
 use quorate_consensus::{GroupConfig, Recovered};
 use quorate_store::tables::KeyHasher;
 
-const PARTITIONS: u16 = 6;
+const PARTITIONS: u32 = 6;
 
 /// The election timeout, in ticks of 50 ms.
 const ELECTION_TICKS: usize = 10;
@@ -41,7 +40,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 
 /// Returns each partition's preferred leader: node 1 for partitions 0 and 1, and so on.
 fn preferred() -> Vec<NodeId> {
-    (0..PARTITIONS).map(|id| NodeId(id / 2 + 1)).collect()
+    (0..PARTITIONS).map(|id| NodeId(id as u16 / 2 + 1)).collect()
 }
 
 fn bucket(node: NodeId, election_ticks: usize) -> Bucket<Redis> {

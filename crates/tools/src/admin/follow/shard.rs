@@ -13,7 +13,7 @@ use crate::admin::selection::Selection;
 use crate::admin::{Cluster, Node, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TABLES;
-use quorate_cluster::slots::slot_of;
+use quorate_base::slots::slot_of;
 use quorate_resp::Value;
 use std::io::{self, BufReader, Read};
 use std::sync::atomic::Ordering;

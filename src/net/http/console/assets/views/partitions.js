@@ -37,7 +37,7 @@ export class Partitions {
 
   contents() {
     if (!this.#grid) return null;
-    const { partitions, missing } = this.#grid;
+    const { partitions, missing, decisions } = this.#grid;
     const problems = partitions.filter((partition) => partition.state !== "healthy");
     const shown = this.#onlyProblems ? problems : partitions;
     const filters = [
@@ -65,6 +65,11 @@ export class Partitions {
           "An unavailable partition serves none. Lag counts log entries behind the leader.",
         ),
       ),
+      decisions.length > 0 &&
+        card(
+          { title: "Splits and merges", hint: "Newest first." },
+          h("ul", ...decisions.map((sentence) => h("li", sentence))),
+        ),
     ];
   }
 }

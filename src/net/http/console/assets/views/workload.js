@@ -23,7 +23,7 @@ export class Workload {
 
   contents() {
     if (!this.#workload) return null;
-    const { missing, hot_keys, commands, contention, large_keys, slow_log, clients } =
+    const { missing, hot_keys, commands, tables, contention, large_keys, slow_log, clients } =
       this.#workload;
     return [
       missingData(missing, "Commands, keys and clients cover only the other nodes."),
@@ -34,6 +34,7 @@ export class Workload {
         panel("Lock contention", contention, contendedKeys),
         panel("Large keys", large_keys, largeKeys),
       ),
+      panel("Requests across partitions", tables, spanningRequests),
       panel("Slowest calls", { ...slow_log, rows: slow_log.slowest }, slowestCalls),
       panel("Slow log", slow_log, slowLog),
       panel("Clients", clients, clientList),
@@ -95,6 +96,20 @@ const commandRates = ({ rows }) => ({
     ["Rate", "number", (item) => format.rate(item.per_second)],
     ["Mean", "number", (item) => format.micros(item.per_second ? item.mean_us : null)],
     ["Time", "number", shareCell(rows, "time_share")],
+  ],
+});
+
+const SPANNING_ADVICE = "Give related keys one hash tag, or use a table with its own placement.";
+
+const spanningRequests = () => ({
+  hint: "They need locks and a distributed commit. Estimated from a sample.",
+  none: "No key was accessed recently.",
+  key: (item) => item.table,
+  columns: [
+    ["Table", "", (item) => item.table],
+    ["Advice", "fill", (item) => (item.costly ? SPANNING_ADVICE : "None")],
+    ["All requests", "number optional", (item) => format.rate(item.per_second)],
+    ["Share", "number", (item) => meter(item.spanning_share, format.percent(item.spanning_share))],
   ],
 });
 

@@ -1,0 +1,217 @@
+//! A node's part in a [split or merge](quorate_cluster::map::repartition): the transfer of keys from its sealed
+//! replicas to its replicas of their children, which may be on other threads.
+//!
+//! ```text
+//!  parent    serving ── seal applied ──▶ keyless
+//!                                   │ Inheritance
+//!                                   ▼
+//!  child     empty, without voters ── all slots have arrived ──▶ a founding voter, at entry 0
+//!                 └─────────────────── the leader's snapshot ──▶ an ordinary follower
+//! ```
+//!
+//! All replicas of a parent have the same keys after the seal, so all replicas of a child start alike. The lower
+//! path is for a node that has missed the seal. Its replica votes on both paths, so such a node counts as a follower
+//! that lags, and not as a lost one.
+
+use super::{Bucket, Outbox};
+use crate::partition::Partition;
+use crate::replica::{Inheritance, Replica};
+use quorate_base::ids::{Millis, NodeId, Now, PartitionId, ReplicaId};
+use quorate_base::rules::{Rule, enabled};
+use quorate_base::schema::Stage;
+use quorate_base::slots::SlotRange;
+use quorate_batch::machine::StateMachine;
+use quorate_cluster::map::ClusterMap;
+use quorate_cluster::map::repartition::RepartitionReport;
+use std::collections::BTreeMap;
+
+/// The splits and merges in which a Bucket takes part.
+#[derive(Debug, Default)]
+pub struct Succession {
+    parents: BTreeMap<PartitionId, Successors>,
+    /// The slots of each child.
+    children: BTreeMap<PartitionId, SlotRange>,
+    /// The local replicas that wait for their keys: their groups' first voters, and the keys so far.
+    waiting: BTreeMap<PartitionId, (Vec<ReplicaId>, Vec<Inheritance>)>,
+}
+
+/// The recipients of a sealed partition's keys.
+#[derive(Debug)]
+enum Successors {
+    /// These children get these slots, if the seal belongs to this attempt.
+    Children(u64, Vec<(PartitionId, SlotRange)>),
+    /// No replica on this node needs the keys.
+    Nobody,
+}
+
+impl Succession {
+    /// Adopts the splits and merges of a map, on node `own`.
+    pub fn set_map(&mut self, map: &ClusterMap, own: NodeId) {
+        let sealed = map
+            .schema
+            .extents()
+            .filter(|(id, one)| one.stage == Stage::Sealed && map.repartition_of(*id).is_none());
+        self.parents = sealed.map(|(id, _)| (id, Successors::Nobody)).collect();
+        self.children.clear();
+        for change in map.repartitions.iter().filter(|one| one.nodes.contains(&own)) {
+            let children = || change.children.iter().copied().zip(change.slots.iter().copied());
+            self.children.extend(children());
+            for &id in &change.parents {
+                let share = |(child, slots)| {
+                    Some((child, map.schema.extent(id)?.slots.intersection(slots)?))
+                };
+                self.parents.insert(
+                    id,
+                    Successors::Children(change.attempt, children().filter_map(share).collect()),
+                );
+            }
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: PartitionId) {
+        self.waiting.remove(&id);
+    }
+
+    /// Takes the keys from a sealed partition, as soon as its own log proves the seal.
+    #[cold]
+    pub(super) fn pass_on<M: StateMachine>(
+        &self,
+        partition: &mut Partition<M>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        let has_passed =
+            partition.replica().intents().is_empty() && self.take_keys(partition, now, out);
+        // Clients wait for the children. The seal's outcome, and then the commit index, must therefore reach the
+        // followers now, and not with the next tick or heartbeat.
+        let timestamp = partition.replica().last_timestamp();
+        if let Some(pipeline) =
+            partition.pipeline_mut().filter(|one| one.leads() && (has_passed || one.has_markers()))
+        {
+            pipeline.set_time(timestamp);
+        }
+    }
+
+    fn take_keys<M: StateMachine>(
+        &self,
+        partition: &mut Partition<M>,
+        now: Now,
+        out: &mut Outbox,
+    ) -> bool {
+        let (Partition { local, snapshots, .. }, all) =
+            (partition, [(PartitionId::CLOSED, SlotRange::ALL)]);
+        let (recipients, to) = match self.parents.get(&local.id).zip(local.replica.tables().seal())
+        {
+            Some((Successors::Children(attempt, recipients), seal)) if *attempt == seal.attempt => {
+                (&recipients[..], &mut out.inheritances)
+            }
+            Some((Successors::Nobody, _)) => (&all[..], &mut out.discarded),
+            _ => return false,
+        };
+        out.snapshot_requests
+            .extend(snapshots.abandon_copy(local).map(|request| (local.id, request)));
+        let clock = local
+            .clock
+            .known()
+            .map(|(then, mono)| Millis(then.0.saturating_add(now.mono.saturating_sub(mono))));
+        to.extend(local.replica.give_up_keys(recipients, clock));
+        true
+    }
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Makes an empty replica wait for the keys of its parents. It then founds its group with these `voters`.
+    pub fn await_keys(&mut self, id: PartitionId, voters: Vec<ReplicaId>) {
+        self.succession.waiting.insert(id, (voters, Vec::new()));
+        self.participation.wait_for_keys(id);
+    }
+
+    /// Accepts some of a child's keys. With the last of them, its replica becomes a voter.
+    pub fn inherit(&mut self, inheritance: Inheritance, now: Now, out: &mut Outbox) {
+        let (id, Succession { children, waiting, .. }) = (inheritance.child, &mut self.succession);
+        let Some(((_, parts), slots)) = waiting.get_mut(&id).zip(children.get(&id)) else {
+            return out.discarded.push(inheritance);
+        };
+        // A parent passes its keys on again if it installs a snapshot that still has them.
+        out.discarded.extend(parts.extract_if(.., |part| part.slots() == inheritance.slots()));
+        parts.push(inheritance);
+        if !Inheritance::is_complete(parts, *slots) {
+            return;
+        }
+        let Some(((voters, parts), partition)) = waiting.remove(&id).zip(self.partitions.touch(id))
+        else {
+            return;
+        };
+        if !partition.pipeline_mut().is_some_and(|pipeline| pipeline.group_mut().found(&voters)) {
+            return out.discarded.extend(parts);
+        }
+        let clock = parts
+            .iter()
+            .filter_map(|part| part.clock)
+            .max()
+            .filter(|_| enabled(Rule::ChildrenInheritClocks));
+        let local = &mut partition.local;
+        local.replica = Replica::inherit(id, local.replica.tables().hasher(), parts);
+        local.replica.set_thresholds(self.maintenance.thresholds);
+        clock.into_iter().for_each(|clock| {
+            local.clock.follow(clock.max(local.replica.last_timestamp()), now.mono)
+        });
+        partition.set_events_enabled(self.maintenance.events_enabled);
+        self.participation.end_waits(&mut self.partitions, Some(id), now);
+        if !self.participation.is_suspect(id) {
+            self.campaign_if_founder(id);
+        }
+    }
+
+    /// Returns the keys of a sealed partition whose log is being replayed. At the log's end, `is_final` ignores the
+    /// transactions that an unsafe recovery has left in doubt.
+    pub fn take_recovered_keys(&mut self, id: PartitionId, is_final: bool) -> Vec<Inheritance> {
+        let mut out = Outbox::default();
+        if let Some(partition) = self.partitions.get_mut(id)
+            && partition.replica().has_sealed_keys()
+            && (is_final || partition.replica().intents().is_empty())
+        {
+            self.succession.take_keys(partition, Now::default(), &mut out);
+        }
+        out.inheritances
+    }
+
+    /// Ends the waits that have timed out or become pointless, and retries the transfers that lacked a map.
+    pub(super) fn tick_succession(&mut self, now: Now, out: &mut Outbox) {
+        self.participation.end_waits(&mut self.partitions, None, now);
+        let is_saved =
+            |id: &PartitionId| self.partitions.get(*id).is_none_or(|one| one.snapshots.exists());
+        out.discarded.extend(
+            self.succession
+                .waiting
+                .extract_if(.., |id, _| is_saved(id))
+                .flat_map(|(_, (_, parts))| parts),
+        );
+        for &id in self.succession.parents.keys() {
+            if self.partitions.get(id).is_some_and(|one| one.replica().has_sealed_keys()) {
+                self.partitions.mark_dirty(id);
+            }
+        }
+    }
+
+    /// Returns the Bucket's progress in the splits and merges.
+    pub fn report_succession(&self) -> RepartitionReport {
+        let mut report = RepartitionReport::default();
+        for partition in self.partitions() {
+            let (id, replica) = (partition.id(), partition.replica());
+            if partition.snapshots.exists() {
+                report.saved.extend(self.succession.children.contains_key(&id).then_some(id));
+            } else if self.succession.waiting.contains_key(&id) || replica.is_inherited() {
+                report.founding.push(id);
+            }
+            if replica.tables().seal().is_none() {
+                report.steady.extend(self.is_steady(partition).then_some(id));
+            } else if partition.is_led_here()
+                && (partition.is_idle() || !enabled(Rule::SealedPartitionsKeepOutcomes))
+            {
+                report.finished.push(id);
+            }
+        }
+        report
+    }
+}

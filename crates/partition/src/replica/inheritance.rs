@@ -1,0 +1,87 @@
+//! The state that a new partition inherits in a split or merge: its keys and its time.
+//!
+//! It inherits no transaction. The seal has waited for all intents, and the parent keeps answering for the outcomes.
+
+use super::Replica;
+use quorate_base::ids::{Millis, PartitionId};
+use quorate_base::rules::{Rule, enabled};
+use quorate_base::slots::SlotRange;
+use quorate_batch::machine::StateMachine;
+use quorate_store::tables::{KeyHasher, SlotKeys};
+
+/// The part of one sealed replica that goes to one child.
+#[derive(Debug)]
+pub struct Inheritance {
+    /// The partition that gets the keys.
+    pub child: PartitionId,
+    keys: SlotKeys,
+    sealed_at: Millis,
+    /// The parent's current time, if its replica knows it. Unlike the other fields, it differs between nodes.
+    pub(crate) clock: Option<Millis>,
+}
+
+impl Inheritance {
+    pub(crate) fn slots(&self) -> SlotRange {
+        self.keys.slots
+    }
+
+    /// Returns whether parts from different parents cover a child's `slots`.
+    pub fn is_complete(parts: &[Inheritance], slots: SlotRange) -> bool {
+        parts.iter().map(|part| part.slots().count()).sum::<u16>() == slots.count()
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Creates the state of a child before its first entry. It starts at the latest seal, because a client may
+    /// have seen a key of that parent expire.
+    pub fn inherit(id: PartitionId, hasher: KeyHasher, parts: Vec<Inheritance>) -> Replica<M> {
+        let timestamp = parts
+            .iter()
+            .map(|part| part.sealed_at)
+            .max()
+            .filter(|_| enabled(Rule::ChildrenInheritClocks));
+        let mut replica = Replica {
+            timestamp: timestamp.unwrap_or_default(),
+            is_inherited: true,
+            ..Replica::new(id, hasher)
+        };
+        replica
+            .tables
+            .adopt_keys(parts.into_iter().map(|part| part.keys).collect(), replica.timestamp);
+        replica
+    }
+
+    /// Returns whether the replica began with its parents' keys, so that its log alone cannot rebuild it.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.is_inherited
+    }
+
+    /// Returns whether the replica has given up its keys.
+    pub(crate) fn is_keyless(&self) -> bool {
+        self.is_keyless
+    }
+
+    /// Returns whether the replica is sealed, and has yet to give up its keys.
+    #[inline]
+    pub(crate) fn has_sealed_keys(&self) -> bool {
+        self.tables.seal().is_some() && !self.is_keyless
+    }
+
+    /// Divides a sealed replica's keys among `recipients`, which are in order of slot. Its blocked clients rejoin the
+    /// queues there.
+    pub(crate) fn give_up_keys(
+        &mut self,
+        recipients: &[(PartitionId, SlotRange)],
+        clock: Option<Millis>,
+    ) -> Vec<Inheritance> {
+        let sealed_at = self.tables.seal().map_or(self.timestamp, |seal| seal.timestamp);
+        (self.is_keyless, self.tables.observers.waiters) = (true, Default::default());
+        let all =
+            self.tables.take_keys(&Vec::from_iter(recipients.iter().map(|(_, slots)| *slots)));
+        recipients
+            .iter()
+            .zip(all)
+            .map(|(&(child, _), keys)| Inheritance { child, keys, sealed_at, clock })
+            .collect()
+    }
+}
