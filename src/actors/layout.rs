@@ -1,6 +1,7 @@
 //! The replicas of each table, in the form that the health assessment needs.
 
 use quorate_base::ids::PartitionId;
+use quorate_base::schema::Stage;
 use quorate_cluster::placement::Placement;
 use quorate_config::{Config, Durability, TableMode};
 use quorate_console::health::{ReplicaPlace, ReplicationKind, TableLayout};
@@ -20,7 +21,12 @@ pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout>
         match layouts.iter_mut().find(|(other, layout)| (*other, layout.kind) == (class, kind)) {
             Some((_, layout)) => layout.tables.push(table.index.into()),
             None => {
-                let ids = config.schema().ids_of(class);
+                // A sealed partition still needs its quorum, for the catalog or for earlier transactions.
+                let sealed = config
+                    .schema()
+                    .extents()
+                    .filter(|(_, one)| (one.range, one.stage) == (class, Stage::Sealed));
+                let ids = config.schema().ids_of(class).chain(sealed.map(|(id, _)| id));
                 let layout = TableLayout {
                     tables: vec![table.index.into()],
                     kind,

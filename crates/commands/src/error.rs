@@ -190,7 +190,7 @@ Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
 
 const REPLACED: &str = "TRYAGAIN the partition was split or merged: the command was not executed";
 
-/// Returns whether an encoded reply is the error for [`Refusal::Replaced`]. The client does not get that
+/// Returns whether an encoded reply is the error for [`Refusal::Replaced`]. The client rarely gets that
 /// error, because its Session plans the command again.
 pub fn is_replaced(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").is_some_and(|text| text.starts_with(REPLACED.as_bytes()))

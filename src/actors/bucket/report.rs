@@ -6,6 +6,7 @@ use crate::actors::messages::report::{FollowerReport, PartitionReport, PeerRepli
 use crate::metrics::TtlEstimate;
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
+use quorate_base::schema::Stage;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::Role;
 use quorate_partition::Partition;
@@ -80,6 +81,7 @@ impl PartitionReport {
             rebuilding: false,
             is_behind: false,
             is_spare: false,
+            retiring: false,
             preferred,
             term: partition.term().0,
             voters: vec![partition.node().0],
@@ -184,10 +186,13 @@ impl Handler<Observe> for Bucket {
             own.rebuilding |=
                 self.core.eventual.awaits_refill(&self.core.partitions, partition.id());
             own.peer_replicas = self.peer_replicas_of(partition.id());
-            // No client depends on a planned or sealed partition, so its state is no concern of the operator.
-            if map.as_ref().is_none_or(|map| map.is_serving(partition.id())) {
-                report.partitions.push(own);
-            }
+            let stage = map
+                .as_ref()
+                .and_then(|map| map.schema.extent(partition.id()))
+                .map(|extent| extent.stage);
+            own.retiring = map.as_ref().is_some_and(|map| !map.is_serving(partition.id()));
+            // A planned partition has no voters yet, and would seem to be rebuilding.
+            report.partitions.extend((stage != Some(Stage::Planned)).then_some(own));
             for table in TableIndex::all() {
                 let (items, volatile) = &mut report.tables[table.index()];
                 *items += replica.tables().keyspace.len(table);

@@ -74,6 +74,8 @@ pub struct PartitionReport {
     /// that replaces no voter.
     #[serde(skip)]
     pub is_spare: bool,
+    /// Whether a split or merge has replaced the partition, which will soon be deleted.
+    pub retiring: bool,
     /// The preferred leader's node.
     pub preferred: Option<u16>,
     /// The current raft term.

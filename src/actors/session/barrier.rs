@@ -4,6 +4,7 @@
 //! commands that follow the commit of an `EXEC`, and the requests behind `SYNC`.
 
 use super::outcome::write_result;
+use super::retry::may_plan_again;
 use super::{Session, catalog, cluster_mode, killed, place};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::NodeQuery;
@@ -83,12 +84,14 @@ impl Session {
         argv: Argv<'_>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let start = out.len();
+        let (start, begun) = (out.len(), Instant::now());
         loop {
             let has_parts = matches!(plan, Plan::MultiPartition { .. } | Plan::FanOut { .. });
             self.execute_once(plan, argv, out).await?;
             let Some(spec) =
-                (has_parts && is_replaced(&out[start..])).then(|| spec::find(argv)).flatten()
+                (has_parts && is_replaced(&out[start..]) && may_plan_again(begun, &self.worker))
+                    .then(|| spec::find(argv))
+                    .flatten()
             else {
                 return Ok(());
             };

@@ -34,6 +34,13 @@ pub(super) fn wait_limits(worker: &WorkerState) -> WaitLimits {
     WaitLimits { leader: worker.node.limits().failover_wait, locks: worker.setup.limits.lock_wait }
 }
 
+/// Returns whether a command that began at `begun` may be planned again after a split or merge. Each plan waits anew
+/// for its leaders, so a series of splits could otherwise hide a lost partition for ever.
+pub(super) fn may_plan_again(begun: Instant, worker: &WorkerState) -> bool {
+    let WaitLimits { leader, locks } = wait_limits(worker);
+    begun.elapsed() < leader.max(locks)
+}
+
 /// Sends a batch to a partition's leader, without retries. The caller may drop the receiver.
 pub(super) fn send(
     worker: &WorkerState,
@@ -164,13 +171,14 @@ async fn run_as_transaction(
 ) -> io::Result<Replies> {
     let mut replies = Replies::default();
     let mut reply = Reply::new(&mut replies.bytes, op.head.resp3);
+    let begun = Instant::now();
     loop {
         // A command that names its partition cannot follow it.
         let planned = plan_again(op, is_partial, worker)
             .filter(|(.., plan)| !matches!(plan, Plan::One(head) if is_replaced(*head, worker)));
         match planned.map(|(spec, args, plan)| plan.into_transaction(spec, args.argv())) {
             Some(Ok((work, layout))) => match begin(worker, work).await? {
-                TxnResult::Refused(Refusal::Replaced) => continue,
+                TxnResult::Refused(Refusal::Replaced) if may_plan_again(begun, worker) => continue,
                 ended => write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply)),
             },
             Some(Err(error)) => reply.error(&error),

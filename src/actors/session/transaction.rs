@@ -2,7 +2,7 @@
 
 use super::barrier::Barrier;
 use super::outcome::write_result;
-use super::retry::{begin, send};
+use super::retry::{begin, may_plan_again, send};
 use super::{Session, State, node_query, place};
 use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
@@ -32,13 +32,16 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         self.state.info_changed = true;
+        let begun = Instant::now();
         let ended = loop {
             let ended = if work.parts.is_empty() {
                 TxnResult::Done(Vec::new())
             } else {
                 self.coordinate(work).await?
             };
-            if ended != TxnResult::Refused(Refusal::Replaced) {
+            if ended != TxnResult::Refused(Refusal::Replaced)
+                || !may_plan_again(begun, &self.worker)
+            {
                 break ended;
             }
             let State { client, watching, .. } = &self.state;

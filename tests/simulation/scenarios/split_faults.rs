@@ -9,6 +9,7 @@ use quorate_base::ids::{Millis, NodeId};
 use quorate_base::slots::slot_of;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::version::NEWEST;
+use quorate_tools::admin::assess_statuses;
 use quorate_wal::faulty::mounted::MountedDisk;
 
 /// The steps that only a split or merge takes.
@@ -361,4 +362,34 @@ fn migrate_survives_a_split_while_it_waits_for_its_target() {
             ["0", "OK", "1"]
         );
     });
+}
+
+#[test]
+fn status_counts_the_replicas_of_a_sealed_catalog() {
+    Setup::elastic().run(|cluster| {
+        split(cluster);
+        cluster.kill(3);
+        cluster.advance(seconds(2));
+        let statuses: Vec<_> = (1..=3).map(|id| cluster.status(id)).collect();
+        let members: Vec<_> = (1..).zip(statuses.iter().map(Option::as_ref)).collect();
+        let (_, health) = assess_statuses(&members).unwrap();
+        assert!(health.under_replicated.contains(&cluster.map(1).catalog.0), "{health:?}");
+    });
+}
+
+#[test]
+fn series_of_splits_does_not_extend_the_wait_for_a_lost_partition() {
+    Setup::elastic()
+        .nodes(4)
+        .with("tables: [{ index: 1, replicas: 1, placement: single, partitions: 4 }]")
+        .run(|cluster| {
+            cluster.admin("moves pause");
+            cluster.kill(4);
+            let (mut client, deadline) = (cluster.connect(1), cluster.now() + seconds(12));
+            client.send("FLUSHALL");
+            while client.reply_within(seconds(1)).is_none() {
+                assert!(cluster.now() < deadline);
+                split(cluster);
+            }
+        });
 }

@@ -91,7 +91,7 @@ async fn compare_replicas(nodes: &[u16]) -> Checked {
 fn digests(statuses: &[Json], token: &str) -> Digests {
     let mut digests = Digests::new();
     for status in statuses {
-        for replica in replicas(status) {
+        for replica in replicas(status).filter(|one| one["retiring"] != true) {
             let nodes = digests.entry(replica["id"].as_u64().unwrap_or_default()).or_default();
             for voter in replica["voters"].as_array().into_iter().flatten() {
                 nodes.entry(voter.as_u64().unwrap_or_default()).or_default();

@@ -1,7 +1,7 @@
 //! An operator who moves leaders and keys, takes snapshots and inspects the nodes, and the clients
 //! that look for a node through the Sentinel and cluster ports.
 
-use super::MIGRATION_TABLES;
+use super::{MIGRATION_TABLES, Workload};
 use crate::client::{Checked, Client, Request, ensure, eventually, http, tick};
 use crate::plan::{CLIENT_PORT, CLUSTER_PORT, SENTINEL_PORT, host};
 use crate::run::Context;
@@ -97,11 +97,18 @@ async fn discover(context: &Context) -> Checked {
     while pace.proceed().await? {
         subscriber.call(master()).await?;
         router.pipeline(&[read(), Request::new("CLUSTER SLOTS"), Request::new("DBSIZE")]).await?;
+        // A node closes a connection that it has redirected once it leads that slot. Splits move leaders without a fault.
+        if context.plan.workloads.contains(&Workload::Splits) {
+            router.disconnect();
+        }
     }
     eventually("clients find a node after the faults end", async || {
         let (mut masters, mut reads) = (Vec::new(), Vec::new());
         for node in 1..=context.plan.shape.nodes {
             masters.push(sentinel().at(node).call(master()).await?.reply().cloned());
+        }
+        // These connections come last, because a Sentinel prefers a node to which the host is connected.
+        for node in 1..=context.plan.shape.nodes {
             reads.push(cluster().at(node).call(read()).await?.reply().cloned());
         }
         let agree =

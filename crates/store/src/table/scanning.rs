@@ -143,7 +143,7 @@ impl Table {
                         visit(item);
                     });
                     // Once the earlier stripes are emptied and the segment has shrunk, a stripe has more items than cells.
-                    left = left.saturating_sub(cells.max(items));
+                    left = left.saturating_sub(cells.max(items + items / 4));
                 }
             }
             // Counting with reversed bits separates the segments that one hash tag has created in a row.

@@ -67,7 +67,7 @@ fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
 /// from each of them.
 fn voters(cluster: &Cluster) -> BTreeMap<u64, BTreeSet<u16>> {
     let mut wanted: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
-    for one in cluster.nodes.iter().flat_map(replicas) {
+    for one in cluster.nodes.iter().flat_map(replicas).filter(|one| one["retiring"] != true) {
         let voters = one["voters"].as_array().into_iter().flatten();
         let voters = voters.filter_map(|node| u16::try_from(node.as_u64()?).ok());
         wanted.entry(one["id"].as_u64().unwrap_or_default()).or_default().extend(voters);
