@@ -34,7 +34,7 @@ pub(super) fn wait_limits(worker: &WorkerState) -> WaitLimits {
     WaitLimits { leader: worker.node.limits().failover_wait, locks: worker.setup.limits.lock_wait }
 }
 
-/// Returns whether a command that began at `begun` may be planned again after a split or merge. Each plan waits anew
+/// Returns whether a command that began at `begun` may be planned again after a split or merge. Each plan waits again
 /// for its leaders, so a series of splits could otherwise hide a lost partition for ever.
 pub(super) fn may_plan_again(begun: Instant, worker: &WorkerState) -> bool {
     let WaitLimits { leader, locks } = wait_limits(worker);
