@@ -1,9 +1,9 @@
 """Draws the README's chart of throughput ratios from existing CSV results.
 
-Measure first, against Redis or Valkey:
+Measure first, with Redis 8 as redis-server in the PATH:
 
-  bench/run strings --only single --pipelines 1,16 --against redis-server
-  bench/run durable --only writes,mset --against redis-server
+  bench/run leader
+  bench/run durable --only mset --against redis-server
 """
 
 import argparse
@@ -15,24 +15,33 @@ from .plots import GRID, INK, MARGIN, document, text
 from .system import REPOSITORY, Failure
 
 # The cases are fixed, so that a new measurement cannot drop an unfavourable result.
-# Each group is (title, suite, section, {case: label}).
+# Each group is (title, peer, suite, {(section, case): label}).
+WRITES = {"SET c=1 P=1": "SET, 1 client", "SET c=50 P=1": "SET, 50 clients",
+          "SET c=200 P=16": "SET, 200 clients, pipeline of 16",
+          "MSET c=50 P=16": "MSET of 2 keys, 50 clients, pipeline of 16"}
+
+
+def _writes(section, first, end):
+    return {(section, case): label for case, label in list(WRITES.items())[first:end]}
+
+
 GROUPS = [
-    ("One node in memory / {peer} without persistence", "strings", "single", {
-        "get P=1": "GET, no pipeline",
-        "get P=16": "GET, pipeline of 16",
-        "set P=1": "SET, no pipeline",
-        "set P=16": "SET, pipeline of 16"}),
-    ("One synced node / {peer} with appendfsync always", "durable", "writes", {
-        "one replica c=50 P=1": "SET, 50 clients",
-        "one replica c=200 P=16": "SET, 200 clients, pipeline of 16"}),
-    ("Three synced replicas / one {peer} with appendfsync always", "durable", "writes", {
-        "leaders spread c=50 P=1": "SET, 50 clients",
-        "leaders spread c=200 P=16": "SET, 200 clients, pipeline of 16"}),
-    ("The same, with writes across partitions", "durable", "mset", {
-        "2 keys c=50 P=1": "MSET of 2 keys, 50 clients",
-        "2 keys c=50 P=16": "MSET of 2 keys, 50 clients, pipeline of 16"}),
+    ("One Redis {version} with appendfsync always", "redis", "leader", {
+        **_writes("writes", 0, 4),
+        ("bank", "c=50"): "Bank transfers with WATCH",
+        ("bullmq", "BullMQ on the leader"): "BullMQ",
+        ("sidekiq", "on the leader"): "Sidekiq",
+        ("celery", "on the leader"): "Celery",
+        ("rq", "on the leader"): "RQ"}),
+    ("Redis {version} again, if Quorate has 60 partitions instead of one", "redis", "durable", {
+        ("mset", "2 keys c=50 P=16"): WRITES["MSET c=50 P=16"]}),
+    ("One Valkey {version} with appendfsync always", "valkey", "leader", _writes("valkey", 1, 3)),
+    ("Three members of etcd {version}", "etcd", "leader", _writes("etcd", 0, 2)),
+    ("PostgreSQL {version} with two standbys and a quorum commit", "postgres", "leader", {
+        ("postgresql", "BullMQ on the leader"): "BullMQ"}),
+    ("The floor: three processes that only copy and sync requests", "floor", "leader", _writes("floor", 1, 3)),
 ]
-SUITES = list(dict.fromkeys(suite for _, suite, _, _ in GROUPS))
+SUITES = list(dict.fromkeys(suite for _, _, suite, _ in GROUPS))
 
 # In pixels. The plot extends from LEFT to RIGHT.
 LEFT, RIGHT, ROW = 330, 660, 24
@@ -57,28 +66,25 @@ def run(options, _build):
     return 0
 
 
-def find(results, suite, section, case):
-    """Returns the throughput row of a case, which must compare Quorate with Redis or Valkey."""
+def find(results, peer, suite, section, case):
+    """Returns the throughput row of a case, which must compare Quorate with `peer`."""
     for row in results[suite]:
         if ((row["section"], row["case"], row["metric"]) == (section, case, "throughput")
-                and row["binary"].startswith("quorate") and row.get("partitions")
-                and row["peer"].startswith(("redis", "valkey"))):
+                and row["binary"].startswith("quorate") and row["peer"].startswith(peer)):
             return row
-    raise Failure(f"{suite}.csv has no result against Redis for {section}, {case}: "
+    raise Failure(f"{suite}.csv has no result against {peer} for {section}, {case}: "
                   "run the commands in `bench/run chart --help`")
 
 
 def draw(results):
     """Returns the SVG document, given the CSV rows of each suite."""
-    groups = [(title, suite, {label: find(results, suite, section, case)
-                              for case, label in cases.items()})
-              for title, suite, section, cases in GROUPS]
+    groups = [(title, suite, {label: find(results, peer, suite, *case) for case, label in cases.items()})
+              for title, peer, suite, cases in GROUPS]
     rows = [row for _, _, bars in groups for row in bars.values()]
-    conditions = {(row["binary"], row["peer"], row["cores"], row["partitions"]) for row in rows}
-    if len(conditions) > 1:
-        raise Failure(f"the results mix builds or machines: {sorted(conditions)}; measure again")
-    (binary, peer, cores, partitions), = conditions
-    peer_name = peer.split()[0].capitalize()
+    conditions, peers = {(row["binary"], row["cores"]) for row in rows}, {row["peer"] for row in rows}
+    if len(conditions) > 1 or len(peers) > len({peer for _, peer, _, _ in GROUPS}):
+        raise Failure(f"the results mix builds or machines: {conditions}, {peers}; measure again")
+    (binary, cores), = conditions
 
     # On a logarithmic axis, half and double the throughput have bars of equal length.
     lowest = min(-1, math.floor(math.log2(min(float(row["min"]) for row in rows))))
@@ -87,14 +93,15 @@ def draw(results):
     def position(ratio):
         return LEFT + (RIGHT - LEFT) * (math.log2(ratio) - lowest) / (highest - lowest)
 
-    parts = [text(MARGIN, 30, f"Throughput of Quorate divided by that of {peer.capitalize()}",
+    parts = [text(MARGIN, 30, "Throughput of three synced Quorate nodes, divided by that of:",
                   'font-size="17" font-weight="bold"'),
              text(position(1) - 8, 56, "← slower", 'text-anchor="end"'),
              text(position(1) + 8, 56, "faster →")]
     y = 56
     for title, _, bars in groups:
         y += ROW + 4
-        parts.append(text(MARGIN, y, title.format(peer=peer_name), 'font-weight="bold"'))
+        version = next(iter(bars.values()))["peer"].split()[1]
+        parts.append(text(MARGIN, y, title.format(version=version), 'font-weight="bold"'))
         for power in range(lowest, highest + 1):
             parts.append(f'<path d="M{position(2 ** power):.1f} {y + 8}v{ROW * len(bars)}" '
                          f'stroke="{GRID if power else INK}"/>')
@@ -115,7 +122,7 @@ def draw(results):
     settings = {suite: row["settings"] for _, suite, bars in groups for row in bars.values()}
     y += 8
     for line in ["Bars show the median of alternating rounds; whiskers show the minimum and maximum.",
-                 f"{binary}, {partitions} partitions, one worker thread per node, against {peer}.",
+                 f"{binary}, default settings with one worker thread per node. Clients use the leader.",
                  f"All servers and the load generator share one machine with {cores} cores.",
                  *(f"bench/run {suite}: {values}" for suite, values in settings.items())]:
         y += 17

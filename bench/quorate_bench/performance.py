@@ -6,15 +6,13 @@ which must be on a real disk. docs/performance/overview.md describes the method.
 """
 
 import argparse
-import os
-import shutil
 import subprocess
 from pathlib import Path
 
 from . import programs, results, workloads
 from .servers import SYNCED, Fleet
 from .suite import names
-from .system import REPOSITORY, TARGET, Failure, describe_machine, output_of
+from .system import REPOSITORY, Failure, describe_machine, output_of
 from .workloads import Measurements, Subject
 
 SYSTEMS = {"quorate": "Quorate", "redis": "Redis", "valkey": "Valkey", "etcd": "etcd"}
@@ -54,12 +52,10 @@ def run(options, build):
 
 
 def _locate(name, options):
-    """Returns the program of a system other than Quorate. Also looks where .ci/install puts it."""
+    """Returns the program of a system other than Quorate."""
     if name == "etcd":
         return programs.etcd()
-    search = f"{os.environ['PATH']}:{TARGET / 'tools/bin'}"
-    found = (shutil.which(one, path=search) for one in (f"{name}-server-8", f"{name}-server"))
-    program = programs.locate(getattr(options, name) or next(filter(None, found), f"{name}-server"))
+    program = programs.locate(getattr(options, name) or programs.find_server(name) or f"{name}-server")
     if program.name != name:
         raise Failure(f"{program.path} is {program}, not {name}: pass another path to --{name}")
     return program

@@ -82,3 +82,9 @@ def cargo_build(*arguments):
     command = ["cargo", "build", "--release", "--locked", *map(str, arguments)]
     if subprocess.run(command, cwd=REPOSITORY).returncode != 0:
         raise Failure(f"{' '.join(command)} failed")
+
+
+def find_server(name):
+    """Returns the path of "redis" or "valkey", or None. Also looks where .ci/install puts them."""
+    search = f"{os.environ['PATH']}:{TARGET / 'tools/bin'}"
+    return shutil.which(f"{name}-server-8", path=search) or shutil.which(f"{name}-server", path=search)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "outcome", "ours", "theirs",
-           "unit", "binary", "peer", "cores", "partitions", "settings"]
+           "unit", "binary", "peer", "cores", "settings"]
 
 
 @dataclass(frozen=True)
@@ -49,8 +49,7 @@ class Report:
 
     def __init__(self, path, settings=""):
         self.path = path
-        self.conditions = {"cores": len(os.sched_getaffinity(0)), "partitions": "default",
-                           "settings": settings}
+        self.conditions = {"cores": len(os.sched_getaffinity(0)), "settings": settings}
         self.rows = []
         self.labels = {}
         self.checks_goals = True

@@ -1,12 +1,14 @@
-"""Three nodes with default settings, beside Redis, PostgreSQL and the least that is possible.
+"""Three nodes with default settings, beside Redis, Valkey, etcd, PostgreSQL and the floor.
 
 Clients connect to the node that Sentinel names. All data is in TMPDIR, which should be on a real disk.
 """
 
+import shutil
 from dataclasses import replace
+from functools import partial
 
-from .. import perf, postgres, queues
-from ..load import Load
+from .. import perf, postgres, programs, queues
+from ..load import Load, measure, run_generator
 from ..report import at_least, at_most
 from ..servers import SYNCED
 from ..suite import Suite, Versus, positive
@@ -42,14 +44,45 @@ def writes(bench):
         bench.compare(f"{label} {load}", servers, load, goals={"throughput": at_least(goal)})
 
 
-@suite.section(Versus.FIXED)
-def floor(bench):
-    """The same writes, against a program that only copies and syncs the requests."""
-    servers = [bench.fleet.start(bench.ours, SYNCED), bench.fleet.start_floor()]
-    bench.report.set_peer(servers[1].program)
+def _compare_writes(bench, theirs):
+    servers = [bench.fleet.start(bench.ours, SYNCED), theirs]
+    bench.report.set_peer(theirs.program)
     bench.fill(servers[:1], KEYS)
     for label, load, _ in WRITES:
         bench.compare(f"{label} {load}", servers, load)
+
+
+@suite.section(Versus.FIXED)
+def floor(bench):
+    """The same writes, against a program that only copies and syncs the requests."""
+    _compare_writes(bench, bench.fleet.start_floor())
+
+
+@suite.section(Versus.FIXED)
+def valkey(bench):
+    """The same writes, against one Valkey server with appendfsync always."""
+    path = programs.find_server("valkey")
+    if not path:
+        return bench.report.note("skipped, because Valkey is not installed")
+    theirs = bench.fleet.start(programs.locate(path), SYNCED)
+    bench.fill([theirs], KEYS)
+    _compare_writes(bench, theirs)
+
+
+@suite.section(Versus.FIXED)
+def etcd(bench):
+    """SET without a pipeline, against PUT at the leader of three etcd members."""
+    if not shutil.which("etcd"):
+        return bench.report.note("skipped, because etcd is not installed")
+    driver = programs.etcd_driver()
+    ours, theirs = bench.fleet.start(bench.ours, SYNCED), bench.fleet.start_etcd(programs.etcd())
+    bench.report.set_peer(theirs.program)
+    for label, load, _ in WRITES[:2]:
+        def put(seed):
+            command = [driver, *load.arguments(theirs, bench.options.seconds, seed)]
+            return measure(theirs, partial(run_generator, command))
+
+        bench.add_runs(f"{label} {load}", *bench.interleave(bench.side(ours, load), put))
 
 
 @suite.section(Versus.FIXED)

@@ -32,7 +32,7 @@ suite.option("--svg", type=Path, default=REPOSITORY / "bench/results/resize.svg"
 
 def _join(fleet, server):
     """Starts another Quorate node, with a configuration file of its own."""
-    number, ports = next(_NODE_IDS), fleet.reserve_ports("client", "peer", "http")
+    number, ports = next(_NODE_IDS), fleet.reserve_ports(*server.nodes[0].ports)
     entry = json.dumps({"id": number, "host": "127.0.0.1", **ports})
     config = server.directory / f"node-{number}.yaml"
     config.write_text(server.config.read_text().replace("nodes: [", f"nodes: [{entry}, "))
