@@ -467,6 +467,11 @@ impl File for MemoryFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.0.borrow().len() as u64)
     }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.0.borrow_mut().truncate(length as usize);
+        Ok(())
+    }
 }
 
 impl MemoryDisk {

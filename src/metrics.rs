@@ -140,8 +140,8 @@ pub struct Usage {
 pub struct DiskUsage {
     /// The space that the data directory occupies.
     pub used: u64,
-    /// The size of the largest snapshot.
-    pub largest_snapshot: u64,
+    /// The space that the next snapshot of the largest replica still needs.
+    pub snapshot_room: u64,
     /// The space that an unprivileged process may still use.
     pub available: u64,
     /// The size of the file system.
@@ -162,12 +162,12 @@ impl DiskUsage {
     /// of `segment` bytes and a quarter of the directory, but at most 5% of the disk. Deleting keys
     /// frees no space until their snapshot is rewritten, so there must also be room for the largest one.
     pub fn is_nearly_full(&self, segment: u64) -> bool {
-        self.available < self.floor(segment) + self.largest_snapshot
+        self.available < self.floor(segment) + self.snapshot_room
     }
 
     /// Returns whether less than two to three times that space is left, which is the time to warn.
     pub fn is_low(&self, segment: u64) -> bool {
-        self.available < 3 * self.floor(segment) + 2 * self.largest_snapshot
+        self.available < 3 * self.floor(segment) + 2 * self.snapshot_room
     }
 
     fn floor(&self, segment: u64) -> u64 {
@@ -388,9 +388,9 @@ mod tests {
 
     #[test]
     fn disk_keeps_room_to_rewrite_its_largest_snapshot() {
-        let disk = |largest_snapshot| DiskUsage {
+        let disk = |snapshot_room| DiskUsage {
             used: 140 << 20,
-            largest_snapshot,
+            snapshot_room,
             available: 60 << 20,
             capacity: 200 << 20,
         };

@@ -6,7 +6,7 @@ mod console;
 mod disk;
 mod scrape;
 
-pub use self::disk::{LatestDiskUsage, monitor_disk};
+pub use self::disk::{DiskMonitor, LatestDiskUsage};
 
 use self::catch_up::CatchUp;
 use self::console::IntervalStart;
@@ -68,7 +68,7 @@ pub struct Metrics {
     incarnation: Incarnation,
     router: Arc<Router>,
     disk: Disk,
-    disk_usage: LatestDiskUsage,
+    disk_monitor: DiskMonitor,
     credentials: LatestCredentials,
     connected: Arc<AtomicUsize>,
     refused: Arc<RejectedConnections>,
@@ -197,7 +197,7 @@ impl Metrics {
         incarnation: Incarnation,
         router: Arc<Router>,
         disk: Disk,
-        disk_usage: LatestDiskUsage,
+        disk_monitor: DiskMonitor,
         credentials: LatestCredentials,
         connected: Arc<AtomicUsize>,
         refused: Arc<RejectedConnections>,
@@ -212,7 +212,7 @@ impl Metrics {
             incarnation,
             router,
             disk,
-            disk_usage,
+            disk_monitor,
             credentials,
             connected,
             refused,
@@ -247,6 +247,14 @@ impl Metrics {
         };
         self.latest = snapshot;
         self.log_memory_limit();
+        let class = |id| self.config.schema().class_of(PartitionId(id));
+        let durable = details
+            .partitions
+            .iter()
+            .filter(|one| class(one.id).is_some_and(|class| class.of_keys().is_logged()));
+        self.disk_monitor
+            .largest_replica
+            .send_replace(durable.map(|one| one.bytes as u64).max().unwrap_or(0));
         self.log_low_disk();
         self.observe_quorum(&details);
         self.log_outage(&details);
@@ -473,7 +481,7 @@ impl Metrics {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        *self.disk_usage.borrow()
+        *self.disk_monitor.latest.borrow()
     }
 
     /// Returns whether the operator should add disk space. A node without a log needs none.

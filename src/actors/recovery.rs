@@ -120,7 +120,7 @@ fn try_open(
     let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
     directory.release(&obsolete_logs(&map, node, &directory, &snapshots.all()?))?;
     let held = directory.held().clone();
-    snapshots.remove_all(|id| !held.contains_key(&id))?;
+    snapshots.discard(|one| !held.contains_key(&one.partition))?;
     let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
     let options = Options {

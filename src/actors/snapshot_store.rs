@@ -6,7 +6,8 @@
 //!
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
 //! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
-//! slows down on a busy disk or machine. It does not pause while the log is too long.
+//! slows down on a busy disk or machine. It does not pause while the log is too long, or while writes
+//! outrun the snapshot.
 //!
 //! A snapshot that a follower is waiting for goes first, and has the rate limit of its transfer instead.
 
@@ -30,7 +31,7 @@ use quorate_store::tables::KeyHasher;
 use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
-use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
+use quorate_wal::{DiscardedSnapshot, NodeDisk, Snapshot, SnapshotWriter, Snapshots};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub struct SnapshotStore {
     awaited: BTreeMap<PartitionId, BTreeSet<ReplicaId>>,
     /// The snapshot being written.
     active: Option<ActiveSnapshot>,
+    /// The files that are being deleted. The next snapshot waits for their space.
+    discarded: Vec<DiscardedSnapshot>,
     throttle: SnapshotThrottle,
     transfers: Transfers,
     failpoint: Failpoint,
@@ -116,6 +119,7 @@ impl SnapshotStore {
             due: VecDeque::new(),
             awaited: BTreeMap::new(),
             active: None,
+            discarded: Vec::new(),
             throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
             transfers: Transfers::default(),
             failpoint,
@@ -130,7 +134,7 @@ impl SnapshotStore {
 
     /// Starts the snapshot of the next waiting partition, unless one is in progress.
     fn start_next(&mut self) {
-        if self.active.is_some() {
+        if self.active.is_some() || !self.discarded.is_empty() {
             return;
         }
         // Skip replicas that an incoming snapshot is about to replace.
@@ -157,7 +161,13 @@ impl SnapshotStore {
         }
     }
 
-    fn write(&mut self, partition: PartitionId, piece: &[u8], ctx: &mut Context<Self>) {
+    fn write(
+        &mut self,
+        partition: PartitionId,
+        piece: &[u8],
+        is_urgent: bool,
+        ctx: &mut Context<Self>,
+    ) {
         let begun = Instant::now();
         let Some(turn) = self.active.as_mut().filter(|turn| turn.partition == partition) else {
             return;
@@ -171,8 +181,8 @@ impl SnapshotStore {
                 let is_limited = |(id, followers): (&PartitionId, &BTreeSet<ReplicaId>)| {
                     followers.iter().all(|follower| self.is_limited(*id, *follower))
                 };
-                let rest = if !self.awaited.iter().all(is_limited) {
-                    // A repair waits for this snapshot, or for one behind it.
+                // A repair may wait for this snapshot, or for one behind it.
+                let rest = if is_urgent || !self.awaited.iter().all(is_limited) {
                     Duration::ZERO
                 } else if self.awaited.contains_key(&partition) && !self.throttle.is_urgent {
                     self.pace_write(piece.len())
@@ -207,7 +217,7 @@ impl SnapshotStore {
             Ok(snapshot) => {
                 self.failpoint.pass(|| Some(Point::SnapshotRenamed));
                 self.notify(partition, FromSnapshotStore::Durable { bytes: snapshot.bytes });
-                self.remove_older(partition, index);
+                self.remove_older(partition, index, ctx);
                 let (bytes, ms) = (snapshot.bytes, begun.elapsed().as_millis());
                 log::info!(
                     target: "snapshot",
@@ -239,8 +249,35 @@ impl SnapshotStore {
             && enabled(Rule::ParentsOutliveChildSnapshots)
     }
 
-    fn remove_older(&self, partition: PartitionId, index: u64) {
-        if let Err(error) = self.snapshots.remove_older(partition, index) {
+    /// Removes the selected snapshots, and starts freeing their space.
+    fn discard(
+        &mut self,
+        is_selected: impl Fn(&Snapshot) -> bool,
+        ctx: &mut Context<Self>,
+    ) -> Result<()> {
+        let (was_idle, mut discarded) =
+            (self.discarded.is_empty(), self.snapshots.discard(is_selected)?);
+        // A transfer can go on reading a deleted file, but not one that shrinks.
+        discarded.retain_mut(|one| !self.transfers.sends(one.snapshot) && one.shrink());
+        self.discarded.extend(discarded);
+        if was_idle && !self.discarded.is_empty() {
+            ctx.run_later(Duration::ZERO, Self::shrink_discarded);
+        }
+        Ok(())
+    }
+
+    fn shrink_discarded(&mut self, ctx: &mut Context<Self>) {
+        let begun = Instant::now();
+        self.discarded.pop_if(|file| !file.shrink());
+        if self.discarded.is_empty() {
+            return self.start_next();
+        }
+        ctx.run_later(self.throttle.pause(begun), Self::shrink_discarded);
+    }
+
+    fn remove_older(&mut self, partition: PartitionId, index: u64, ctx: &mut Context<Self>) {
+        if let Err(error) = self.discard(|one| one.partition == partition && one.index < index, ctx)
+        {
             // Removal is retried after the next snapshot.
             log::warn!(target: "snapshot", "cannot delete an old snapshot of partition {partition}: {error}");
         }
@@ -311,13 +348,13 @@ impl Handler<SegmentsCollected> for SnapshotStore {
 impl Handler<DeleteSnapshots> for SnapshotStore {
     type Result = bool;
 
-    fn handle(&mut self, DeleteSnapshots(ids): DeleteSnapshots, _: &mut Context<Self>) -> bool {
+    fn handle(&mut self, DeleteSnapshots(ids): DeleteSnapshots, ctx: &mut Context<Self>) -> bool {
         self.due.retain(|id| !ids.contains(id));
         for id in &ids {
             self.cancel_transfers(*id);
             self.abandon(*id);
         }
-        let removed = self.snapshots.remove_all(|id| ids.contains(&id));
+        let removed = self.discard(|one| ids.contains(&one.partition), ctx);
         removed.map_err(|error| (self.stop)(&error.to_string())).is_ok()
     }
 }
@@ -356,7 +393,9 @@ impl Handler<SnapshotRequest> for SnapshotStore {
                 self.abandon(partition);
             }
             ToSnapshotStore::Begin { index, meta, .. } => self.begin(partition, index, &meta),
-            ToSnapshotStore::Piece(piece) => self.write(partition, &piece, ctx),
+            ToSnapshotStore::Piece { bytes, is_urgent } => {
+                self.write(partition, &bytes, is_urgent, ctx)
+            }
             ToSnapshotStore::End => self.finish(partition, ctx),
             ToSnapshotStore::Abandon => self.abandon(partition),
             ToSnapshotStore::Send(outgoing, is_keyless) => {

@@ -49,21 +49,21 @@ fn usage() -> Option<Usage> {
     })
 }
 
-/// Returns the disk space of the files under a directory, as `du` does, and that of the largest
-/// snapshot. Files that are deleted during the walk are skipped, and symbolic links are not followed.
+/// Returns the disk space of the files under a directory, as `du` does, and that of the unfinished
+/// snapshots. Files that are deleted during the walk are skipped, and symbolic links are not followed.
 fn occupied_bytes(directory: &Path) -> (u64, u64) {
     /// The unit of `st_blocks`.
     const BLOCK_BYTES: u64 = 512;
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => occupied_bytes(&entry.path()),
         Ok(metadata) => {
-            let is_snapshot = entry.path().extension().is_some_and(|end| end == "snapshot");
-            (metadata.blocks() * BLOCK_BYTES, if is_snapshot { metadata.len() } else { 0 })
+            let is_unfinished = entry.path().extension().is_some_and(|end| end == "part");
+            (metadata.blocks() * BLOCK_BYTES, if is_unfinished { metadata.len() } else { 0 })
         }
         Err(_) => (0, 0),
     };
     let sizes = std::fs::read_dir(directory).into_iter().flatten().flatten().map(size);
-    sizes.fold((0, 0), |(total, largest), (bytes, snapshot)| (total + bytes, largest.max(snapshot)))
+    sizes.fold((0, 0), |sums, sizes| (sums.0 + sizes.0, sums.1 + sizes.1))
 }
 
 /// Starts logging in the configured format, at the configured level.

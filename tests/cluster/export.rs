@@ -419,3 +419,16 @@ fn save_syncs_the_log_and_advances_lastsave() {
     }
     assert_eq!(client.call("BGSAVE now"), "-ERR syntax error");
 }
+
+#[test]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
+fn exports_succeed_during_splits_and_merges() {
+    let (cluster, dir) = (Cluster::start_elastic(""), TempDir::new().unwrap());
+    assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
+    let changes = std::thread::spawn(cluster.repartitioner());
+    while !changes.is_finished() {
+        assert!(fetch(cluster.ports(2).client, "--rdb", &dir.path().join("fetched.rdb")));
+        export(&cluster, &dir, &[]);
+    }
+    changes.join().expect("the splits and merges succeed");
+}

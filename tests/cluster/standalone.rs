@@ -76,7 +76,7 @@ fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
     }
     let file = dir.join("cluster.yaml").to_string_lossy().into_owned();
     let admin = |words: &[&str]| run(&[&["admin", "--config", &file], words].concat());
-    fs::write(&file, yaml + "partitions: 12\n").unwrap();
+    fs::write(&file, yaml).unwrap();
     let join = |id: &str| {
         let address = format!("127.0.0.1:{peer}");
         let arguments = ["node", "--id", id, "--config", &file, "--join", &address];

@@ -372,6 +372,16 @@ impl Machine {
         Some((size.saturating_sub(self.disk.borrow().bytes()), size))
     }
 
+    fn occupied_bytes(&self) -> (u64, u64) {
+        let disk = self.disk.borrow();
+        let files = self.disk_size().into_iter().flat_map(|_| disk.files());
+        let unfinished = files.filter(|path| path.extension().is_some_and(|end| end == "part"));
+        (
+            disk.bytes(),
+            unfinished.flat_map(|path| disk.bytes_of(&path)).map(|all| all.len() as u64).sum(),
+        )
+    }
+
     pub fn apply_disk_conditions(&self) {
         let (disk, is_full) = (self.disk.borrow(), self.is(Condition::FullDisk));
         disk.limit(if is_full { disk.bytes() } else { self.disk_size().unwrap_or(u64::MAX) });
@@ -567,7 +577,7 @@ async fn serve(
         clock,
         usage: || None,
         disk_space: |_| with_running(Machine::disk_space),
-        occupied_bytes: |_| (0, 0),
+        occupied_bytes: |_| with_running(Machine::occupied_bytes),
         thread_cpu_ms: || None,
         started: clock().wall,
         process_id: id.0.into(),

@@ -205,6 +205,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         }
         Split::Partition => {
             let number = parse_int(argv.get(2)).and_then(|number| u32::try_from(number).ok());
+            if data.code == codes::CLUSTER_IMAGE
+                && number.is_some_and(|id| place.slot_map.is_replaced(PartitionId(id)))
+            {
+                return Plan::Rejected("NOSNAPSHOT the partition was split or merged".into());
+            }
             return match number.map(PartitionId).filter(|id| place.slot_map.is_stored(*id)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),
                 None => Plan::Rejected(

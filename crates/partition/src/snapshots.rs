@@ -19,10 +19,15 @@ use bytes::Bytes;
 use quorate_base::ids::Now;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{IncomingSnapshot, OutgoingSnapshot, ReplicaId, SnapshotMeta};
+use quorate_store::tables::CopyPurpose;
 
 /// The approximate size of a snapshot chunk in bytes. Copying one takes a fraction of a
 /// millisecond.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
+
+/// The most bytes of old values that a chunk carries in addition. Writes save these values for the
+/// snapshot. While more of them are waiting, the snapshot runs at full speed.
+const BACKLOG_BYTES_MAX: usize = 2 << 20;
 
 /// Returns the size in bytes from which a replica is freed before a snapshot that replaces it is loaded. A
 /// smaller one stays, so that the node survives a snapshot that it cannot read.
@@ -68,7 +73,12 @@ pub enum ToSnapshotStore {
         is_keyless: bool,
     },
     /// The next chunk. The store replies with [`FromSnapshotStore::Written`].
-    Piece(Vec<u8>),
+    Piece {
+        /// The chunk.
+        bytes: Vec<u8>,
+        /// Whether the old values of changed keys pile up in memory, so that the store must not pause.
+        is_urgent: bool,
+    },
     /// The end of the snapshot. The store replies with [`FromSnapshotStore::Durable`].
     End,
     /// The snapshot is abandoned, or there is no state to snapshot.
@@ -326,7 +336,7 @@ impl<M: StateMachine> Snapshots<M> {
             meta: meta.to_bytes(),
             is_keyless,
         });
-        requests.push(ToSnapshotStore::Piece(piece));
+        requests.push(ToSnapshotStore::Piece { bytes: piece, is_urgent: false });
         let since = self.since;
         self.in_progress =
             Some(SnapshotInProgress { meta, unwritten: 1, copied: false, is_keyless, since });
@@ -337,11 +347,16 @@ impl<M: StateMachine> Snapshots<M> {
         let Some(making) = &mut self.in_progress else { return };
         // The first chunk is small, so its acknowledgement fills the pipeline with several more.
         while !making.copied && making.unwritten < PIECES_MAX {
-            let mut piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
-            making.copied = !local.replica.snapshot_step(&mut piece, PIECE_BYTES);
+            let backlog = local.replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot);
+            let budget = PIECE_BYTES + backlog.min(BACKLOG_BYTES_MAX);
+            let mut piece = Vec::with_capacity(budget + PIECE_BYTES / 4);
+            making.copied = !local.replica.snapshot_step(&mut piece, budget);
             if !piece.is_empty() {
                 making.unwritten += 1;
-                requests.push(ToSnapshotStore::Piece(piece));
+                requests.push(ToSnapshotStore::Piece {
+                    bytes: piece,
+                    is_urgent: backlog > BACKLOG_BYTES_MAX,
+                });
             }
             if making.copied {
                 requests.push(ToSnapshotStore::End);

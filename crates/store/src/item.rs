@@ -34,6 +34,9 @@ use std::marker::PhantomData;
 use std::ptr::{self, NonNull};
 use std::slice;
 
+/// The alignment of an item in bytes. A table uses the three low bits of its address.
+pub(crate) const ITEM_ALIGN: usize = 8;
+
 /// The maximum key length in bytes.
 pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
 /// The offset of the value's length.
@@ -111,7 +114,7 @@ impl Shape {
     fn layout(self) -> Layout {
         // SAFETY: the alignment is a power of two, and the key and value limits keep the size far
         // below `isize::MAX`.
-        unsafe { Layout::from_size_align_unchecked(self.bytes(), align_of::<u32>()) }
+        unsafe { Layout::from_size_align_unchecked(self.bytes(), ITEM_ALIGN) }
     }
 }
 

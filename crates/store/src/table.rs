@@ -308,9 +308,7 @@ impl Table {
     ) -> CellPosition {
         debug_assert!(self.find(hash, item.as_ref().key()).is_none());
         let mut segment = self.route(hash);
-        if !self.copies.is_empty() {
-            self.copy_before_insert(segment, hash as u16, item.as_ref().key());
-        }
+
         // A split may leave all items in one half, hence the loop. It terminates because the
         // directory limit bounds the splits, and doubling always frees space.
         while self.segments[segment].is_full() {
@@ -320,6 +318,9 @@ impl Table {
         self.len += 1;
         self.recount(segment, Totals::default(), Totals::of(item.as_ref()));
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
+        if !self.copies.is_empty() {
+            self.exclude_from_copies(segment, cell);
+        }
         CellPosition { segment: segment as u32, cell: cell as u32 }
     }
 
@@ -381,7 +382,7 @@ impl Table {
         }
     }
 
-    /// Splits the segment that covers `hash` on its next bit. Every copy in progress must have the segment.
+    /// Splits the segment that covers `hash` on its next bit.
     fn split(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
         let (slot, left, right) = (slot_in(hash), self.route(hash), self.segments.len() as u32);
         if self.entry(slot) < NESTED && u32::from(self.segments[left].depth) == SLOT_BITS {
@@ -406,6 +407,7 @@ impl Table {
 
         let segment = std::mem::replace(&mut self.segments[left], Segment::for_items(0, 0));
         self.cells -= segment.capacity();
+        let (epochs, marks) = (segment.epochs, segment.marks);
         let cells = segment.into_cells();
         let (mut lefts, mut rights, mut moved) = (Vec::new(), Vec::new(), Totals::default());
         let mut ahead: Vec<*const u8> = cells.iter().map(Cell::address).collect();
@@ -423,7 +425,7 @@ impl Table {
         }
         let [left_part, right_part] = [lefts, rights].map(|cells| {
             let mut segment = Segment::for_items(cells.len(), depth);
-            segment.epochs = self.epochs;
+            (segment.epochs, segment.marks) = (epochs, marks);
             self.cells += segment.capacity();
             for cell in cells {
                 segment.insert(cell);

@@ -87,6 +87,8 @@ pub trait File {
     fn sync_data(&self) -> io::Result<()>;
     /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
+    /// Shortens the file to `length` bytes.
+    fn truncate(&self, length: u64) -> io::Result<()>;
 
     /// Extends the file with zeros, so that later writes to the range allocate nothing and cannot
     /// hit a full disk.
@@ -298,6 +300,10 @@ impl File for fs::File {
 
     fn length(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.set_len(length)
     }
 
     #[cfg(target_os = "linux")]

@@ -528,4 +528,16 @@ impl File for FaultyFile {
         self.alive(&state)?;
         Ok(state.nodes[&self.node].visible.len() as u64)
     }
+
+    /// Takes effect durably at once, which is the worst case.
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        let mut state = self.disk.state();
+        self.alive(&state)?;
+        state.operate()?;
+        let (node, length) = (state.nodes.entry(self.node).or_default(), length as usize);
+        node.visible.truncate(length);
+        node.durable.truncate(length);
+        node.pending.retain(|(offset, bytes)| offset + bytes.len() <= length);
+        Ok(())
+    }
 }

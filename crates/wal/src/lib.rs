@@ -75,4 +75,6 @@ pub use disk::{Disk, NodeDisk, ReadOnlyDisk, RealDisk};
 pub use log::{Options, SegmentLog};
 pub use record::Records;
 pub use recovery::{GroupLog, Recovered, Torn};
-pub use snapshot::{Snapshot, SnapshotReader, SnapshotReceiver, SnapshotWriter, Snapshots};
+pub use snapshot::{
+    DiscardedSnapshot, Snapshot, SnapshotReader, SnapshotReceiver, SnapshotWriter, Snapshots,
+};

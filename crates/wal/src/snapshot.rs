@@ -21,7 +21,7 @@ use super::recovery::corrupt;
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
-use quorate_base::rules::{Rule, enabled};
+use quorate_base::rules::{Rule, enabled, limit};
 use std::path::{Path, PathBuf};
 
 /// The maximum size of a chunk, in bytes.
@@ -129,27 +129,22 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(reader)
     }
 
-    /// Deletes the snapshots of `partition` below `index`, and returns how many were deleted. The
-    /// deletion is not synced, because an old snapshot that reappears is harmless.
-    pub fn remove_older(&self, partition: PartitionId, index: u64) -> Result<usize> {
-        let mut all = self.all()?;
-        all.retain(|snapshot| snapshot.partition == partition && snapshot.index < index);
-        for snapshot in &all {
-            let path = self.dir.join(name(partition, snapshot.index));
-            self.disk.remove(&path).map_err(failed("remove", &path))?;
+    /// Removes the selected snapshots durably. Their space is freed when the results are dropped.
+    pub fn discard(
+        &self,
+        is_selected: impl Fn(&Snapshot) -> bool,
+    ) -> Result<Vec<DiscardedSnapshot<D>>> {
+        let mut discarded = Vec::new();
+        for snapshot in self.all()?.into_iter().filter(is_selected) {
+            let name = name(snapshot.partition, snapshot.index);
+            let path = self.dir.join(format!("{name}.old{TEMP_SUFFIX}"));
+            self.disk.rename(&self.dir.join(name), &path).map_err(failed("name", &path))?;
+            discarded.push(DiscardedSnapshot { disk: self.disk.clone(), path, snapshot });
         }
-        Ok(all.len())
-    }
-
-    /// Removes all snapshots of the selected partitions durably.
-    pub fn remove_all(&self, is_selected: impl Fn(PartitionId) -> bool) -> Result<()> {
-        let mut all = self.all()?;
-        all.retain(|snapshot| is_selected(snapshot.partition));
-        if all.is_empty() {
-            return Ok(());
+        if !discarded.is_empty() {
+            self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
         }
-        all.iter().try_for_each(|snapshot| self.remove(snapshot))?;
-        self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))
+        Ok(discarded)
     }
 
     /// Removes one snapshot.
@@ -175,7 +170,34 @@ impl<D: Disk + Clone> Snapshots<D> {
     }
 }
 
-/// The suffix of an unfinished snapshot file.
+/// The file of a removed snapshot, which is deleted when this is dropped or at the next start.
+///
+/// Deleting 2 GiB at once can block the thread for seconds, and delays the log's syncs meanwhile. A serving
+/// node therefore shrinks the file first.
+pub struct DiscardedSnapshot<D: Disk = NodeDisk> {
+    disk: D,
+    path: PathBuf,
+    /// The snapshot, with the number of bytes that are left.
+    pub snapshot: Snapshot,
+}
+
+impl<D: Disk> DiscardedSnapshot<D> {
+    /// Frees the last 4 MiB, even if a reader has the file open. Returns false if the file is smaller, or
+    /// after an error.
+    pub fn shrink(&mut self) -> bool {
+        let left = self.snapshot.bytes.saturating_sub(limit(4 << 20, 32 << 10) as u64);
+        self.snapshot.bytes = left;
+        left > 0 && self.disk.open(&self.path).and_then(|file| file.truncate(left)).is_ok()
+    }
+}
+
+impl<D: Disk> Drop for DiscardedSnapshot<D> {
+    fn drop(&mut self) {
+        let _ = self.disk.remove(&self.path);
+    }
+}
+
+/// The suffix of an unfinished or discarded snapshot file.
 const TEMP_SUFFIX: &str = ".part";
 
 fn name(partition: PartitionId, index: u64) -> String {
@@ -342,7 +364,8 @@ impl<D: Disk + Clone> SnapshotReceiver<D> {
         let Snapshot { partition, index, .. } = self.temp_file.snapshot;
         let verified =
             SnapshotReader::open(&self.temp_file.disk, &self.temp_file.path).and_then(|reader| {
-                reader.check_identity(partition, index).and_then(|()| reader.verify())
+                reader.check_identity(partition, index)?;
+                reader.check_received(self.temp_file.crc.clone().finalize())
             });
         match verified {
             Ok(()) => self.temp_file.sync_and_publish(),
@@ -497,6 +520,16 @@ impl<D: Disk> SnapshotReader<D> {
             at += bytes.len() as u64;
         }
         if at == self.end() && crc.finalize() == self.file_crc {
+            return Ok(());
+        }
+        Err(corrupt(&self.path, 0, "file checksum mismatch"))
+    }
+
+    /// Verifies the file without reading it again, given the checksum of all its bytes.
+    fn check_received(&self, received: u32) -> Result<()> {
+        let mut expected = crc32fast::Hasher::new_with_initial(self.file_crc);
+        expected.update(&self.read_at(self.end(), FOOTER)?);
+        if expected.finalize() == received {
             return Ok(());
         }
         Err(corrupt(&self.path, 0, "file checksum mismatch"))

@@ -40,6 +40,11 @@ impl LeaderHistory {
         }
     }
 
+    /// Discards the state of a deleted replica.
+    pub(crate) fn forget(&mut self, id: PartitionId) {
+        self.led.remove(&id);
+    }
+
     /// Logs the leaderships won and lost since the last call.
     pub(crate) fn log_changes(&mut self) {
         if !self.won.is_empty() {

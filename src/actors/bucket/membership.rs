@@ -150,6 +150,10 @@ impl Handler<DropReplicas> for Bucket {
         self.flush();
         let mut removed = Vec::new();
         let are_deleted = self.core.drop_replicas(&deleted, &mut removed);
+        for partition in &removed {
+            self.table_counts.forget(partition.id());
+            self.leader_history.forget(partition.id());
+        }
         let store = self.worker.as_ref().and_then(|worker| worker.router.snapshot_store.as_ref());
         if let Some(store) = store.filter(|_| !removed.is_empty()) {
             store.do_send(FreeReplicas(Box::new(removed)));

@@ -17,6 +17,11 @@ pub(super) struct TableCounts {
 }
 
 impl TableCounts {
+    /// Discards the counters of a deleted replica. The totals keep them.
+    pub(super) fn forget(&mut self, id: PartitionId) {
+        self.last.remove(&id);
+    }
+
     /// Adds the increase of a partition's counters since the last call for that partition.
     pub(super) fn observe(&mut self, id: PartitionId, counts: Counts) {
         let last = self.last.insert(id, counts).unwrap_or_default();

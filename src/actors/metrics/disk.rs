@@ -16,34 +16,54 @@ const PERIOD: Duration = Duration::from_secs(1);
 const FAST_PERIOD: Duration = Duration::from_millis(50);
 const AMPLE_BYTES: u64 = 2 << 30;
 
-/// The number of readings of the free space for each walk through the data directory.
+/// The number of readings of the free space for each walk through the data directory. A change of
+/// `WALK_AFTER_BYTES` causes a walk at once, because a snapshot that is using its room must raise no alarm.
 const READINGS_PER_WALK: u64 = 5;
+const WALK_AFTER_BYTES: u64 = 4 << 20;
 
 /// A channel that holds the latest measurement.
 pub type LatestDiskUsage = watch::Receiver<Option<DiskUsage>>;
 
-/// Starts measuring `directory` on `thread`, until the returned channel is dropped.
-pub fn monitor_disk(thread: &Thread, directory: PathBuf, env: NodeEnv) -> LatestDiskUsage {
-    let (sender, latest) = watch::channel(None);
-    thread.spawn(async move || {
-        let (mut used, mut largest_snapshot) = (0, 0);
-        for reading in 0u64.. {
-            if reading.is_multiple_of(READINGS_PER_WALK) {
-                (used, largest_snapshot) = (env.occupied_bytes)(&directory);
+/// The channels of the task that measures the disk. The task ends when no receiver is left.
+#[derive(Debug)]
+pub struct DiskMonitor {
+    /// The measurements.
+    pub latest: LatestDiskUsage,
+    /// The memory of the largest durable replica in bytes. It is the estimate for the next snapshot, which
+    /// may be twice as large as the last one.
+    pub(super) largest_replica: watch::Sender<u64>,
+}
+
+impl DiskMonitor {
+    /// Starts measuring `directory` on `thread`.
+    pub fn start(thread: &Thread, directory: PathBuf, env: NodeEnv) -> DiskMonitor {
+        let ((sender, latest), (largest_replica, largest)) =
+            (watch::channel(None), watch::channel(0_u64));
+        thread.spawn(async move || {
+            let (mut used, mut unfinished, mut free_at_walk) = (0, 0, 0);
+            for reading in 0u64.. {
+                let space = (env.disk_space)(&directory);
+                let free = space.map_or(0, |(available, _)| available);
+                if reading.is_multiple_of(READINGS_PER_WALK)
+                    || free.abs_diff(free_at_walk) >= WALK_AFTER_BYTES
+                {
+                    ((used, unfinished), free_at_walk) = ((env.occupied_bytes)(&directory), free);
+                }
+                let snapshot_room = largest.borrow().saturating_sub(unfinished);
+                let usage = space.map(|(available, capacity)| DiskUsage {
+                    used,
+                    snapshot_room,
+                    available,
+                    capacity,
+                });
+                if sender.send(usage).is_err() {
+                    return;
+                }
+                let is_scarce =
+                    usage.is_some_and(|usage| usage.available < AMPLE_BYTES + snapshot_room);
+                sleep(if is_scarce { FAST_PERIOD } else { PERIOD }).await;
             }
-            let space = (env.disk_space)(&directory);
-            let usage = space.map(|(available, capacity)| DiskUsage {
-                used,
-                largest_snapshot,
-                available,
-                capacity,
-            });
-            if sender.send(usage).is_err() {
-                return;
-            }
-            let is_scarce = usage.is_some_and(|usage| usage.available < AMPLE_BYTES);
-            sleep(if is_scarce { FAST_PERIOD } else { PERIOD }).await;
-        }
-    });
-    latest
+        });
+        DiskMonitor { latest, largest_replica }
+    }
 }

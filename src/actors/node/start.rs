@@ -144,7 +144,7 @@ pub async fn start(
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
     setup.slot_map.assign(&map.schema, map.closed_tables());
-    let disk_usage = metrics::monitor_disk(&layout.files, config.data_dir(id), env);
+    let disk_monitor = metrics::DiskMonitor::start(&layout.files, config.data_dir(id), env);
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId(u64::from_le_bytes(candidate_id));
@@ -154,7 +154,7 @@ pub async fn start(
         env,
         listed: file.nodes().to_vec(),
         disk: layout.files.clone(),
-        disk_usage: disk_usage.clone(),
+        disk_usage: disk_monitor.latest.clone(),
         credentials: credentials.clone(),
         shutdown: setup.shutdown.clone(),
     };
@@ -198,7 +198,7 @@ pub async fn start(
         incarnation,
         router.clone(),
         actors.disk.as_ref().map(|_| log_counts),
-        disk_usage,
+        disk_monitor,
         credentials.clone(),
         connected.clone(),
         refused.clone(),

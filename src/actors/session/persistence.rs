@@ -5,12 +5,14 @@
 //! fails, and the node logs the reason.
 
 use super::outcome::stopping;
+use super::retry::may_plan_again;
 use super::{Session, catalog};
 use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::messages::bucket::BucketQuery;
 use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::random;
 use quorate_batch::retry::RetryBudget;
+use quorate_cluster::map::repartition::SplitPhase;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
 use quorate_commands::node_query::WorkerRequest;
@@ -20,11 +22,14 @@ use quorate_resp::{Value, backup_images};
 use std::fmt::Display;
 use std::io;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the client may take to read one part of the file. The partitions drop their images
 /// after the same time without a read.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time between two attempts to start a backup during a split or merge.
+const SEAL_WAIT: Duration = Duration::from_millis(100);
 
 /// The error text for a client.
 type Refused = String;
@@ -89,12 +94,30 @@ impl Session {
         if self.state.client.sync.omits_keys {
             return Ok(Ok(ExportSource { images: Vec::new(), libraries, created }));
         }
-        let reply = self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
+        let reply = self.begin_backup(name).await?;
         let Some(images) = backup_images(&reply) else { return Ok(Err(error_text(reply))) };
         Ok(self.dump_libraries().await.and_then(|after| match after == libraries {
             true => Ok(ExportSource { images, libraries, created }),
             false => Err("TRYAGAIN the functions changed while the export was starting".into()),
         }))
+    }
+
+    /// Starts a backup that no split or merge will interrupt, because the client cannot start again. The
+    /// controller waits for a running backup, unless it has already sent the seal.
+    async fn begin_backup(&mut self, name: &str) -> io::Result<Value> {
+        let (begun, router) = (Instant::now(), self.worker.router.clone());
+        let is_sealing =
+            || router.map().repartitions.iter().any(|one| one.phase == SplitPhase::Seal);
+        loop {
+            let was_sealing = is_sealing();
+            let reply =
+                self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
+            if !was_sealing && !is_sealing() || !may_plan_again(begun, &self.worker) {
+                return Ok(reply);
+            }
+            self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
+            sleep(SEAL_WAIT).await;
+        }
     }
 
     async fn dump_libraries(&self) -> Result<Vec<u8>, Refused> {

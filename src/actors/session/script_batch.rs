@@ -2,7 +2,7 @@
 //! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
 //! transaction.
 
-use super::retry::wait_limits;
+use super::retry::{may_plan_again, wait_limits};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::runner::{RunLong, RunnerEvent};
 use crate::actors::time_slice::{TimeSlice, answer_script};
@@ -129,6 +129,7 @@ pub(super) async fn run(
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
+    let first_begun = Instant::now();
     loop {
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
@@ -157,7 +158,7 @@ pub(super) async fn run(
             return Ok(results);
         };
         let TxnResult::Refused(refusal) = &ended else { return Err(ended) };
-        if *refusal == Refusal::Replaced {
+        if *refusal == Refusal::Replaced && may_plan_again(first_begun, worker) {
             match watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
                 true => return Err(TxnResult::Changed),
                 false => continue,

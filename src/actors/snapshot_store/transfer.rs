@@ -102,6 +102,9 @@ struct Sending {
     offered: Instant,
     /// Whether a requested piece is waiting for the rate limit.
     is_waiting: bool,
+    /// Whether a read has failed, or the receiver has had all pieces to check. Any other failure says nothing
+    /// about the file, and does not justify reading all of it again.
+    may_be_corrupt: bool,
 }
 
 struct Receiving {
@@ -142,6 +145,11 @@ impl Transfers {
     /// Returns whether an incoming snapshot is about to replace the partition's replica.
     pub(super) fn receives(&self, partition: PartitionId) -> bool {
         self.receiving.contains_key(&partition)
+    }
+
+    /// Returns whether an outgoing transfer has a snapshot's file open.
+    pub(super) fn sends(&self, snapshot: Snapshot) -> bool {
+        self.sending.values().flatten().any(|sending| sending.snapshot == snapshot)
     }
 
     /// Returns the transfer in progress to node `to`, if it matches the partition and index.
@@ -238,6 +246,7 @@ impl SnapshotStore {
             last_activity: now,
             offered: now,
             is_waiting: false,
+            may_be_corrupt: false,
         };
         let queue = self.transfers.sending.entry(to.node()).or_default();
         queue.retain(|other| other.snapshot.partition != partition);
@@ -266,7 +275,10 @@ impl SnapshotStore {
         }
         let queue = self.transfers.sending.get_mut(&to);
         let Some(sending) = queue.and_then(VecDeque::pop_front) else { return };
-        if !arrived && let Err(error) = sending.reader.verify() {
+        if !arrived
+            && sending.may_be_corrupt
+            && let Err(error) = sending.reader.verify()
+        {
             // The file is corrupt. Take a new snapshot, so that neither a transfer nor a restart
             // uses this one.
             log::error!(target: "snapshot", "taking a new snapshot of partition {partition}: {error}");
@@ -463,10 +475,13 @@ impl SnapshotStore {
         let earlier = router.buckets[router.bucket_of(partition)]
             .send(Vacate { snapshot, message: receiving.message.clone() });
         ctx.spawn(earlier.into_actor(self).map(move |earlier, store, ctx| {
-if let Ok(Some(replica)) = earlier { drop(replica);
-log::info!(target: "snapshot", "freed partition {partition} to make room for its snapshot");
-store.transfers.vacated.insert(partition); }
-ctx.notify(Restore(partition)); }));
+            if let Ok(Some(replica)) = earlier {
+                drop(replica);
+                log::info!(target: "snapshot", "freed partition {partition} for its snapshot");
+                store.transfers.vacated.insert(partition);
+            }
+            ctx.notify(Restore(partition));
+        }));
     }
 
     /// Loads the next chunk of a received snapshot into memory. Returns true when no chunk is left,
@@ -485,14 +500,14 @@ ctx.notify(Restore(partition)); }));
         })
     }
 
-    fn restored(&mut self, partition: PartitionId) {
+    fn restored(&mut self, partition: PartitionId, ctx: &mut Context<Self>) {
         let Some(receiving) = self.transfers.receiving.remove(&partition) else { return };
         let Receiving { from, index, bytes, message, stage, .. } = receiving;
         let Stage::Restoring { reader, meta, restorer } = stage else { return };
         match restorer.finish().map_err(|damaged| reader.damaged(&damaged.to_string())) {
             Ok(replica) => {
                 self.transfers.vacated.remove(&partition);
-                self.remove_older(partition, index);
+                self.remove_older(partition, index, ctx);
                 let arrived = ReceivedSnapshot { meta, replica, message, bytes };
                 self.notify(partition, FromSnapshotStore::ReceivedSnapshot(Box::new(arrived)));
                 self.send_transfer(from, Transfer::Ended { partition, index, arrived: true });
@@ -596,7 +611,10 @@ impl Handler<SendPiece> for SnapshotStore {
         let SendPiece { to, partition, index, offset } = release;
         let Some(sending) = self.transfers.in_progress(to, partition, index) else { return };
         sending.is_waiting = false;
-        match sending.reader.read_at(offset, PIECE_BYTES) {
+        let read = sending.reader.read_at(offset, PIECE_BYTES);
+        sending.may_be_corrupt |=
+            read.is_err() || offset + PIECE_BYTES as u64 >= sending.snapshot.bytes;
+        match read {
             Ok(piece) => {
                 let (bytes, is_limited) = (ByteBuf::from(piece), self.is_link_limited(to));
                 self.send_transfer(
@@ -618,8 +636,12 @@ impl Handler<Restore> for SnapshotStore {
     fn handle(&mut self, Restore(partition): Restore, ctx: &mut Context<Self>) {
         match self.restore_some(partition) {
             None => {}
-            Some(Ok(false)) => ctx.notify(Restore(partition)),
-            Some(Ok(true)) => self.restored(partition),
+            Some(Ok(false)) => {
+                // Loading can take minutes. The thread's timers and its other tasks must run meanwhile.
+                let turn = tokio::task::yield_now().into_actor(self);
+                ctx.spawn(turn.map(move |(), _, ctx| ctx.notify(Restore(partition))));
+            }
+            Some(Ok(true)) => self.restored(partition, ctx),
             Some(Err(error)) => {
                 let Some(receiving) = self.transfers.receiving.get(&partition) else { return };
                 let Receiving { from, index, bytes, .. } = *receiving;

@@ -276,7 +276,7 @@ fn invalid_backup_commands_are_rejected() {
     setup().run(|cluster| {
         let mut client = cluster.connect(1);
         for (words, error) in [
-            ("IMAGE 6 00 0", "-ERR invalid partition: it does not exist, or was split or merged"),
+            ("IMAGE 6 00 0", "-NOSNAPSHOT the partition was split or merged"),
             ("IMAGE x 00 0", "-ERR invalid partition: it does not exist, or was split or merged"),
             ("IMAGE 0 what 0", "-ERR value is not an integer or out of range"),
             ("BACKUP 00000000000000a1 SKIP", "-ERR syntax error"),

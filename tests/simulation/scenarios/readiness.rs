@@ -146,16 +146,17 @@ fn nearly_full_disks_reject_growth_but_not_reads_or_deletions() {
     });
 }
 
+/// The only partition has no snapshot yet, and its first one needs more than the alarm's usual margin.
 #[test]
 fn deleting_keys_ends_a_disk_alarm() {
-    few_partitions().nodes(1).run(|cluster| {
-        cluster.set_free_space(1, 40 << 20);
+    Setup::elastic().nodes(1).with("partitions: 1").run(|cluster| {
+        cluster.set_free_space(1, 70 << 20);
         let (mut client, value) = (cluster.connect(1), "x".repeat(200_000));
         let is_rejected = |key: &usize| {
             cluster.advance(ms(50));
             client.call(&format!("SET {key} {value}")).contains("disk alarm")
         };
-        let count = (0..200).find(is_rejected).expect("an alarm");
+        let count = (0..350).find(is_rejected).expect("an alarm");
         (0..count / 2).for_each(|key| assert_eq!(client.call(&format!("DEL {key}")), "1"));
         cluster.advance(seconds(10));
         assert_eq!(client.call(&format!("SET again {value}")), "OK");

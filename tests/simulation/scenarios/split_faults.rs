@@ -3,6 +3,8 @@
 //! Node 1 leads the catalog's partition, so it runs the controller and sends the seal.
 
 use super::splits::{HIGH, LOW, fill, merge, partitions, settle, split};
+use crate::client::{elements, text};
+use crate::machine::Condition;
 use crate::scripted::{Cluster, FAILOVER, Point, Rule, Setup, TIMEOUT, mget, ms, seconds};
 use quorate::actors::recovery::force_new_cluster;
 use quorate_base::ids::{Millis, NodeId};
@@ -392,4 +394,32 @@ fn series_of_splits_does_not_extend_the_wait_for_a_lost_partition() {
                 split(cluster);
             }
         });
+}
+
+/// The backup begins after the children have been planned, or only just before the seal.
+#[test]
+fn late_backup_delays_a_split_or_learns_that_it_must_start_again() {
+    for is_too_late in [false, true] {
+        Setup::elastic().run(|cluster| {
+            let mut client = cluster.connect(1);
+            begin(cluster);
+            if is_too_late {
+                cluster.pause_at(1, Point::Sealing);
+                cluster.resume(1);
+            } else {
+                cluster.impose(3, Condition::SlowDisk);
+                cluster.wait_for("the children are planned", TIMEOUT, || {
+                    (cluster.map(1).placement.len() == 3).then_some(())
+                });
+            }
+            let reply = client.query(&["CLUSTER", "BACKUP", "00000000000000a1"]);
+            let token = text(&elements(&elements(&reply)[0])[0]);
+            cluster.advance(seconds(8));
+            let piece = client.call(&format!("CLUSTER IMAGE 0 {token} 0"));
+            assert!(
+                piece.starts_with(if is_too_late { "-NOSNAPSHOT" } else { "\"QRBK" }),
+                "{piece}"
+            );
+        });
+    }
 }

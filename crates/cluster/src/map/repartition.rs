@@ -410,10 +410,15 @@ impl Repartitioner {
                     Some("a node, a lock or a backup delayed it".to_owned())
                 }
                 SplitPhase::Seal => {
-                    let should_seal = replicas.all(|(id, node)| {
-                        report(node)
-                            .is_some_and(|one| one.founding.contains(id) || one.saved.contains(id))
-                    });
+                    // A backup may have begun since the phase `Gather`.
+                    let is_steady =
+                        |id| reports.keys().filter_map(report).any(|one| one.steady.contains(id));
+                    let should_seal = parents.iter().all(is_steady)
+                        && replicas.all(|(id, node)| {
+                            report(node).is_some_and(|one| {
+                                one.founding.contains(id) || one.saved.contains(id)
+                            })
+                        });
                     let is_late = waited_ms(parents[0]) >= CREATE_MS_MAX
                         || !nodes.iter().all(|node| reachable.contains(node));
                     orders.extend((should_seal || is_late).then(|| SealOrder {

@@ -46,6 +46,9 @@ const SPANNING_COST: f64 = 3.0;
 /// The largest share of a partition's work that its busier child may keep.
 const REMAINING_WORK_MAX: f64 = 0.8;
 
+/// The most load that an exchange of leaders may give a node, relative to the mean. The planner allows 1.25.
+const NODE_LOAD_MAX: f64 = 1.2;
+
 /// The requests per second below which samples decide nothing.
 const RATE_MIN: f64 = 20.0;
 
@@ -201,6 +204,74 @@ impl<'a> RangeLoad<'a> {
     }
 }
 
+/// The requests per second that the leaders of one range execute on each thread of each node.
+struct ThreadLoads<'a> {
+    rates: BTreeMap<NodeId, Vec<f64>>,
+    node_rate_max: f64,
+    surveys: &'a BTreeMap<NodeId, Survey>,
+}
+
+impl<'a> ThreadLoads<'a> {
+    fn new(map: &ClusterMap, load: &RangeLoad, surveys: &'a BTreeMap<NodeId, Survey>) -> Self {
+        let rates =
+            surveys.iter().map(|(node, one)| (*node, vec![0.0; one.threads.len()])).collect();
+        let mut loads = ThreadLoads {
+            rates,
+            node_rate_max: NODE_LOAD_MAX * load.rate / surveys.len() as f64,
+            surveys,
+        };
+        for one in &load.partitions {
+            if let Some(thread) = loads.thread(map, one.id, one.id) {
+                loads.add(thread, one.rate());
+            }
+        }
+        loads
+    }
+
+    /// Returns the thread of partition `id` on the preferred leader of partition `of`, if it has a replica there.
+    fn thread(
+        &self,
+        map: &ClusterMap,
+        id: PartitionId,
+        of: PartitionId,
+    ) -> Option<(NodeId, usize)> {
+        let node =
+            map.placement.preferred(of).filter(|node| map.placement.replicas(id).contains(node))?;
+        Some((
+            node,
+            usize::from(map.schema.extent(id)?.thread).checked_rem(self.rates.get(&node)?.len())?,
+        ))
+    }
+
+    fn add(&mut self, (node, thread): (NodeId, usize), rate: f64) {
+        self.rates.entry(node).and_modify(|rates| rates[thread] += rate);
+    }
+
+    /// Counts each partition at the other's leader, if all threads involved are then clearly below that of `hot`.
+    fn try_exchange(
+        &mut self,
+        map: &ClusterMap,
+        hot: &PartitionLoad,
+        other: &PartitionLoad,
+    ) -> Option<()> {
+        let thread = |one: &PartitionLoad, of: &PartitionLoad| self.thread(map, one.id, of.id);
+        let (to, back) = (thread(hot, other)?, thread(other, hot)?);
+        let (from, vacated) = (thread(hot, hot)?, thread(other, other)?);
+        let (moved, returned) = (hot.rate(), other.rate());
+        let rate = |(node, at): (NodeId, usize)| self.rates[&node][at];
+        let percent = |(node, at): (NodeId, usize)| f64::from(self.surveys[&node].threads[at]);
+        let (gainer, gain) =
+            (if moved > returned { to.0 } else { from.0 }, (moved - returned).abs());
+        let helps = [rate(from) - moved, rate(to) + moved, rate(back) + returned]
+            .iter()
+            .all(|after| *after <= REMAINING_WORK_MAX * rate(from))
+            && percent(to).max(percent(back)) <= REMAINING_WORK_MAX * percent(from)
+            && self.rates[&gainer].iter().sum::<f64>() + gain <= self.node_rate_max;
+        let changes = [(from, -moved), (to, moved), (vacated, -returned), (back, returned)];
+        helps.then(|| changes.into_iter().for_each(|(thread, rate)| self.add(thread, rate)))
+    }
+}
+
 /// A split or merge that a survey calls for: its parents, its cuts and its reason.
 type Proposal = (Vec<PartitionId>, Vec<u16>, String);
 
@@ -249,6 +320,9 @@ impl Sizer {
             }
             if map.schema.fixed_count(load.range).is_some() {
                 continue;
+            }
+            if may_begin {
+                self.exchange_leaders(map, load, surveys, now_ms);
             }
             let proposals = [
                 self.splits_for_size(load),
@@ -309,14 +383,70 @@ impl Sizer {
         if let Some(node) = origin.filter(|_| {
             origin != map.placement.preferred(id) && now_ms >= history.leader_stays_until_ms
         }) {
-            history.leader_stays_until_ms = now_ms + LEADER_DWELL_MS;
-            map.placement
-                .assignments
-                .entry(id)
-                .and_modify(|one| one.replicas.sort_by_key(|other| *other != node));
+            self.move_leader(map, id, node, now_ms);
             let percent = 100.0 * share(node);
-            map.note(map.revision, format!("Moved the leader of partition {id} to node {node} because {percent:.0}% of its requests arrive there."));
+            let reason = format!("{percent:.0}% of its requests arrive there");
+            map.note(
+                map.revision,
+                format!("Moved the leader of partition {id} to node {node} because {reason}."),
+            );
         }
+    }
+
+    /// Relieves the saturated threads that lead several busy partitions.
+    ///
+    /// The planner balances nodes, and knows nothing of their threads. If partitions 1 and 9 both run on thread 1
+    /// of node A, then 9 exchanges its leader with a partition of node B whose thread has room on A. Each node keeps
+    /// its number of leaders and stays near the mean load, so the planner undoes nothing.
+    fn exchange_leaders(
+        &mut self,
+        map: &mut ClusterMap,
+        load: &RangeLoad,
+        surveys: &BTreeMap<NodeId, Survey>,
+        now_ms: u64,
+    ) {
+        let mut loads = ThreadLoads::new(map, load, surveys);
+        for one in load.partitions.iter().filter(|one| one.rate() >= RATE_MIN) {
+            let may_move = |one: &&PartitionLoad| {
+                map.busiest != Some(one.id)
+                    && self
+                        .partitions
+                        .get(&one.id)
+                        .is_some_and(|history| now_ms >= history.leader_stays_until_ms)
+            };
+            let Some(percent) = one
+                .leader
+                .map(|leader| leader.thread_percent)
+                .filter(|percent| *percent >= map.splits.cpu_percent && may_move(&one))
+            else {
+                continue;
+            };
+            let Some(other) = load
+                .partitions
+                .iter()
+                .filter(may_move)
+                .find(|other| loads.try_exchange(map, one, other).is_some())
+            else {
+                continue;
+            };
+            let (id, partner) = (one.id, other.id);
+            for (id, node) in
+                [(id, partner), (partner, id)].map(|(id, of)| (id, map.placement.replicas(of)[0]))
+            {
+                self.move_leader(map, id, node, now_ms);
+            }
+            let reason = format!("{id} shared a thread that was {percent}% busy");
+            let change = format!("Exchanged the leaders of partitions {id} and {partner}");
+            map.note(map.revision, format!("{change} because {reason}."));
+        }
+    }
+
+    fn move_leader(&mut self, map: &mut ClusterMap, id: PartitionId, node: NodeId, now_ms: u64) {
+        self.partitions.entry(id).or_default().leader_stays_until_ms = now_ms + LEADER_DWELL_MS;
+        map.placement
+            .assignments
+            .entry(id)
+            .and_modify(|one| one.replicas.sort_by_key(|other| *other != node));
     }
 
     fn splits_for_size(&mut self, load: &RangeLoad) -> Vec<Proposal> {
@@ -355,11 +485,12 @@ impl Sizer {
             load.target_bytes.is_none() && load.spanning_share >= COSTLY_SHARE / 2.0;
         let split = |one: &PartitionLoad| {
             let &PartitionSurvey { thread_percent, own_percent, .. } = one.leader?;
+            let share = (f64::from(own_percent) / all).max(one.rate() / load.rate);
             // A split needs other threads to take the work, and must not create more busy partitions than threads.
             let is_saturated = thread_percent >= map.splits.cpu_percent
                 && own_percent >= thread_percent / 3
                 && mean <= REMAINING_WORK_MAX * f64::from(thread_percent)
-                && f64::from(own_percent) * threads.len() as f64 >= 2.0 * all
+                && share * threads.len() as f64 >= 2.0
                 && one.rate() >= RATE_MIN;
             let cut = (is_saturated && !would_merge_again).then(|| one.cut_for_load()).flatten();
             self.partitions.entry(one.id).or_default().is_saturated.confirm(cut.is_some())?;

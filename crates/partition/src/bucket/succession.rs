@@ -204,9 +204,9 @@ impl<M: StateMachine> Bucket<M> {
             } else if self.succession.waiting.contains_key(&id) || replica.is_inherited() {
                 report.founding.push(id);
             }
-            if replica.tables().seal().is_none() {
-                report.steady.extend(self.is_steady(partition).then_some(id));
-            } else if partition.is_led_here()
+            report.steady.extend(self.is_steady(partition).then_some(id));
+            if replica.tables().seal().is_some()
+                && partition.is_led_here()
                 && (partition.is_idle() || !enabled(Rule::SealedPartitionsKeepOutcomes))
             {
                 report.finished.push(id);

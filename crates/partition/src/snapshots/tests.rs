@@ -196,7 +196,7 @@ impl Nodes {
             let waiting = self.nodes[node].orders.len();
             assert!(waiting <= PIECES_MAX as usize + 1, "{waiting} pieces wait");
             match self.nodes[node].orders.pop_front() {
-                Some(ToSnapshotStore::Piece(piece)) => {
+                Some(ToSnapshotStore::Piece { bytes: piece, .. }) => {
                     assert!(piece.len() < 1 << 20, "a piece of {} bytes", piece.len());
                     bytes.extend(piece);
                     self.deliver_event(node, FromSnapshotStore::Written);

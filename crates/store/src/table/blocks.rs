@@ -225,7 +225,7 @@ impl Table {
     }
 
     fn push_segment(&mut self, mut segment: Segment, totals: Totals) -> u32 {
-        segment.epochs = self.epochs;
+        (segment.epochs, segment.marks) = (self.epochs, 0);
         self.cells += segment.capacity();
         self.len += segment.len();
         self.total.add(totals);

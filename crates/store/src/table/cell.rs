@@ -1,19 +1,21 @@
-//! A cell of a segment: one word that holds an item pointer and 16 bits of the key's hash.
+//! A cell of a segment: one word that holds an item pointer, 16 bits of the key's hash, and three
+//! [marks](super::copying).
 
-use crate::item::{Item, ItemRef};
+use crate::item::{ITEM_ALIGN, Item, ItemRef};
 use std::ptr::{self, NonNull};
 
 /// The bit position of the tag. User-space pointers have at most 48 bits on the supported 64-bit
 /// platforms, which is asserted for every item.
 const TAG_SHIFT: u32 = 48;
-const ADDRESS: usize = (1 << TAG_SHIFT) - 1;
+const MARKS: usize = ITEM_ALIGN - 1;
+const ADDRESS: usize = ((1 << TAG_SHIFT) - 1) & !MARKS;
 
 const _: () = assert!(usize::BITS == 64, "a cell packs a tag beside a pointer into 64 bits");
 
 /// An optional owned item together with its tag.
 ///
-/// The tag occupies the top bits of the pointer. It is added and removed with `map_addr`, so the
-/// pointer keeps its provenance.
+/// The tag occupies the top bits of the pointer, and the marks its bottom bits. They are added and
+/// removed with `map_addr`, so the pointer keeps its provenance.
 #[derive(Default)]
 pub(super) struct Cell(Option<NonNull<u8>>);
 
@@ -26,9 +28,30 @@ impl Cell {
     /// Creates a cell that owns `item`.
     #[inline]
     pub(super) fn new(tag: u16, item: Item) -> Cell {
+        Cell::with_bits(usize::from(tag) << TAG_SHIFT, item)
+    }
+
+    #[inline]
+    fn with_bits(bits: usize, item: Item) -> Cell {
         let raw = item.into_raw();
         assert!(raw.addr().get() <= ADDRESS, "an item at an address of more than 48 bits");
-        Cell(Some(raw.map_addr(|address| address | (usize::from(tag) << TAG_SHIFT))))
+        Cell(Some(raw.map_addr(|address| address | bits)))
+    }
+
+    /// Returns whether the item has a mark, which is 1, 2 or 4.
+    pub(super) fn has_mark(&self, mark: u8) -> bool {
+        self.pointer().addr() & usize::from(mark) != 0
+    }
+
+    /// Adds a mark to the item, if there is one.
+    pub(super) fn add_mark(&mut self, mark: u8) {
+        self.0 = self.0.map(|raw| raw.map_addr(|address| address | usize::from(mark) & MARKS));
+    }
+
+    /// Removes a mark from the item.
+    pub(super) fn remove_mark(&mut self, mark: u8) {
+        self.0 =
+            NonNull::new(self.pointer().map_addr(|address| address & !(usize::from(mark) & MARKS)));
     }
 
     /// Returns the item pointer without its tag.
@@ -80,10 +103,10 @@ impl Cell {
     /// Modifies the item, which may be reallocated. Returns `None` if the cell is empty.
     #[inline]
     pub(super) fn edit<R>(&mut self, change: impl FnOnce(&mut Item) -> R) -> Option<R> {
-        let tag = self.tag();
+        let bits = self.pointer().addr() & !ADDRESS;
         let mut item = self.take()?;
         let result = change(&mut item);
-        *self = Cell::new(tag, item);
+        *self = Cell::with_bits(bits, item);
         Some(result)
     }
 

@@ -6,18 +6,17 @@
 //! When no copy is in progress, it costs each write one comparison.
 //!
 //! - **Epoch bits** track which segments have been copied. The table's bit flips when a copy
-//!   begins, and a segment's bit flips when it is copied. Segments created during the copy,
-//!   including the halves of a split, start in the new epoch.
+//!   begins, and a segment's bit flips when it is copied. The halves of a split keep its bit.
 //!
-//! - **Changed keys** are recorded by segment, and skipped when the rest of the segment is copied. Copying
-//!   the whole segment would be simpler, but 20,000 random writes would then copy most of a table of 12
-//!   million keys into memory at once.
+//! - **Marks** in the cells identify the items that were inserted or copied early. They are skipped when
+//!   the rest of the segment is copied. Copying the whole segment at its first write would be simpler, but
+//!   20,000 random writes would then copy most of a table of 12 million keys into memory at once.
 //!
-//! - Each [`CopyPurpose`] has its own epoch bit, so a backup and a snapshot never wait for each
-//!   other.
+//! - Each [`CopyPurpose`] has its own epoch bit and mark, so a backup and a snapshot never wait for
+//!   each other.
 //!
-//! - **Large items** are not copied with their segment, so a write waits for at most a few hundred
-//!   kilobytes besides its own item. Their keys are recorded, and each is copied in a later step or
+//! - **Large items** are not copied with their segment, so a step exceeds its budget by at most
+//!   a few hundred kilobytes. Their keys are recorded, and each is copied in a later step or
 //!   just before it changes. A string longer than a page is copied page by page, and a write to it
 //!   first copies the remainder. A large collection is cloned, which shares its blocks, and the
 //!   clone is paged out later.
@@ -31,18 +30,12 @@ use crate::large::Large;
 use crate::pages::{ItemsWriter, PAGE_BYTES, put_page};
 use crate::value::Value;
 use quorate_base::ids::TableIndex;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// A key with the tag of its hash.
-type TaggedKey = (u16, Box<[u8]>);
+use std::collections::{BTreeSet, VecDeque};
 
 /// The size in bytes above which an item is copied separately from its segment.
 const LARGE_BYTES: usize = 2048;
 
 const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "paged items are copied separately");
-
-/// The most keys of one segment that are copied one by one. The next write copies the whole segment.
-const CHANGED_KEYS_MAX: usize = 128;
 
 /// The purpose of a copy. Copies with different purposes are independent, and each has its own
 /// point in time.
@@ -57,7 +50,7 @@ pub enum CopyPurpose {
 }
 
 impl CopyPurpose {
-    /// Returns this purpose's bit in the epochs of tables and segments.
+    /// Returns this purpose's bit in the epochs and the marks.
     fn bit(self) -> u8 {
         match self {
             CopyPurpose::Snapshot => 1,
@@ -78,8 +71,6 @@ pub(super) struct TableCopy {
     /// Data that writes forced to be copied early. It is emitted before any further segment.
     ahead: VecDeque<EarlyCopy>,
     ahead_bytes: usize,
-    /// For each segment that has not been copied, the tags and names of the keys that have changed, sorted.
-    changed: BTreeMap<usize, Vec<TaggedKey>>,
     /// The keys of large items that still need copying, although their segments have been copied.
     large: BTreeSet<Vec<u8>>,
     /// The value that is being copied page by page, and the position of its next page.
@@ -114,7 +105,7 @@ impl Table {
             next: 0,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
-            changed: BTreeMap::new(),
+
             large: BTreeSet::new(),
             open: None,
         });
@@ -126,6 +117,7 @@ impl Table {
             let (bit, epochs) = (purpose.bit(), self.epochs);
             for segment in &mut self.segments {
                 segment.epochs = segment.epochs & !bit | epochs & bit;
+                segment.marks &= !bit;
             }
         }
     }
@@ -217,23 +209,14 @@ impl Table {
         place.map(|place| self.at(place))
     }
 
-    /// Keeps a key that is about to be inserted out of every copy in progress.
+    /// Keeps a new item out of every copy in progress.
     #[cold]
-    pub(super) fn copy_before_insert(&mut self, segment: usize, tag: u16, key: &[u8]) {
-        let mut copies = std::mem::take(&mut self.copies);
-        for copying in &mut copies {
-            // A full segment is about to split, and its halves start in the new epoch.
-            if self.is_pending(segment, copying)
-                && (self.segments[segment].is_full()
-                    || copying.note_change(segment, tag, key).is_none())
-            {
-                let mut block = Vec::new();
-                self.copy_segment(segment, copying, &mut block);
-                copying.ahead_bytes += block.len();
-                copying.ahead.push_back(EarlyCopy::Blocks(block));
+    pub(super) fn exclude_from_copies(&mut self, segment: usize, cell: usize) {
+        for copying in &self.copies {
+            if self.is_pending(segment, copying) {
+                self.segments[segment].mark(cell, copying.purpose.bit());
             }
         }
-        self.copies = copies;
     }
 
     /// Returns whether a copy has yet to cover a segment.
@@ -247,36 +230,27 @@ impl Table {
     pub(super) fn copy_before_write(&mut self, segment: usize, cell: usize) {
         let mut copies = std::mem::take(&mut self.copies);
         for copying in &mut copies {
-            let (mut block, stored) = (Vec::new(), self.segments[segment].at(cell));
-            let small =
-                stored.item().filter(|item| !is_large(item) && self.is_pending(segment, copying));
-            match small.and_then(|item| {
-                Some((item, copying.note_change(segment, stored.tag(), item.key())?))
-            }) {
-                Some((item, true)) => _ = copying.write_item(item, &mut block),
-                Some((_, false)) => {}
-                None => self.copy_segment(segment, copying, &mut block),
-            }
-            let item = self.segments[segment].at(cell).item();
-            let mut pages = VecDeque::new();
-            if let Some(item) = item.filter(is_large) {
-                // The remaining pages of the open string must precede all other blocks.
-                let is_it =
-                    |paging: &Paging| matches!(paging, Paging::String(key) if key == item.key());
-                if let Some((_, at)) = copying.open.take_if(|(paging, _)| is_it(paging)) {
-                    copying.pages(item, at).into_iter().rev().for_each(|page| {
-                        copying.ahead_bytes += page.bytes();
-                        copying.ahead.push_front(page);
-                    });
-                }
-                if copying.large.remove(item.key()) && copying.write_item(item, &mut block) {
-                    pages = copying.pages(item, 0);
+            let is_needed = self.is_pending(segment, copying)
+                && self.segments[segment].mark(cell, copying.purpose.bit());
+            let Some(item) = self.segments[segment].at(cell).item() else { continue };
+            // The remaining pages of the open string must precede all other blocks.
+            let is_it =
+                |paging: &Paging| matches!(paging, Paging::String(key) if key == item.key());
+            if let Some((_, at)) = copying.open.take_if(|(paging, _)| is_it(paging)) {
+                for page in copying.pages(item, at).into_iter().rev() {
+                    copying.ahead_bytes += page.bytes();
+                    copying.ahead.push_front(page);
                 }
             }
-            let block = Some(block).filter(|block| !block.is_empty()).map(EarlyCopy::Blocks);
-            for ahead in block.into_iter().chain(pages) {
-                copying.ahead_bytes += ahead.bytes();
-                copying.ahead.push_back(ahead);
+            if is_needed || is_large(&item) && copying.large.remove(item.key()) {
+                let mut block = Vec::new();
+                let pages = copying.write_item(item, &mut block).then(|| copying.pages(item, 0));
+                for ahead in
+                    [EarlyCopy::Blocks(block)].into_iter().chain(pages.into_iter().flatten())
+                {
+                    copying.ahead_bytes += ahead.bytes();
+                    copying.ahead.push_back(ahead);
+                }
             }
         }
         self.copies = copies;
@@ -288,18 +262,16 @@ impl Table {
         if !self.is_pending(index, copying) {
             return;
         }
-        let (segment, changed) =
-            (&mut self.segments[index], copying.changed.remove(&index).unwrap_or_default());
-        segment.epochs ^= copying.purpose.bit();
+        let (segment, bit) = (&mut self.segments[index], copying.purpose.bit());
+        let mark = segment.marks & bit;
+        (segment.epochs, segment.marks) = (segment.epochs ^ bit, segment.marks ^ mark);
         let mut items = ItemsWriter::begin(out, copying.label);
         let cells = segment.cells();
         for (at, cell) in cells.iter().enumerate() {
             if let Some(ahead) = cells.get(at + SPLIT_AHEAD) {
                 prefetch(ahead.address());
             }
-            let Some(item) =
-                cell.item().filter(|item| search(&changed, cell.tag(), item.key()).is_err())
-            else {
+            let Some(item) = cell.item().filter(|_| !cell.has_mark(mark)) else {
                 continue;
             };
             if is_large(&item) {
@@ -313,22 +285,7 @@ impl Table {
     }
 }
 
-fn search(changed: &[(u16, Box<[u8]>)], tag: u16, key: &[u8]) -> Result<usize, usize> {
-    changed.binary_search_by_key(&(tag, key), |(tag, key)| (*tag, key))
-}
-
 impl TableCopy {
-    /// Records that a key changes before its segment is copied, and returns whether this is its first change.
-    /// Returns `None` if the segment has too many such keys.
-    fn note_change(&mut self, segment: usize, tag: u16, key: &[u8]) -> Option<bool> {
-        let changed = self.changed.entry(segment).or_default();
-        let Err(at) = search(changed, tag, key) else { return Some(false) };
-        (changed.len() < CHANGED_KEYS_MAX && key.len() <= LARGE_BYTES).then(|| {
-            changed.insert(at, (tag, key.into()));
-            true
-        })
-    }
-
     /// Writes an item in a block of its own. Returns `true` if its pages must follow.
     fn write_item(&self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
         let mut items = ItemsWriter::begin(out, self.label);

@@ -35,6 +35,8 @@ pub(super) struct Segment {
     pub(super) depth: u8,
     /// The segment's copy epoch, one bit per purpose. See [`super::copying`].
     pub(super) epochs: u8,
+    /// The marks of the cells that are valid. Any others are left over from an earlier copy.
+    pub(super) marks: u8,
 }
 
 // Segment headers must be small enough to stay in the cache.
@@ -44,7 +46,8 @@ impl Segment {
     /// Creates an empty segment that can hold `len` items.
     pub(super) fn for_items(len: usize, depth: u8) -> Segment {
         let capacity = (len + len / 4 + 1).next_power_of_two().max(CELLS_MIN);
-        let mut segment = Segment { cells: Box::default(), len: 0, shift: 32, depth, epochs: 0 };
+        let mut segment =
+            Segment { cells: Box::default(), len: 0, shift: 32, depth, epochs: 0, marks: 0 };
         segment.set_capacity(capacity);
         segment
     }
@@ -123,6 +126,17 @@ impl Segment {
     #[inline]
     pub(super) fn at_mut(&mut self, at: usize) -> &mut Cell {
         &mut self.cells[at]
+    }
+
+    /// Marks the cell at index `at`, and returns whether it was unmarked.
+    pub(super) fn mark(&mut self, at: usize, mark: u8) -> bool {
+        if self.marks & mark == 0 {
+            self.marks |= mark;
+            self.cells.iter_mut().for_each(|cell| cell.remove_mark(mark));
+        }
+        let was_marked = self.cells[at].has_mark(mark);
+        self.cells[at].add_mark(mark);
+        !was_marked
     }
 
     /// Inserts a cell and returns its index. The key must be absent, and the segment must not be

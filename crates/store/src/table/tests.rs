@@ -316,6 +316,22 @@ fn sweep_visits_each_item_once_and_mixes_hash_tags() {
 }
 
 #[test]
+fn copy_buffers_only_the_items_that_change() {
+    let (mut table, mut rng) = (Table::new(), SeededRng::new(1));
+    let keys: Vec<_> = (0..40_000).map(|serial| key(rng.range(0..u64::MAX), serial)).collect();
+    let (old, new) = keys.split_at(10_000);
+    old.iter().for_each(|key| put(&mut table, key));
+    table.begin_copy(CopyPurpose::Snapshot, Default::default());
+    new.iter().for_each(|key| put(&mut table, key));
+    assert!(new.iter().all(|key| remove(&mut table, key)));
+    assert_eq!(table.all_copied_ahead(), 0);
+    remove(&mut table, &old[0]);
+    let one = table.all_copied_ahead();
+    assert!(one > 0 && old[1..5_000].iter().all(|key| remove(&mut table, key)));
+    assert_eq!(table.all_copied_ahead(), 5_000 * one);
+}
+
+#[test]
 fn arbitrary_cursors_are_accepted() {
     let mut rng = SeededRng::new(1);
     let mut table = Table::new();

@@ -109,15 +109,20 @@ pub(super) fn run(
     let is_implied = map.defines_tables
         || (&config.schema().clone().with_partitions_of(&map.schema), config.catalog())
             == (&next, map.catalog);
-    let mut change = Vec::new();
-    if resized == next && is_implied && dropped.is_empty() {
-        let changed =
-            next.classes().filter(|(at, class)| class.replicas != replicas(&map.schema, *at));
-        edits.extend(changed.map(|(range, class)| MapEdit::SetReplicas(range, class.replicas)));
-    } else {
-        change.push(MapEdit::SetSchema(next));
+    let (mut change, mut staged) = (Vec::new(), map.schema.clone());
+    if resized != next || !is_implied || !dropped.is_empty() {
+        // The tables change before the new nodes join, so the replicas that need those nodes come later.
+        let nodes = map.members.values().filter(|member| member.may_hold()).count();
+        staged = next.clone();
+        staged.set_replicas(|range| match map.schema.class(range) {
+            Some(old) if usize::from(replicas(&next, range)) > nodes => old.replicas,
+            _ => replicas(&next, range),
+        });
+        change.push(MapEdit::SetSchema(staged.clone()));
         cluster.edit(&change, true)?;
     }
+    let changed = next.classes().filter(|(at, class)| class.replicas != replicas(&staged, *at));
+    edits.extend(changed.map(|(range, class)| MapEdit::SetReplicas(range, class.replicas)));
     let planned = if edits.is_empty() { None } else { Some(cluster.edit(&edits, true)?) };
     if options.dry_run {
         return show(&conclusion(planned, true).join("\n"));

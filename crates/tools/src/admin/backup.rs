@@ -16,7 +16,7 @@ use super::{Cluster, Node, availability, functions, settings, show, unexpected_r
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::export::ImageHandle;
-use quorate_commands::is_replaced;
+
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
@@ -360,10 +360,7 @@ fn pull(
                 for (pull, answer) in open.into_iter().zip(answers) {
                     match answer {
                         Value::Bulk(piece) => pull.append(&piece)?,
-                        Value::Error(error)
-                            if error.starts_with("NOSNAPSHOT")
-                                || is_replaced(format!("-{error}").as_bytes()) =>
-                        {
+                        Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
                             return Err(Failure::SnapshotLost(error));
                         }
                         Value::Error(error) if is_transient(&error) => {

@@ -48,8 +48,21 @@ fn snapshot_round_trips() {
     assert_eq!(read(&snapshots, &latest).expect("read"), chunks());
     snapshots.read(&latest).expect("opened").verify().expect("whole");
     assert_eq!(snapshots.latest(PartitionId(8)).expect("listed"), None);
-    assert_eq!(snapshots.remove_older(P, 100).expect("removed"), 3);
+    assert_eq!(snapshots.discard(|one| one.index < 100).expect("removed").len(), 3);
     assert_eq!(snapshots.all().expect("listed"), [latest]);
+}
+
+#[test]
+fn discarded_snapshot_shrinks_in_steps_and_never_returns() {
+    for seed in 0..8 {
+        let disk = FaultyDisk::new(seed);
+        let snapshot = write(&open(&disk), 1, &[vec![1; 5 << 20]]).expect("written");
+        let mut discarded = open(&disk).discard(|_| true).expect("removed").remove(0);
+        assert!(discarded.shrink() && !discarded.shrink());
+        assert_eq!(disk.bytes(), snapshot.bytes - (4 << 20));
+        disk.cut_power();
+        assert_eq!((open(&disk).all().expect("listed"), disk.files()), (vec![], vec![]));
+    }
 }
 
 #[test]

@@ -21,6 +21,15 @@ fn saturated_partition_splits_until_its_threads_have_room() {
 }
 
 #[test]
+fn busy_leaders_get_a_thread_each() {
+    let mut model = SizingModel::new(3, 0);
+    assert_eq!(run(&mut model, 120, |_| uniform(256, SLOTS, 1_000.0)), 16);
+    let map = &model.map;
+    let thread = |id| (map.placement.preferred(id), map.schema.extent(id).unwrap().thread % 8);
+    assert_eq!(std::collections::BTreeSet::from_iter(map.schema.ids_of(0).map(thread)).len(), 16);
+}
+
+#[test]
 fn load_that_a_split_cannot_divide_splits_nothing() {
     let hot_slot = [uniform(1, SLOTS, 95.0), uniform(64, SLOTS, 5.0)].concat();
     let transactions = [vec![(SlotRange::ALL, 30.0)], uniform(64, SLOTS, 70.0)].concat();
