@@ -162,7 +162,12 @@ impl DiskUsage {
     /// of `segment` bytes and a quarter of the directory, but at most 5% of the disk. Deleting keys
     /// frees no space until their snapshot is rewritten, so there must also be room for the largest one.
     pub fn is_nearly_full(&self, segment: u64) -> bool {
-        self.available < self.floor(segment) + self.snapshot_room
+        self.headroom(segment) == 0
+    }
+
+    /// Returns the bytes that can be written until the disk is nearly full.
+    pub fn headroom(&self, segment: u64) -> u64 {
+        self.available.saturating_sub(self.floor(segment) + self.snapshot_room)
     }
 
     /// Returns whether less than two to three times that space is left, which is the time to warn.

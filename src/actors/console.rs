@@ -15,6 +15,7 @@ use quorate_base::schema::{Extent, Stage};
 use quorate_cluster::map::{ClusterMap, planner};
 use quorate_config::{Config, Node, Service, TableMode};
 use quorate_console::collector::{Collector, RoundStep};
+use quorate_console::events::NodeEvent;
 use quorate_console::recorder::Recorder;
 use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequest};
 use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
@@ -30,6 +31,8 @@ const WAITING_MAX: usize = CONNECTIONS_MAX;
 #[derive(Debug)]
 pub struct Console {
     layout: ClusterLayout,
+    /// The revision of the cluster map whose decisions have been recorded.
+    revision: u64,
     clock: fn() -> Now,
     started: Now,
     recorder: Recorder,
@@ -45,6 +48,7 @@ impl Console {
         let started = clock();
         Console {
             layout: layout(config, own, map),
+            revision: map.revision,
             clock,
             started,
             recorder: Recorder::new(own.0, started.wall.0),
@@ -169,6 +173,10 @@ impl Handler<SetMap> for Console {
     type Result = ();
 
     fn handle(&mut self, SetMap { map, config, .. }: SetMap, _: &mut Context<Self>) {
+        let known = std::mem::replace(&mut self.revision, map.revision);
+        for (revision, sentence) in map.decisions.iter().filter(|(at, _)| *at > known) {
+            self.recorder.record_event(NodeEvent::Decided(*revision, sentence.clone()), self.now());
+        }
         self.layout = layout(&config, NodeId(self.layout.own), &map);
         self.collector.set_nodes(&map.members.keys().map(|node| node.0).collect());
     }

@@ -339,6 +339,7 @@ impl MapStore {
             parts.into_iter().for_each(|part| report.merge(part));
             if let Some(disk) = *store.setup.disk_usage.borrow() {
                 report.limit_capacity(disk.table_capacity());
+                report.details.free_disk = Some(disk.available);
             }
             match node == store.own() {
                 true => store.controller.on_report(node, report),

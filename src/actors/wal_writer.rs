@@ -543,7 +543,7 @@ impl Handler<Append> for WalWriter {
     }
 }
 
-/// The free space on the log's disk, in bytes.
+/// The bytes that are free on the log's disk before a disk alarm.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct FreeSpace(pub u64);

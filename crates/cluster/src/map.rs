@@ -127,6 +127,9 @@ pub struct Member {
     /// Whether any member reports that it reaches this node.
     #[serde(skip)]
     pub is_reached_by_peer: bool,
+    /// The free space on the node's disk in bytes, if it is known.
+    #[serde(skip)]
+    pub free_disk: Option<u64>,
 }
 
 /// A node's stage of membership.
@@ -187,6 +190,7 @@ impl Member {
             is_dead: false,
             capacity: 0,
             is_disk_bound: false,
+            free_disk: None,
             newest_version: 0,
             is_unreachable: false,
             unlinked: BTreeSet::new(),

@@ -486,7 +486,8 @@ impl Group {
     /// the first entry is applied, and while a snapshot is being installed.
     pub fn snapshot_meta(&self) -> Option<SnapshotMeta> {
         let index = self.applied_index();
-        let term = self.raw.store().term_at(index).filter(|term| *term > 0)?;
+        let term =
+            self.raw.store().term_at(index).filter(|term| *term > 0 && !self.is_suspended)?;
         Some(SnapshotMeta { index, term, members: self.members.clone() })
     }
 

@@ -63,6 +63,16 @@ impl Group {
         })
     }
 
+    /// Returns whether a replica has caught up, or lacks only entries that this leader has in memory. A
+    /// distant replica can do no better: at 10,000 entries per second, 50 ms are a lag of 500.
+    pub fn is_following(&self, replica: ReplicaId) -> bool {
+        let mut all = self.progress().into_iter();
+        self.has_caught_up(replica)
+            || all.any(|one| {
+                one.id == replica && one.is_active && one.matched > self.raw.store().base()
+            })
+    }
+
     /// Returns whether a replica responds to this leader, and lacks few enough entries to vote.
     pub fn has_caught_up(&self, learner: ReplicaId) -> bool {
         let known = self.progress().into_iter().find(|progress| progress.id == learner);

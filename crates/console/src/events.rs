@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | Elections | Partition and term. Elections within [`ELECTIONS_MS`] then share one entry. |
 //! | Lost and regained nodes, alarms | Subject, within [`OBSERVERS_MS`] |
-//! | Settings, users, backups | The revision or the time that identifies the change |
+//! | Settings, users, backups, splits | The revision or the time that identifies the change |
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -66,6 +66,8 @@ pub enum NodeEvent {
     UsersChanged(u64),
     /// A backup has finished. The number identifies the backup.
     BackedUp(u64),
+    /// The controller has decided on a split, a merge or a leader, in this revision of the cluster map.
+    Decided(u64, String),
 }
 
 /// The result of one partition's election.
@@ -187,7 +189,9 @@ impl TimelineEntry {
             // A node that was away finds the value in a later revision.
             (SettingChanged { value, .. }, SettingChanged { value: new, .. }) => value == new,
             (own @ AlarmChanged { .. }, _) => own == event && age <= OBSERVERS_MS,
-            (NodeEvent::UsersChanged(_) | NodeEvent::BackedUp(_), _) => true,
+            (NodeEvent::UsersChanged(_) | NodeEvent::BackedUp(_) | NodeEvent::Decided(..), _) => {
+                true
+            }
             _ => false,
         };
         if is_same {
@@ -233,8 +237,11 @@ impl TimelineEntry {
             }
             NodeEvent::UsersChanged(_) => ("users", "info", "The users changed".to_owned()),
             NodeEvent::BackedUp(_) => ("backup", "info", "A backup finished".to_owned()),
+            NodeEvent::Decided(_, text) => {
+                ("partitions", "info", text.trim_end_matches('.').to_owned())
+            }
         };
-        text[..1].make_ascii_uppercase();
+        text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
         json!({ "time_ms": self.time, "kind": kind, "severity": severity, "text": text })
     }
 }

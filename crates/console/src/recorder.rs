@@ -43,8 +43,10 @@ impl Recorder {
     /// Records a periodic sample, and the elections and alarms since the previous one.
     pub fn record_sample(&mut self, status: NodeStatus, load: LoadSample, now: u64) {
         let mut elections = Vec::new();
+        let earlier_terms = std::mem::take(&mut self.terms);
         for replica in status.replicas.iter().map(|replica| &replica.state) {
             let (partition, term) = (replica.id, replica.term);
+            self.terms.extend(earlier_terms.get_key_value(&partition));
             let Some(leader) = replica.leader.filter(|_| replica.voters.len() > 1) else {
                 continue;
             };

@@ -34,7 +34,7 @@ impl KeyHasher {
     }
 
     /// Returns the hash of a key. It contains the key's slot, by which a table orders its segments.
-    #[inline]
+    #[inline(always)]
     pub fn hash(&self, key: &[u8]) -> u64 {
         with_slot(self.digest(key), slot_of(key).0)
     }

@@ -13,7 +13,7 @@
 
 use quorate_base::error::{DiskFull, Error};
 use std::fs::{self, TryLockError};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 use std::{io, thread};
@@ -87,7 +87,7 @@ pub trait File {
     fn sync_data(&self) -> io::Result<()>;
     /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Shortens the file to `length` bytes.
+    /// Shortens the file to `length` bytes. Fails if it has another hard link, which may be an operator's copy.
     fn truncate(&self, length: u64) -> io::Result<()>;
 
     /// Extends the file with zeros, so that later writes to the range allocate nothing and cannot
@@ -303,7 +303,10 @@ impl File for fs::File {
     }
 
     fn truncate(&self, length: u64) -> io::Result<()> {
-        self.set_len(length)
+        match self.metadata()?.nlink() {
+            ..=1 => self.set_len(length),
+            _ => Err(io::ErrorKind::TooManyLinks.into()),
+        }
     }
 
     #[cfg(target_os = "linux")]

@@ -329,15 +329,15 @@ impl<D: Disk> SegmentLog<D> {
         self.usage().written > self.long_bytes()
     }
 
-    /// Limits the log to a quarter of the disk's free space. The snapshots that replace a log can be as
-    /// large as the log, so a longer one might never be released. The limit includes the segments that are
-    /// retained for followers, which could otherwise keep a disk alarm raised after keys have been deleted.
+    /// Limits the log to half of the `bytes` that are free before a disk alarm. The snapshots that replace a log
+    /// can be as large as the log, so a longer one might never be released. The limit includes the segments that are
+    /// retained for followers, which could otherwise keep the alarm raised after keys have been deleted.
     pub fn set_free_space(&mut self, bytes: u64) {
         self.free_bytes = bytes;
     }
 
     fn long_bytes(&self) -> u64 {
-        self.options.long_bytes.max(self.allowed_by_snapshots()).min(self.free_bytes / 4)
+        self.options.long_bytes.max(self.allowed_by_snapshots()).min(self.free_bytes / 2)
     }
 
     /// Returns whether to stop waiting for snapshots from `holders` and copy their records instead.
@@ -378,9 +378,13 @@ impl<D: Disk> SegmentLog<D> {
         let mut collected = Collected::default();
         let Some((&number, oldest)) = self.segments.first_key_value() else { return Ok(collected) };
         let is_current = number == self.current;
-        let is_short =
-            oldest.end - FIRST_BATCH < self.options.segment_bytes / CURRENT_SEGMENT_DIVISOR;
-        let retain_bytes = self.options.retain_bytes.min(self.free_bytes / 4);
+        let short_bytes = self.options.segment_bytes / CURRENT_SEGMENT_DIVISOR;
+        // A full disk needs the space of a spare or a reused file back, and accepts no writes that would fill it.
+        let is_disk_full = self.free_bytes < self.options.segment_bytes;
+        let wastes_space =
+            self.has_spare || oldest.length > short_bytes + 2 * self.options.step_bytes;
+        let is_short = oldest.end - FIRST_BATCH < short_bytes && !(is_disk_full && wastes_space);
+        let retain_bytes = self.options.retain_bytes.min(self.free_bytes / 2);
         if is_current && is_short || self.usage().bytes <= retain_bytes {
             return Ok(collected);
         }
@@ -423,7 +427,7 @@ impl<D: Disk> SegmentLog<D> {
         self.oldest = number + 1;
         self.append(records.as_bytes(), records.len() as u32)?;
         self.sync()?;
-        let outcome = self.drop_segment(number, !is_current);
+        let outcome = self.drop_segment(number, !is_current && !is_disk_full);
         collected.file_to_remove = self.disable_on_error(outcome)?;
         collected.dropped = true;
         self.pinned_by = None;

@@ -69,13 +69,14 @@ impl StreamHandler<DiskMeasured> for MapStore {
             (*self.setup.disk_usage.borrow(), self.setup.config.replication.segment);
         let log = self.router.as_ref().and_then(|router| router.log.as_ref());
         if let Some((log, usage)) = log.zip(usage) {
-            log.do_send(FreeSpace(usage.available));
+            log.do_send(FreeSpace(usage.headroom(segment)));
         }
         if usage.is_some_and(|usage| usage.is_nearly_full(segment)) {
             self.compact();
             self.broadcast(&MapMessage::DiskNearlyFull);
             self.on_full_disk(self.own());
         } else if !self.full_disks.is_empty() {
+            self.full_disks.remove(&self.own());
             self.update_disk_alarm();
         }
     }

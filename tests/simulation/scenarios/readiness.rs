@@ -162,3 +162,18 @@ fn deleting_keys_ends_a_disk_alarm() {
         assert_eq!(client.call(&format!("SET again {value}")), "OK");
     });
 }
+
+/// The disk has room for the next snapshot and for a short log, but not for a log as large as the data.
+#[test]
+fn overwrites_of_a_large_partition_raise_no_disk_alarm() {
+    Setup::elastic().nodes(1).with("partitions: 1\nreplication: { segment: 1MiB }").run(
+        |cluster| {
+            cluster.set_free_space(1, 42 << 20);
+            let (mut client, value) = (cluster.connect(1), "x".repeat(100_000));
+            for number in 0..400 {
+                cluster.advance(ms(100));
+                assert_eq!(client.call(&format!("SET {} {value}", number % 100)), "OK");
+            }
+        },
+    );
+}

@@ -197,7 +197,7 @@ fn import_splits_a_table_and_transactions_merge_it_again() {
         cluster.admin("partitions resume");
         cluster.wait_for_log(
             1,
-            &["Started the split of partition 0", "busy with work that a split divides"],
+            &["Started the split of partition 0", "a split would share that work"],
         );
         import.set(true);
         settle(cluster, 1);
@@ -283,4 +283,18 @@ fn unequal_partitions_share_a_cache_by_their_slots() {
             assert!(large > 4 * small && small + large < 3_000, "{small} and {large} keys");
         },
     );
+}
+
+#[test]
+fn merge_needs_disk_space_for_all_its_parents() {
+    Setup::elastic().run(|cluster| {
+        split(cluster);
+        fill(cluster, 200, 10_000);
+        cluster.set_free_space(3, 3 << 20);
+        cluster.advance(seconds(2));
+        cluster.admin_fails("partitions merge 1 2", "MiB of free disk space");
+        cluster.set_free_space(3, 1 << 30);
+        cluster.advance(seconds(2));
+        merge(cluster);
+    });
 }

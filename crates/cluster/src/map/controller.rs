@@ -93,6 +93,8 @@ pub struct ReportDetails {
     pub unreachable: Vec<NodeId>,
     /// See [`Member::is_disk_bound`].
     pub is_disk_bound: bool,
+    /// See [`Member::free_disk`].
+    pub free_disk: Option<u64>,
     /// The generation of the node's data directory, for [`Assignment::founders`].
     pub generation: u32,
     /// The node's progress in splits and merges.
@@ -222,6 +224,7 @@ impl Controller {
             let version = self.versions.get(node).filter(|_| !member.is_unreachable);
             member.newest_version = version.copied().unwrap_or(0);
             member.unlinked.clear();
+            member.free_disk = self.reports.get(node).and_then(|one| one.details.free_disk);
             // A node with an older map may not know this member.
             let current = self.reports.values().filter(|one| one.revision >= map.voters_revision);
             let mut details = current.map(|report| &report.details);

@@ -92,15 +92,27 @@ pub struct SealOrder {
 }
 
 impl Repartition {
-    /// Returns a noun phrase, such as `the split of partition 3 into 2`.
+    /// Returns a noun phrase, such as `the split of partition 3 into 2 parts`.
     pub fn describe(&self) -> String {
         match &self.parents[..] {
-            [parent] => format!("the split of partition {parent} into {}", self.slots.len()),
+            [parent] => format!("the split of partition {parent} into {} parts", self.slots.len()),
             [first, second] => format!("the merge of partitions {first} and {second}"),
             parents => {
                 format!("the merge of {} partitions with slots {}", parents.len(), self.slots[0])
             }
         }
+    }
+
+    /// Returns the free disk space that each node needs. The parents' files stay until the children have snapshots.
+    /// A merged partition also needs room for a log of its own size, or it would soon raise the disk alarm.
+    fn disk_bytes(&self, map: &ClusterMap) -> u64 {
+        let all = self
+            .parents
+            .iter()
+            .chain(&self.children)
+            .filter_map(|id| map.placement.assignment(*id));
+        let bytes = all.map(|one| one.bytes).fold(0, u64::saturating_add);
+        bytes.saturating_mul(if self.parents.len() > 1 { 2 } else { 1 })
     }
 
     pub(super) fn is_valid(&self, map: &ClusterMap) -> bool {
@@ -306,6 +318,16 @@ fn check_gathering(
         let bytes = missing.map(|one| member.charge(one)).fold(0, u64::saturating_add);
         if bytes > 0 && planner::headroom(map)[node].is_none_or(|room| room < bytes) {
             return Err(format!("node {node} has no room for the merged partition"));
+        }
+        let others =
+            map.repartitions.iter().filter(|one| *one != change && one.nodes.contains(node));
+        let needed =
+            others.chain([change]).map(|one| one.disk_bytes(map)).fold(bytes, u64::saturating_add);
+        if member.free_disk.is_some_and(|free| free < needed) {
+            return Err(format!(
+                "node {node} needs {} MiB of free disk space",
+                needed.div_ceil(1 << 20)
+            ));
         }
     }
     Ok(())

@@ -78,6 +78,7 @@ impl<T: Copy + PartialEq> Streak<T> {
 
 #[derive(Debug, Default)]
 struct PartitionHistory {
+    is_thread_busy: Streak<bool>,
     is_saturated: Streak<bool>,
     /// The node whose clients send most of the requests.
     origin: Streak<Option<NodeId>>,
@@ -321,9 +322,7 @@ impl Sizer {
             if map.schema.fixed_count(load.range).is_some() {
                 continue;
             }
-            if may_begin {
-                self.exchange_leaders(map, load, surveys, now_ms);
-            }
+            self.exchange_leaders(map, load, surveys, now_ms);
             let proposals = [
                 self.splits_for_size(load),
                 self.splits_for_load(map, load, &threads),
@@ -406,7 +405,11 @@ impl Sizer {
         now_ms: u64,
     ) {
         let mut loads = ThreadLoads::new(map, load, surveys);
-        for one in load.partitions.iter().filter(|one| one.rate() >= RATE_MIN) {
+        for one in &load.partitions {
+            let percent = one.leader.map_or(0, |leader| leader.thread_percent);
+            let streak = &mut self.partitions.entry(one.id).or_default().is_thread_busy;
+            let is_busy =
+                streak.confirm(percent >= map.splits.cpu_percent && one.rate() >= RATE_MIN);
             let may_move = |one: &&PartitionLoad| {
                 map.busiest != Some(one.id)
                     && self
@@ -414,13 +417,9 @@ impl Sizer {
                         .get(&one.id)
                         .is_some_and(|history| now_ms >= history.leader_stays_until_ms)
             };
-            let Some(percent) = one
-                .leader
-                .map(|leader| leader.thread_percent)
-                .filter(|percent| *percent >= map.splits.cpu_percent && may_move(&one))
-            else {
+            if is_busy != Some(true) || !may_move(&one) {
                 continue;
-            };
+            }
             let Some(other) = load
                 .partitions
                 .iter()
@@ -497,7 +496,7 @@ impl Sizer {
             Some((
                 vec![one.id],
                 vec![cut?],
-                format!("its thread is {thread_percent}% busy with work that a split divides"),
+                format!("its thread is {thread_percent}% busy, and a split would share that work"),
             ))
         };
         load.partitions.iter().filter_map(split).collect()

@@ -47,9 +47,12 @@ impl Reconciler<'_> {
 
     /// Returns whether a replica still exists, responds, and has nearly the whole log.
     fn is_healthy(&self, replica: ReplicaId) -> bool {
+        self.is_alive(replica) && self.group.has_caught_up(replica)
+    }
+
+    fn is_alive(&self, replica: ReplicaId) -> bool {
         self.liveness.announcements.is_current(self.id, replica)
             && !self.liveness.is_unavailable(replica.node())
-            && self.group.has_caught_up(replica)
     }
 
     /// Returns the healthy learners on those of the `nodes` that have no voter.
@@ -213,7 +216,7 @@ impl<M: StateMachine> Bucket<M> {
         report.led.extend(self.leader_reports(are_tables_changing));
     }
 
-    /// Returns whether a partition is led here and may be sealed: all voters would learn of that at once, and no
+    /// Returns whether a partition is led here and may be sealed: all voters would soon learn of that, and no
     /// backup would have to start again.
     pub(super) fn is_steady(&self, partition: &Partition<M>) -> bool {
         let (id, liveness) = (partition.id(), &self.liveness);
@@ -229,7 +232,7 @@ impl<M: StateMachine> Bucket<M> {
             && !partition.is_backing_up()
             && group.has_stable_members()
             && voters.len() == assignment.replicas.len()
-            && voters.iter().all(|voter| reconciler.is_healthy(*voter))
+            && voters.iter().all(|voter| reconciler.is_alive(*voter) && group.is_following(*voter))
     }
 
     /// Returns the size of each partition that this node leads, and the result of its move.

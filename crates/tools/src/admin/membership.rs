@@ -367,7 +367,7 @@ pub(super) fn summary(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
     }));
     let closed: Vec<u16> = map.closed_tables().iter().map(|table| table.index() as u16).collect();
     if !closed.is_empty() {
-        lines.push(format!("Changing the storage class of {}.", numbered("table", closed)));
+        lines.push(format!("Moving {} to other partitions.", numbered("table", closed)));
     }
     let planned = planner::complete(map);
     let is_stuck = |(node, member): &(&NodeId, &quorate_cluster::map::Member)| {

@@ -4,6 +4,8 @@
 use super::progress::human_bytes;
 use super::{Cluster, Node, show};
 use indicatif::HumanCount;
+use quorate_base::ids::PartitionId;
+use quorate_base::schema::Stage;
 use quorate_commands::stats::{format_partition_count, runs};
 use quorate_console::health::{
     ClusterHealth, HealthLevel, NodeCondition, NodeObservation, ReplicaPlace, TableLayout, assess,
@@ -102,7 +104,15 @@ fn describe(
     let leaders = leaders(cluster);
     let places = layout.iter().flat_map(|tables| &tables.ranges).flatten();
     let all: BTreeSet<u32> = places.map(|place| place.partition).collect();
-    let (nodes, count) = (cluster.nodes.len(), format_partition_count(all.len()));
+    let map = cluster.map();
+    let is_sealed = |id: &&u32| {
+        map.as_ref().is_some_and(|map| map.schema.is_in(PartitionId(**id), Stage::Sealed))
+    };
+    let (nodes, sealed) = (cluster.nodes.len(), all.iter().filter(is_sealed).count());
+    let mut count = format_partition_count(all.len() - sealed);
+    if sealed > 0 {
+        count += &format!(", and {sealed} without slots");
+    }
     let plural = if nodes == 1 { "" } else { "s" };
     let mut sections = vec![
         health.sentence.clone(),

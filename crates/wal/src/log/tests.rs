@@ -471,6 +471,22 @@ fn large_write_is_split_into_bounded_batches() {
 }
 
 #[test]
+fn full_disk_gets_the_spare_back_without_further_writes() {
+    let (disk, options) = (FaultyDisk::new(1), Options { retain_bytes: 0, ..options() });
+    let (mut log, _) = SegmentLog::open(disk.clone(), Path::new(DIR), options).expect("a log");
+    for index in 1..=16 {
+        let mut records = entry(BUSY, index, &[1; 1000]);
+        records.covered(BUSY, index);
+        log.write(&records).expect("written");
+    }
+    for (free, has_spare) in [(u64::MAX, true), (0, false)] {
+        log.set_free_space(free);
+        assert_eq!(collect_all(&mut log, &disk), 1);
+        assert_eq!(disk.files().iter().any(|path| path.ends_with(SPARE)), has_spare);
+    }
+}
+
+#[test]
 fn idle_log_shrinks() {
     let disk = FaultyDisk::new(1);
     let options = Options { retain_bytes: 0, ..options() };

@@ -10,6 +10,7 @@ const KINDS = {
   node_down: "Node down",
   node_up: "Node up",
   node_started: "Node started",
+  partitions: "Partitions",
   backup: "Backup",
   setting: "Setting",
   users: "Users",

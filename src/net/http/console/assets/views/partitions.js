@@ -68,7 +68,7 @@ export class Partitions {
       decisions.length > 0 &&
         card(
           { title: "Splits and merges", hint: "Newest first." },
-          h("ul", ...decisions.map((sentence) => h("li", sentence))),
+          h("ul.body", ...decisions.map((sentence) => h("li", sentence))),
         ),
     ];
   }
