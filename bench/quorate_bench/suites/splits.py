@@ -152,14 +152,17 @@ def _is_writing_snapshots(server):
 
 
 def _wait_for_snapshots(server):
-    """Waits until no snapshot has been written or deleted for two seconds."""
+    """Waits until no snapshot has been written or deleted for ten seconds.
+
+    A virtual disk can stall for a while after a large deletion, which would flatter the next ratio.
+    """
     quiet_since = time.monotonic()
 
     def is_quiet():
         nonlocal quiet_since
         if _is_writing_snapshots(server):
             quiet_since = time.monotonic()
-        return time.monotonic() > quiet_since + 2
+        return time.monotonic() > quiet_since + 10
 
     wait_until("the snapshots are complete", is_quiet, TIMEOUT)
 

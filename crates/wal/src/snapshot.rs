@@ -141,7 +141,7 @@ impl<D: Disk + Clone> Snapshots<D> {
             self.disk.rename(&self.dir.join(name), &path).map_err(failed("name", &path))?;
             discarded.push(DiscardedSnapshot { disk: self.disk.clone(), path, snapshot });
         }
-        if !discarded.is_empty() {
+        if !discarded.is_empty() && enabled(Rule::SnapshotNamesAreSynced) {
             self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
         }
         Ok(discarded)

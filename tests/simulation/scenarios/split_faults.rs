@@ -230,11 +230,10 @@ fn vote_of_a_child_that_precedes_the_seal_survives() {
 fn merged_partition_continues_from_the_later_clock() {
     Setup::elastic().detects(Rule::ChildrenInheritClocks).run(|cluster| {
         split_away(cluster);
-        (1..=3).for_each(|id| cluster.shift_clock(id, 100_000));
-        cluster.advance(seconds(3));
         assert_eq!(cluster.call(1, &format!("SET {HIGH} v EX 50")), "OK");
-        (1..=3).for_each(|id| cluster.shift_clock(id, -100_000));
-        cluster.advance(seconds(3));
+        // Node 2 will lead the child. The clock of its half falls behind by a tenth of the time.
+        cluster.shift_clock(2, -100_000);
+        cluster.advance(seconds(20));
         let ttl = || cluster.call(1, &format!("TTL {HIGH}")).parse::<u64>().unwrap();
         let before = ttl();
         merge(cluster);

@@ -97,8 +97,10 @@ async fn discover(context: &Context) -> Checked {
     while pace.proceed().await? {
         subscriber.call(master()).await?;
         router.pipeline(&[read(), Request::new("CLUSTER SLOTS"), Request::new("DBSIZE")]).await?;
-        // A node closes a connection that it has redirected once it leads that slot. Splits move leaders without a fault.
-        if context.plan.workloads.contains(&Workload::Splits) {
+        // A node closes a connection that it has redirected once it leads that slot. Splits and new nodes
+        // move leaders without a fault.
+        if context.plan.workloads.contains(&Workload::Splits) || context.plan.membership.is_resized
+        {
             router.disconnect();
         }
     }

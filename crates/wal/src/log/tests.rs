@@ -474,7 +474,8 @@ fn large_write_is_split_into_bounded_batches() {
 fn full_disk_gets_the_spare_back_without_further_writes() {
     let (disk, options) = (FaultyDisk::new(1), Options { retain_bytes: 0, ..options() });
     let (mut log, _) = SegmentLog::open(disk.clone(), Path::new(DIR), options).expect("a log");
-    for index in 1..=16 {
+    while log.usage().segments < 2 {
+        let index = log.next_index(BUSY);
         let mut records = entry(BUSY, index, &[1; 1000]);
         records.covered(BUSY, index);
         log.write(&records).expect("written");
