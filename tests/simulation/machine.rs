@@ -529,14 +529,18 @@ impl Machine {
         usize::from(exit != Exit::Crash)
     }
 
-    /// Returns whether a partition's only replica is moving to this stopped machine. The quorum of a
-    /// handover includes both nodes, so losing this disk would need `admin recover`.
+    /// Returns whether this stopped machine is about to hold a partition's only replica, after a
+    /// handover or a change to `replicas: 1`. The joint quorum then includes this node, so losing
+    /// its disk would need `admin recover`.
     fn receives_sole_replica(&self) -> bool {
         self.disk.borrow().clear_failures();
         MountedDisk::mount(self.disk.borrow().clone());
         let (node, map) = (NodeId(self.id), maps::read(&self.config.borrow(), NodeId(self.id)));
         let mut assignments = map.iter().flatten().flat_map(|map| map.placement.iter());
-        assignments.any(|(_, one)| one.replicas.len() == 1 && one.incoming().contains(&node))
+        assignments.any(|(_, one)| {
+            let is_handover = one.replicas.len() == 1 && one.incoming().contains(&node);
+            is_handover || one.moving.is_some() && one.replicas_after_move() == [node]
+        })
     }
 
     /// Starts a process, as `--role node` does.

@@ -1,7 +1,7 @@
 //! The workloads that the [linearisability checker](super::history::checker) verifies.
 //!
 //! The search is exponential in the number of unknown outcomes, so the clients move to new keys
-//! after each round of [`CALLS_PER_ROUND`] calls.
+//! after each round of [`CALLS_PER_ROUND`] calls, or sooner if many outcomes are unknown.
 
 use super::history::checker::{self, CheckResult, format_failure, split_by_keys};
 use super::history::model::{Key, Op, Ret, read};
@@ -17,6 +17,10 @@ use std::time::Duration;
 const CALLS_PER_ROUND: usize = 50;
 const KEYS_PER_ROUND: usize = 3;
 
+/// The number of calls for which an unknown outcome counts. A round then has at most 9 of them, and
+/// those of the calls in flight. With 20, the search can take hours.
+const UNKNOWN_WEIGHT: usize = 6;
+
 /// The time that a pop may wait for its turn after its timeout.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -25,6 +29,8 @@ struct Recording {
     prefix: &'static str,
     names: Vec<String>,
     calls: Vec<checker::Call>,
+    /// The number of calls, with [`UNKNOWN_WEIGHT`] for each unknown outcome.
+    weight: usize,
 }
 
 pub async fn run_registers(context: &Context) -> Checked {
@@ -110,19 +116,20 @@ async fn run_op(client: &mut Client, op: Op, recording: &RefCell<Recording>) -> 
         Outcome::Unknown | Outcome::Lost if !op.is_read_only() => None,
         _ => return Ok(()),
     };
-    let called = call.called;
-    recording.borrow_mut().calls.push(checker::Call { client: called, op, called, returned });
+    let (called, mut recording) = (call.called, recording.borrow_mut());
+    recording.weight += if returned.is_some() { 1 } else { UNKNOWN_WEIGHT };
+    recording.calls.push(checker::Call { client: called, op, called, returned });
     Ok(())
 }
 
 impl Recording {
     fn new(prefix: &'static str) -> Recording {
-        Recording { prefix, names: Vec::new(), calls: Vec::new() }
+        Recording { prefix, names: Vec::new(), calls: Vec::new(), weight: 0 }
     }
 
     /// Returns the current round and its keys. Every third round has all keys in one partition.
     fn round(&mut self) -> (usize, Vec<Key>) {
-        let (round, prefix) = (self.calls.len() / CALLS_PER_ROUND, self.prefix);
+        let (round, prefix) = (self.weight / CALLS_PER_ROUND, self.prefix);
         let keys = round * KEYS_PER_ROUND..(round + 1) * KEYS_PER_ROUND;
         self.names.extend((self.names.len()..keys.end).map(|key| match round % 3 {
             2 => format!("{{{prefix}{round}}}{key}"),
@@ -135,7 +142,10 @@ impl Recording {
         for part in split_by_keys(&self.calls) {
             match checker::check(&part) {
                 CheckResult::Linearizable(_) => {}
-                CheckResult::TooHard => trace!("checker", "skipped {} calls", part.len()),
+                CheckResult::TooHard => {
+                    let detail = format!("{} calls have too many possible orders", part.len());
+                    return Err(Violation { property: "the checker decides", detail });
+                }
                 CheckResult::NotLinearizable(longest) => {
                     let detail = format!("no order fits:\n{}", format_failure(&part, &longest));
                     return Err(Violation { property: "linearisability", detail });
