@@ -110,7 +110,7 @@ enum AdminCommand {
         #[arg(long, conflicts_with = "json")]
         verify: bool,
     },
-    /// Make a node the leader of a partition, until the nodes restart
+    /// Make a node the leader of a partition, until that node restarts
     TransferLeader {
         /// Partition number
         partition: u32,

@@ -2,6 +2,7 @@
 
 use crate::scripted::{Cluster, Setup, TIMEOUT};
 use serde_json::Value as Json;
+use std::time::Duration;
 
 const HEALTHY: &str = "Healthy: all 3 nodes are up; no data is at risk; 1 node may fail.\n";
 
@@ -92,6 +93,20 @@ fn status_reports_full_tables_but_not_a_full_cache() {
         wait_for_summary(cluster, "Degraded: nodes 1-3 are rejecting writes for lack of memory;");
         assert_eq!(cluster.call(1, "CONFIG SET maxmemory-policy allkeys-lru"), "OK");
         wait_for_summary(cluster, HEALTHY);
+    });
+}
+
+/// Node 2 forgets the transfer in its restart and returns the partition to node 1, which remembers it.
+#[test]
+fn leadership_settles_when_nodes_disagree_about_a_transfer() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        cluster.admin("transfer-leader 0 2");
+        cluster.kill(2);
+        cluster.start(2);
+        cluster.advance(Duration::from_secs(45));
+        let term = cluster.replicas(3)[0]["term"].clone();
+        cluster.advance(Duration::from_secs(90));
+        assert_eq!(cluster.replicas(3)[0]["term"], term);
     });
 }
 

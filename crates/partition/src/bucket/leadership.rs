@@ -43,7 +43,9 @@ const ORDERED_CAMPAIGN_MS: u64 = 2_000;
 #[derive(Debug)]
 pub struct LeaderBalancer {
     placement: Arc<Placement>,
-    /// Overrides of the placement's preferred leader, by partition.
+    /// Overrides of the placement's preferred leader, by partition. An override ends when it has
+    /// caused a failback, because nodes can disagree: if node 2 forgets its override in a restart, it
+    /// returns the partition to node 1, which must not send it back for ever.
     overrides: BTreeMap<PartitionId, NodeId>,
     /// The incarnation of each connected node, and the monotonic time in ms since which it has been
     /// connected. Leadership returns to a node only after `FAILBACK_AFTER_MS` of connection.
@@ -126,7 +128,7 @@ impl LeaderBalancer {
         left
     }
 
-    /// Makes `node` the partition's preferred leader until this process exits. If this node is the
+    /// Makes `node` the partition's preferred leader, in this process only. If this node is the
     /// leader, it starts a transfer immediately. Returns whether a transfer began.
     pub fn prefer<M: StateMachine>(
         &mut self,
@@ -188,6 +190,7 @@ impl LeaderBalancer {
                 && pipeline.transfer(target)
             {
                 failback.transfer_began(now.mono);
+                self.overrides.remove(&id);
                 partitions.mark_dirty(id);
                 may_transfer = false;
             }

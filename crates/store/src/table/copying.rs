@@ -105,7 +105,6 @@ impl Table {
             next: 0,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
-
             large: BTreeSet::new(),
             open: None,
         });

@@ -16,7 +16,6 @@ use super::{Cluster, Node, availability, functions, settings, show, unexpected_r
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::export::ImageHandle;
-
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
