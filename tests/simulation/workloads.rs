@@ -102,8 +102,8 @@ pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
 pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) -> String {
     let mut tables = Vec::new();
     // Without a count for the whole cluster, a table that cannot split would get 60 partitions.
-    let count = match workloads.contains(&Workload::Splits) {
-        true => format!(", placement: fixed, partitions: {}", shape.partitions),
+    let count = |name: &str| match workloads.contains(&Workload::Splits) {
+        true => format!(", placement: {name}, partitions: {}", shape.partitions),
         false => String::new(),
     };
     if workloads.contains(&Workload::Eviction) {
@@ -118,12 +118,14 @@ pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) ->
         };
         let policy = ["lru", "lfu", "random"][rng.usize(..3)];
         let budget = eviction::BUDGET;
-        let class = class.to_owned() + if class.contains("none") { &count } else { "" };
+        let class =
+            class.to_owned() + &if class.contains("none") { count("cache") } else { String::new() };
         tables.push(format!("{CACHE_TABLE}, eviction: allkeys-{policy}, memory: {budget}{class}"));
     }
     if workloads.contains(&Workload::Eventual) || workloads.contains(&Workload::Flush) {
         let replicas = eventual::replicas(shape);
         let write = rng.u16(1..=replicas.min(2));
+        let count = count("eventual");
         let durability = if rng.bool() { "sync" } else { "interval" };
         let class = format!(
             "mode: eventual, replicas: {replicas}, durability: {durability}, write: {write}{count}"
