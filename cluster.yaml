@@ -138,8 +138,8 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   pipeline: 4096        # commands from one connection that are processed as a batch
 #   transaction: 128MiB   # size of the commands in a multi-partition transaction. Default: as
 #                         # for `query_buffer`, but at most 128MiB
-#   memory: 50%           # memory for a node's tables, as a size or a share of `process_memory`;
-#                         # 0 is unlimited
+#   memory: 60%           # memory for a node's tables, as a size or a share of `process_memory`;
+#                         # 0 is unlimited, and a node below 1GiB defaults to 50%
 #   connections: 10000    # clients per node, also limited by open files (ulimit -n)
 #   peer_queue: 1GiB      # data queued for a peer before it is considered down; at least four
 #                         # times `value` and twice `transaction`
@@ -149,7 +149,6 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   output_timeout: 300s  # time that a client may leave replies unread before it is disconnected
 #   lock_wait: 5s         # maximum wait for a key that a transaction has locked
 #   failover_wait: 5s     # maximum wait for a partition to elect a leader; 0 fails immediately
-#   script_memory: 256MiB # Lua memory per script
 #   script_time: 30s      # a script that runs longer is aborted and has no effect
 #   login: 30s            # time for a client to complete the handshake and log in
 

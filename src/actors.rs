@@ -52,7 +52,6 @@
 //! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
 //! | [`budgets`] | The node's budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
-//! | [`node_memory`] | The memory usage of the node's tables, summed over its Buckets. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | A worker thread's connections to another node. |
@@ -65,7 +64,7 @@
 //! | [`time_slice`], [`runner`] | Scripts on a worker thread, and the thread pool for long-running ones. |
 //! | [`metrics`] | Statistics, health and status. |
 //! | [`console`] | The history and the collection of reports for the web console. |
-//! | [`memory_alarm`] | Rejection of writes when the process is short of memory. |
+//! | [`governor`] | The node's memory, and the limits that follow from it. |
 //! | [`watchdog`] | Detection of stalled threads. |
 //! | [`failpoint`] | Crash points for tests. |
 
@@ -79,17 +78,16 @@ mod drained;
 pub mod env;
 mod exporter;
 pub mod failpoint;
+pub mod governor;
 mod interval;
 mod layout;
 pub mod link;
 pub mod lock_manager;
 pub mod map_store;
 pub mod maps;
-pub mod memory_alarm;
 pub mod messages;
 pub mod metrics;
 pub mod node;
-pub mod node_memory;
 pub mod peer;
 pub mod recovery;
 pub mod router;

@@ -13,7 +13,7 @@ compile_error!(
 );
 
 #[global_allocator]
-static ALLOCATOR: memory::Allocator = memory::Allocator;
+static ALLOCATOR: memory::MeteredAllocator = memory::MeteredAllocator;
 
 fn main() -> ExitCode {
     memory::keep_freed_memory();

@@ -313,6 +313,10 @@ pub struct Snapshot {
     pub memory_available: u64,
     /// Whether the memory alarm is raised.
     pub memory_alarm: bool,
+    /// Where the node's memory is.
+    pub memory: quorate_base::governor::MemoryUses,
+    /// Clients that were disconnected to free memory.
+    pub clients_evicted: u64,
     /// For each table, the number of keys and the number of keys with an expiry.
     pub tables: Vec<(u64, u64)>,
 }

@@ -59,6 +59,8 @@ mod info;
 mod liveness;
 #[path = "cluster/membership.rs"]
 mod membership;
+#[path = "cluster/memory.rs"]
+mod memory;
 #[path = "cluster/metrics.rs"]
 mod metrics;
 #[path = "cluster/migrate.rs"]

@@ -153,6 +153,7 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         done_below: 2,
         is_direct: false,
         is_group: false,
+        is_move: false,
     };
     let lock_key = LockKey::Key(TableIndex::default(), key.into());
     writer.prepare(&prepare, &[LockRequest { key: lock_key, access: Access::Write }]);

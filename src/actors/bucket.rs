@@ -247,6 +247,7 @@ impl Bucket {
             self.core.memory.suspend_eviction(!is_current);
         }
         self.core.flush(now, &mut self.out);
+        self.measure_if_outdated();
         let Some(worker) = &self.worker else { return };
         let router = worker.router.clone();
         let out = &mut self.out;
@@ -343,7 +344,7 @@ impl Actor for Bucket {
             bucket.log_holds();
             bucket.scan_large_keys();
             bucket.measure_memory();
-            bucket.send_cache_rooms();
+            bucket.report_memory(now.mono);
             bucket.release_memory(now.mono);
             if let Some(worker) = &bucket.worker {
                 worker.tick();
@@ -426,6 +427,7 @@ impl Bucket {
         let first = Instant::now();
         let mut begun = first;
         for Submitted { batch, replies, slot } in submissions.drain(..) {
+            self.measure_if_outdated();
             if self.own.is_some() {
                 let requester = Requester::SameThread(slot, begun);
                 if let Some((batch, replies, requester)) =
@@ -465,6 +467,7 @@ impl Handler<ForPartitions> for Bucket {
         let is_late = ends_within(QUEUED_MAX_MS);
         let time_left = is_late && !ends_within(0);
         for (to, message) in request.messages {
+            self.measure_if_outdated();
             self.failpoint.pass(|| Point::received_by_partition(&message));
             match is_late {
                 true => self.core.handle_late(to, message, time_left, now, &mut self.out),
@@ -577,7 +580,7 @@ impl Handler<Granted> for Bucket {
     type Result = ();
 
     fn handle(&mut self, granted: Granted, _: &mut Context<Self>) {
-        let now = self.now();
+        let now = self.refresh_budget();
         let Granted { partition, ticket } = granted;
         let parked = self.core.parking.batch_of(ticket);
         let deadline =

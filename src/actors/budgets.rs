@@ -1,5 +1,6 @@
 //! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
 
+use super::governor::NodeMemory;
 use quorate_batch::admission::{BufferBudgets, ShareSize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +10,9 @@ use tokio::time::timeout;
 /// The time after which a share expires.
 const LEASE: Duration = Duration::from_millis(250);
 
-/// The number of leases for which a share lasts during a memory alarm. On an overloaded node,
+/// The number of leases for which a share lasts while memory is short. On an overloaded node,
 /// expired shares would otherwise admit requests faster than they finish.
-const ALARM_LEASES_MAX: usize = 8;
+const SHORTAGE_LEASES_MAX: usize = 8;
 
 /// A node's budgets for the requests and replies that exceed their connections' allowances.
 #[derive(Debug)]
@@ -50,11 +51,7 @@ impl Budget {
     }
 
     /// Obtains a share. A size above the budget takes the whole budget.
-    pub(super) async fn acquire(
-        &self,
-        size: ShareSize,
-        is_alarmed: impl Fn() -> bool + 'static,
-    ) -> Option<Share> {
+    pub(super) async fn acquire(&self, size: ShareSize, memory: &Arc<NodeMemory>) -> Option<Share> {
         let permits = |bytes: usize| bytes.min(self.bytes as usize) as u32;
         let free = || self.free.clone();
         let (permit, bytes) = match free().try_acquire_many_owned(permits(size.preferred)) {
@@ -65,9 +62,10 @@ impl Budget {
             }
         };
         let (lease, mut returned) = oneshot::channel();
+        let memory = memory.clone();
         actix_rt::spawn(async move {
-            for _ in 0..ALARM_LEASES_MAX {
-                if timeout(LEASE, &mut returned).await.is_ok() || !is_alarmed() {
+            for _ in 0..SHORTAGE_LEASES_MAX {
+                if timeout(LEASE, &mut returned).await.is_ok() || !memory.is_short() {
                     break;
                 }
             }
@@ -86,8 +84,9 @@ mod tests {
     fn connection_waits_until_an_earlier_share_is_returned_or_expires() {
         actix_rt::System::new().block_on(async {
             let budget = Budget::new(100);
+            let memory = Arc::new(NodeMemory::new(Default::default(), Default::default()));
             let acquire =
-                |preferred, required| budget.acquire(ShareSize { preferred, required }, || false);
+                |preferred, required| budget.acquire(ShareSize { preferred, required }, &memory);
             let at_once = |preferred, required| {
                 Some(acquire(preferred, required).now_or_never()?.map(|share| share.bytes))
             };

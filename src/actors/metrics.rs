@@ -113,12 +113,14 @@ struct CounterBaseline {
     hits: u64,
     misses: u64,
     clients_rejected: u64,
+    clients_evicted: u64,
 }
 
 impl CounterBaseline {
     fn of(snapshot: &Snapshot) -> CounterBaseline {
-        let &Snapshot { expired, evicted, hits, misses, clients_rejected, .. } = snapshot;
-        CounterBaseline { expired, evicted, hits, misses, clients_rejected }
+        let &Snapshot { expired, evicted, hits, misses, clients_rejected, clients_evicted, .. } =
+            snapshot;
+        CounterBaseline { expired, evicted, hits, misses, clients_rejected, clients_evicted }
     }
 }
 
@@ -306,6 +308,8 @@ impl Metrics {
                 .unwrap_or_default(),
             clients_connected: snapshot.connected,
             memory_tables: snapshot.table_bytes,
+            memory_uses: snapshot.memory,
+            clients_evicted: snapshot.clients_evicted.saturating_sub(baseline.clients_evicted),
             memory_peak: snapshot.table_bytes.max(self.peak),
             connections_total: counters.connections_opened,
             connections_rejected: snapshot.clients_rejected - baseline.clients_rejected,
@@ -562,7 +566,7 @@ impl Metrics {
             "available": self.config.node_memory,
             "resident": (self.env.usage)().map(|usage| usage.resident),
             "full": details.is_full,
-            "alarm": self.router.memory_alarm.is_raised(now.mono),
+            "alarm": self.router.memory.is_alarmed(),
         });
         let map = self.router.map();
         let never_connected = self.router.other_nodes().filter(|node| !details.met.contains(node));
@@ -714,6 +718,7 @@ async fn collect(
     router: Arc<Router>,
     disk: Disk,
     connected: u64,
+    resident: u64,
     [refused, unauthenticated]: [u64; 2],
 ) -> CollectedSample {
     let mut details = NodeDetails::default();
@@ -762,6 +767,7 @@ async fn collect(
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;
         snapshot.table_bytes += report.bytes as u64;
+        snapshot.memory.log += report.log_bytes;
         snapshot.memory_limit = report.memory_limit as u64;
         snapshot.unresolved += report.unresolved as u64;
         details.watched += report.watched as u64;
@@ -781,6 +787,8 @@ async fn collect(
     details.log = disk.as_deref().map(LogCounts::usage);
     let log = details.log.unwrap_or_default();
     snapshot.counters = counters;
+    snapshot.memory = router.memory.uses(snapshot.table_bytes, snapshot.memory.log, resident);
+    snapshot.clients_evicted = router.memory.evicted_clients.load(Ordering::Relaxed);
     let messages = &details.messages;
     snapshot.messages = (messages.published, messages.delivered, messages.lost);
     snapshot.topics = (messages.channels + messages.patterns + messages.shards) as u64;
@@ -856,7 +864,8 @@ impl Handler<Collect> for Metrics {
         let connected = self.connected.load(Ordering::Relaxed) as u64;
         let refused = [&self.refused.clients, &self.refused.unauthenticated]
             .map(|count| count.load(Ordering::Relaxed) as u64);
-        Box::pin(collect(self.router.clone(), self.disk.clone(), connected, refused))
+        let resident = (self.env.usage)().map_or(0, |usage| usage.resident);
+        Box::pin(collect(self.router.clone(), self.disk.clone(), connected, resident, refused))
     }
 }
 
@@ -916,9 +925,9 @@ impl Handler<HttpQuery> for Metrics {
                     let _ = answer.send(metrics.status(&snapshot, &details, &readiness));
                 }
                 NodeRequest::Metrics(answer) => {
-                    let NodeEnv { clock, usage, .. } = metrics.env;
+                    let NodeEnv { usage, .. } = metrics.env;
                     let snapshot = Snapshot {
-                        memory_alarm: metrics.router.memory_alarm.is_raised(clock().mono),
+                        memory_alarm: metrics.router.memory.is_alarmed(),
                         memory_resident: usage().map_or(0, |usage| usage.resident),
                         memory_available: metrics.config.process_memory,
                         ..snapshot

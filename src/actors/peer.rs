@@ -93,6 +93,8 @@ pub struct Peer {
     /// The bytes that all workers have queued for the node, and this worker's share of that sum.
     backlog: Arc<AtomicUsize>,
     own_backlog: usize,
+    /// The bytes that this Peer has added to the node's memory counters.
+    memory: usize,
     /// The id of the last request.
     requests: u64,
     /// The unanswered requests on the latest link, by id.
@@ -137,6 +139,7 @@ impl Peer {
             lease: watch::channel(Now::default()).1,
             backlog: Arc::default(),
             own_backlog: 0,
+            memory: 0,
             requests: 0,
             pending: BTreeMap::new(),
             in_doubt: Vec::new(),
@@ -188,7 +191,17 @@ impl Peer {
         }
     }
 
+    fn publish_memory(&mut self, bytes: usize) {
+        if let Some(router) = &self.router {
+            router.memory.peers.fetch_add(
+                bytes.wrapping_sub(std::mem::replace(&mut self.memory, bytes)),
+                Ordering::Relaxed,
+            );
+        }
+    }
+
     fn tick(&mut self) {
+        self.publish_memory(self.connections.iter().map(|connection| connection.io.memory()).sum());
         let mono = (self.setup.clock)().mono;
         for at in 0..self.connections.len() {
             let Some(connection) = self.connections.get_mut(at) else { return };
@@ -296,7 +309,10 @@ impl Handler<LinkEvent> for Peer {
 
     fn handle(&mut self, event: LinkEvent, ctx: &mut Context<Self>) {
         match event {
-            LinkEvent::Retired => ctx.stop(),
+            LinkEvent::Retired => {
+                self.publish_memory(0);
+                ctx.stop();
+            }
             LinkEvent::Up(link) => self.on_up(link),
             LinkEvent::Attach(index, socket) => {
                 let is_awaited =

@@ -10,6 +10,7 @@ mod remotes;
 
 use self::remotes::Remotes;
 use super::messages::map_store::ChildElected;
+use crate::actors::governor::NodeMemory;
 use crate::actors::messages::bucket::{
     ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy, SetMap,
 };
@@ -21,7 +22,6 @@ use crate::actors::messages::map_store::MapStoreAddress;
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::actors::messages::users::UserStoreAddress;
 use crate::actors::messages::{Accepts, bucket};
-use crate::actors::node_memory::MemoryAlarm;
 use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
@@ -82,8 +82,8 @@ pub struct Router {
     pub sentinel: Option<Addr<Sentinel>>,
     /// This node's Console.
     pub console: ConsoleAddress,
-    /// This node's memory alarm.
-    pub memory_alarm: Arc<MemoryAlarm>,
+    /// The node's memory counters and alarms.
+    pub memory: Arc<NodeMemory>,
     /// Whether the watchdog has found the disk of this node's log stalled.
     pub is_disk_stalled: Arc<AtomicBool>,
     /// The number of times that a partition's route has moved to another leader.
@@ -173,6 +173,7 @@ impl Router {
         node: NodeId,
         topology: Arc<Topology>,
         (map, config): (Arc<ClusterMap>, Arc<Config>),
+        memory: Arc<NodeMemory>,
         LocalActors { buckets, workers, users, map_store, disk, sentinel, console }: LocalActors,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
@@ -199,7 +200,7 @@ impl Router {
             snapshot_store,
             sentinel,
             console,
-            memory_alarm: Arc::default(),
+            memory,
             is_disk_stalled: Arc::default(),
             leader_changes: Arc::default(),
         })

@@ -36,8 +36,7 @@ use tokio::time::Instant;
 /// script that needs many keys therefore double in length, which keeps their number small.
 const SPECULATION_TIME: Duration = Duration::from_millis(50);
 
-/// The number of Runners that accept a script of any length. Each script may use
-/// `limits.script_memory`.
+/// The number of Runners that accept a script of any length.
 const GENERAL_RUNNERS: usize = 4;
 
 /// How long a call may run on the reserved Runner. A longer call starts again on a general one.

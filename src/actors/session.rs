@@ -54,6 +54,7 @@ use self::transaction::forget_watched;
 use crate::actors::messages::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::listen::{SocketAddr, TcpStream};
+use quorate_base::size::ARGUMENT_BYTES;
 use quorate_commands::acl::redacted;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
@@ -72,6 +73,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::mpsc;
+
+/// The memory of a connection without its buffers, in bytes.
+const CONNECTION_BYTES: usize = 6 << 10;
+
+/// The additional memory of a TLS connection, which buffers records and handshake messages.
+const TLS_BYTES: usize = 32 << 10;
 
 /// Serves a client until it disconnects.
 pub async fn serve(
@@ -98,6 +105,10 @@ pub async fn serve(
     let _host = (!is_sentinel).then(|| worker.node.report_host(&client));
     let place = worker.register(&client);
     place.entry.set_parked(true);
+    worker.outputs.memory.charge(
+        &place.entry,
+        CONNECTION_BYTES + if encryption == Encryption::Off { 0 } else { 2 * TLS_BYTES },
+    );
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &worker)).await;
     place.entry.set_parked(false);
@@ -300,6 +311,33 @@ impl Session {
         self.finish().await
     }
 
+    /// Charges the client for its state, and for the `working` bytes of the current commands.
+    ///
+    /// # Errors
+    /// When the client has been killed, for example for holding this much.
+    fn charge(&self, working: usize) -> io::Result<()> {
+        let State { client, queue, watching, .. } = &self.state;
+        let buffers = self.input.memory() + self.executor.round.memory() + self.out.capacity();
+        let names = client.name.len() + client.lib_name.len() + client.lib_ver.len();
+        let mut bytes = CONNECTION_BYTES
+            + usize::from(client.is_encrypted) * TLS_BYTES
+            + working
+            + buffers
+            + 2 * names
+            + queue.as_ref().map_or(0, Queue::bytes)
+            + watching.memory();
+        if client.topics.any() || client.tracking.is_on {
+            // Every worker thread of the cluster has a copy of each subscription.
+            let router = &self.worker.router;
+            let copies = 2 + router.buckets.len() * (1 + router.other_nodes().count());
+            let prefixes: usize =
+                client.tracking.prefixes.iter().map(|prefix| prefix.len() + ARGUMENT_BYTES).sum();
+            bytes += copies * (self.entry.topics.borrow().bytes() + prefixes);
+        }
+        self.worker.outputs.memory.charge(&self.entry, bytes);
+        if self.entry.signal.is_killed() { Err(killed()) } else { Ok(()) }
+    }
+
     /// Returns whether the client has probably sent nothing that is still unanswered. Some clients repeat
     /// a whole pipeline if the connection closes in the middle of it.
     fn is_between_requests(&self) -> bool {
@@ -316,6 +354,7 @@ impl Session {
             self.entry.set_parked(false);
         }
         let room = self.input.reserve(&self.executor.allowance, self.state.client.topics.any());
+        self.charge(0)?;
         let Session { input, entry, .. } = self;
         entry.awaits_request.set(true);
         entry.is_marked.set(false);

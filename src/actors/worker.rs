@@ -11,6 +11,7 @@
 
 mod backlog;
 mod blocked;
+mod client_memory;
 mod clients;
 mod clock;
 mod login;
@@ -244,8 +245,7 @@ impl WorkerState {
         self.pubsub.catch_up();
         let idle = self.node.idle_timeout().as_millis() as u64;
         let unread = self.node.limits().output_timeout.as_millis() as u64;
-        let (pressure, allowance) = (self.setup.memory.pressure(), self.setup.allowance());
-        let unread = |unsent| pressure.unread_ms(unsent, &allowance, unread);
+        self.outputs.memory.enforce();
         self.clients.close_timed_out(now, idle, unread);
     }
 
@@ -383,6 +383,7 @@ fn logged_partitions(map: &ClusterMap) -> PartitionMap<bool> {
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
         self.worker.clients.remove(self.client);
+        self.worker.outputs.memory.charge(&self.entry, 0);
         self.worker.logins.forget(self.client);
         self.worker.monitors.forget(self.client);
         self.worker.setup.connected.fetch_sub(1, Ordering::Relaxed);

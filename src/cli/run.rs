@@ -223,10 +223,10 @@ fn log_environment(config: &Config) {
         0 => log::warn!(target: "node", "memory limit: {limit}; the available memory is unknown"),
         all => log::info!(target: "node", "memory limit: {limit}; {all} MiB are available"),
     }
-    if config.process_memory > 0 && config.limits.memory as u64 > config.process_memory / 5 * 3 {
+    if config.process_memory > 0 && config.limits.memory as u64 > config.process_memory / 3 * 2 {
         log::warn!(
             target: "node",
-            "the memory limit exceeds 60% of the available memory: eviction or the memory alarm \
+            "the memory limit exceeds two thirds of the available memory: eviction or the memory alarm \
              may begin before the tables reach it"
         );
     }

@@ -23,7 +23,7 @@ const OPTIONS: [(&str, &str, &str, &str); 12] = [
     ("bind", "ADDRESS", "BIND", "Address to listen on; beyond loopback, a password is required [default: 127.0.0.1]"),
     ("dir", "DIR", "", "Store data in DIR/quorate-PORT [default: .]"),
     ("requirepass", "PASSWORD", "REQUIREPASS", "Password of the default user"),
-    ("maxmemory", "SIZE", "LIMITS_MEMORY", "Memory for data, such as 100mb, 2Gi or 80%; 0 is unlimited [default: 50%]"),
+    ("maxmemory", "SIZE", "LIMITS_MEMORY", "Memory for data, such as 100mb, 2Gi or 80%; 0 is unlimited [default: 60%, or 50% below 1 GiB]"),
     ("maxmemory-policy", "POLICY", "DEFAULTS_EVICTION", "Eviction policy, such as allkeys-lru [default: noeviction]"),
     ("unixsocket", "PATH", "UNIXSOCKET", "Also listen on this Unix socket"),
     ("unixsocketperm", "MODE", "UNIXSOCKETPERM", "Permissions of the Unix socket, in octal [default: 700]"),

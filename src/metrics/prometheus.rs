@@ -223,6 +223,10 @@ impl Scrape {
             "Keys removed from this node's replicas to free memory.")?;
         page.one("quorate_memory_used_bytes", gauge(snapshot.table_bytes),
             "Memory used by the tables.")?;
+        page.by("quorate_memory_bytes", "use", snapshot.memory.named().map(|(name, bytes)| (name, gauge(bytes))),
+            "Memory by its use: tables, clients, peers, log, other and overhead.")?;
+        page.one("quorate_evicted_clients", counter(snapshot.clients_evicted),
+            "Clients disconnected to free memory.")?;
         page.one("quorate_memory_limit_bytes", gauge(snapshot.memory_limit),
             "Memory limit of the tables, or 0 for no limit.")?;
         page.one("quorate_memory_limit_reached", gauge(snapshot.is_at_memory_limit()),

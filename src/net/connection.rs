@@ -103,6 +103,11 @@ impl Connection {
         self.out.len() - self.written + self.outgoing.queued_bytes()
     }
 
+    /// Returns the memory of the buffers, in bytes.
+    pub fn memory(&self) -> usize {
+        self.out.capacity() + self.input.capacity() + self.outgoing.queued_bytes()
+    }
+
     /// Queues a packet. A large packet is sent in chunks. If its order matters, all later packets
     /// for the same actors queue behind it; only raft heartbeats may overtake it.
     ///

@@ -11,7 +11,10 @@ fn oversized_value_is_rejected_before_it_is_built() {
     for line in ["SETRANGE long 70000000 x", "SETBIT long 560000000 1"] {
         // A machine with less than 13 GiB has a lower limit.
         let reply = client.call(line);
-        assert!(reply.contains("64 MiB in total") || reply.contains("lacks the memory"), "{reply}");
+        assert!(
+            reply.contains("64 MiB in total") || reply.contains("needs more memory"),
+            "{reply}"
+        );
     }
     assert_eq!(client.call("EXISTS long"), "0");
     for id in cluster.ids() {

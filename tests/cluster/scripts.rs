@@ -192,7 +192,7 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
 #[test]
 fn a_script_beyond_a_limit_has_no_effect() {
     let cluster = Cluster::start_with(
-        "limits: { script_time: 3s, script_memory: 8MiB, transaction: 4MiB, value: 2MiB }\n",
+        "process_memory: 512MiB\nlimits: { script_time: 3s, transaction: 4MiB, value: 2MiB }\n",
     );
     let mut client = cluster.connect(1);
     let hostile = [
@@ -200,7 +200,7 @@ fn a_script_beyond_a_limit_has_no_effect() {
         ("return string.find(string.rep('a', 200), string.rep('a*', 40) .. 'b')", "script_time"),
         (
             "local all = {} while true do pcall(table.insert, all, string.rep('x', 1e5) .. #all) end",
-            "script_memory",
+            "needs more memory",
         ),
         (
             "local x = string.rep('x', 1e6) while true do redis.pcall('set', 'k', x) end",
@@ -214,7 +214,7 @@ fn a_script_beyond_a_limit_has_no_effect() {
     for (script, limit) in hostile {
         let reply =
             eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"), &["k"], &[]);
-        assert!(reply.starts_with("-ERR") && reply.contains(limit), "{script}: {reply}");
+        assert!(reply.starts_with('-') && reply.contains(limit), "{script}: {reply}");
         assert_eq!(client.call("EXISTS k"), "0", "{script}");
     }
     let slow = "#!lua name=slow\nlocal x = '\\0' for _ = 1, 18 do x = x .. x end \

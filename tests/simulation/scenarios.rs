@@ -28,6 +28,7 @@ mod liveness;
 mod lock_waits;
 mod locks;
 mod membership;
+mod memory;
 mod moves;
 mod node_faults;
 mod operations;

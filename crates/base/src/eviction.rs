@@ -71,12 +71,3 @@ impl EvictionPolicy {
         matches!(self, EvictionPolicy::Volatile(_))
     }
 }
-
-/// The tables in which a memory alarm rejects the writes that need memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum AlarmScope {
-    /// The tables that have an eviction policy.
-    Caches,
-    /// All tables.
-    AllTables,
-}

@@ -33,7 +33,8 @@
 //! - [`class`] defines the storage classes, and [`schema`] assigns them their partitions.
 //! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
 //!   corrupt file.
-//! - [`eviction`] names the eviction policies and the scopes of the memory alarm.
+//! - [`eviction`] names the eviction policies.
+//! - [`governor`] divides a node's memory, and [`meter`] measures it.
 //! - [`node`] describes a node's addresses.
 //! - [`partition_map`] looks up a value by partition id.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator
@@ -46,7 +47,9 @@
 pub mod class;
 pub mod error;
 pub mod eviction;
+pub mod governor;
 pub mod ids;
+pub mod meter;
 pub mod node;
 pub mod partition_map;
 pub mod rules;

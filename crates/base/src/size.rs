@@ -17,6 +17,9 @@ use std::fmt;
 /// record about 16 times, also while the tables are full.
 pub const MEMORY_PER_RECORD: usize = 64;
 
+/// The memory in bytes that an argument of a request needs in addition to its own length.
+pub const ARGUMENT_BYTES: usize = 48;
+
 /// A number of bytes, or a share of a total that is known only later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

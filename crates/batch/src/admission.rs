@@ -86,7 +86,7 @@ impl BufferBudgets {
             request: part(self.requests).min(READ_BYTES),
             reply: part(self.replies) as u32,
             unsent: part(self.replies).min(UNSENT_BYTES_MAX),
-            unread: (self.requests as usize).saturating_mul(4),
+
             retained: part(self.requests).min(KEEP_BYTES_MAX),
         }
     }
@@ -103,8 +103,7 @@ pub struct ClientAllowance {
     pub reply: u32,
     /// The unsent replies above which the client's next commands wait.
     pub unsent: usize,
-    /// The unsent replies that a client may leave unread under [`MemoryPressure::High`].
-    pub unread: usize,
+
     /// The capacity above which an empty buffer is freed instead of reused.
     pub retained: usize,
 }
@@ -196,86 +195,6 @@ impl ClientAllowance {
     }
 }
 
-/// A worker thread's limit on the push messages that its clients have not read.
-///
-/// A publisher does not wait for subscribers, so only closing them bounds their buffers. Resident
-/// memory is sampled too rarely to stop a burst. The thread therefore counts its buffered bytes,
-/// and each sample lets that count grow by the thread's part of the node's free memory.
-#[derive(Clone, Copy, Debug)]
-pub struct PushLimit {
-    threads: usize,
-    /// The limit in bytes that applies even if the node has no free memory.
-    least: usize,
-    /// The last sample of the headroom.
-    headroom: Option<isize>,
-    bytes: usize,
-}
-
-impl PushLimit {
-    /// Creates the limit for one of a node's worker `threads`.
-    pub fn new(budgets: BufferBudgets, threads: usize) -> PushLimit {
-        let threads = threads.max(1);
-        let least = budgets.allowance(1).unread / threads;
-        PushLimit { threads, least, headroom: None, bytes: least }
-    }
-
-    /// Returns the size in bytes to which the thread must reduce its `held` bytes, if they exceed
-    /// the limit. `headroom` is the latest sample of the bytes by which the node may still grow.
-    pub fn target(&mut self, held: usize, headroom: isize) -> Option<usize> {
-        if self.headroom.replace(headroom) != Some(headroom) {
-            let part = headroom / self.threads as isize;
-            self.bytes = held.saturating_add_signed(part).max(self.least);
-        }
-        // The margin spreads the search for the largest buffers over many messages.
-        (held > self.bytes).then_some(self.bytes - self.bytes / 8)
-    }
-}
-
-/// The state of a node's resident memory, which decides how it treats slow readers.
-///
-/// A reply cannot be taken back. Many clients that do not read must therefore either fill the
-/// memory, delay the others, or be disconnected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemoryPressure {
-    /// There is room for unread replies, so they delay no other client.
-    Low,
-    /// Caches are shrinking. Further large replies wait for the clients that are reading, and a
-    /// client that leaves very much unread is disconnected.
-    High,
-    /// The node has raised the memory alarm. Clients that do not read are disconnected.
-    Critical,
-}
-
-impl MemoryPressure {
-    /// The time in ms after which a client with too much unread output is closed if it reads none.
-    const UNREAD_MS: u64 = 1_000;
-
-    /// Returns whether a reply that waits in the output buffer keeps its share. `is_stalled` is
-    /// whether the client has stopped reading.
-    pub fn keeps_reply_share(self, is_stalled: bool) -> bool {
-        self == MemoryPressure::Critical || self == MemoryPressure::High && !is_stalled
-    }
-
-    /// Returns whether a client has too many `unsent` bytes to be given more. Its commands then
-    /// wait.
-    pub fn is_hoarding(self, unsent: usize, allowance: &ClientAllowance) -> bool {
-        match self {
-            MemoryPressure::Low => false,
-            MemoryPressure::High => unsent > allowance.unread,
-            MemoryPressure::Critical => unsent > allowance.unsent,
-        }
-    }
-
-    /// Returns the time in ms for which a client may read none of its `unsent` bytes. `usual_ms` is
-    /// the configured timeout.
-    pub fn unread_ms(self, unsent: usize, allowance: &ClientAllowance, usual_ms: u64) -> u64 {
-        match self.is_hoarding(unsent, allowance) {
-            true => usual_ms.min(MemoryPressure::UNREAD_MS),
-            false => usual_ms,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -360,28 +279,5 @@ mod tests {
         let allowance = SMALL.allowance(256);
         let bytes = [0, 4, 32, 5_000].map(|parts| allowance.reply_per_part(parts));
         assert_eq!(bytes, [8 << 10, 8 << 10, 1 << 10, 256]);
-    }
-
-    #[test]
-    fn unread_messages_may_fill_a_part_of_the_headroom_per_sample() {
-        let mut limit = PushLimit::new(SMALL, 2);
-        let mut target = |held: usize, headroom: isize| {
-            limit.target(held << 20, headroom << 20).map(|bytes| bytes >> 10)
-        };
-        assert_eq!([0, 32, 33].map(|held| target(held, 64)), [None, None, Some(28 << 10)]);
-        assert_eq!([30, 40, 41].map(|held| target(held, 20)), [None, None, Some(35 << 10)]);
-        assert_eq!(target(40, -16), Some(28 << 10));
-        assert_eq!([4, 5].map(|held| target(held, -50)), [None, Some(3584)]);
-    }
-
-    #[test]
-    fn client_that_does_not_read_delays_others_or_is_closed_only_under_pressure() {
-        use MemoryPressure::{Critical, High, Low};
-        let keeps = |is_stalled| [Low, High, Critical].map(|at| at.keeps_reply_share(is_stalled));
-        assert_eq!([keeps(false), keeps(true)], [[false, true, true], [false, false, true]]);
-        let allowance = SMALL.allowance(256);
-        let ms = |unsent| [Low, High, Critical].map(|at| at.unread_ms(unsent, &allowance, 9_000));
-        assert_eq!([ms(8 << 10), ms(9 << 10)], [[9_000; 3], [9_000, 9_000, 1_000]]);
-        assert_eq!([ms(8 << 20), ms(9 << 20)], [[9_000, 9_000, 1_000], [9_000, 1_000, 1_000]]);
     }
 }

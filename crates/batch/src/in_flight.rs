@@ -587,6 +587,18 @@ impl InFlight {
         self.next_reply == self.order.len()
     }
 
+    /// Returns the capacity of the buffers in bytes.
+    pub fn memory(&self) -> usize {
+        let queues = self
+            .queues
+            .iter()
+            .map(|queue| queue.batch.capacity() + queue.received.bytes.capacity());
+        queues.sum::<usize>()
+            + self.buffered
+            + self.immediate.bytes.capacity()
+            + self.order.capacity() * quorate_base::size::ARGUMENT_BYTES
+    }
+
     /// Frees the idle buffers whose capacity exceeds `retained` bytes, before a long wait.
     pub fn free_large_buffers(&mut self, retained: usize) {
         if self.is_done() {

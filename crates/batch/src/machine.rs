@@ -59,10 +59,24 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns the table to which an operation copies or moves the value of its first key. The
-    /// value counts towards that table's memory budget. [`StateMachine::max_growth`] must not be 0.
-    fn destination(_: &Op<'_>) -> Option<TableIndex> {
-        None
+    /// Returns the table in which an operation that [grows](StateMachine::grows) adds data.
+    fn destination(op: &Op<'_>) -> TableIndex {
+        op.head.table
+    }
+
+    /// Returns whether the operation is a client's command, which may be aborted for lack of memory.
+    fn is_metered(_: OpCode) -> bool {
+        false
+    }
+
+    /// Returns whether the operation replaces its keys without reading them.
+    fn is_blind(_: &Op<'_>) -> bool {
+        false
+    }
+
+    /// Returns whether a write may need much memory. A leader then takes a savepoint, so that it can abort the write.
+    fn is_heavy(_: &Op<'_>) -> bool {
+        false
     }
 
     /// Returns whether the operation searches inside the values of its keys, which makes them worth
@@ -239,6 +253,11 @@ pub struct TxnCost {
 }
 
 impl TxnCost {
+    /// Returns the total cost in bytes.
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
     /// Adds the cost of one operation, or of one value that the operations need.
     ///
     /// # Errors
@@ -374,7 +393,12 @@ impl TxnReplyBytes {
         self.longest = self.longest.max(bytes);
         let fits = self.longest <= LARGEST_REPLY_BYTES_MAX
             && self.total - self.longest <= TXN_REPLY_BYTES_MAX;
-        if fits { Ok(()) } else { Err(CostLimit) }
+        if fits && quorate_base::meter::has_room() { Ok(()) } else { Err(CostLimit) }
+    }
+
+    /// Returns the total size in bytes.
+    pub fn total(&self) -> usize {
+        self.total
     }
 }
 

@@ -1,6 +1,7 @@
 //! The reasons for which a request can fail, as reported to the client.
 
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::meter::Exhausted;
 use serde::{Deserialize, Serialize};
 
 /// The reason why a request failed.
@@ -41,13 +42,19 @@ pub enum Refusal {
     CostLimit,
     /// A long-running script holds the key.
     Busy,
-    /// The process of this node or of another node is about to run out of memory.
+    /// The tables have reached the capacity of this node, or of a node that replicates them.
     MemoryAlarm,
-    /// The request would copy stored values, and the node lacks the memory for the copies.
-    CopyTooLarge,
+    /// The request needs more memory than the node can give to one request. It has had no effect.
+    Exhausted,
     /// The nodes that store the table are about to run out of disk space.
     DiskAlarm,
     /// A split or merge has replaced one of the partitions. The request was not executed, and must be
     /// planned again.
     Replaced,
+}
+
+impl From<Exhausted> for Refusal {
+    fn from(_: Exhausted) -> Refusal {
+        Refusal::Exhausted
+    }
 }

@@ -56,15 +56,9 @@ pub trait KeySource {
         false
     }
 
-    /// Returns the number of bytes by which a table may grow, as far as this is known before the
-    /// commit.
-    fn memory_budget(&self, _: TableIndex) -> usize {
-        usize::MAX
-    }
-
-    /// Returns the reason for rejecting a write to a table whose memory budget is 0.
-    fn memory_refusal(&self, _: TableIndex) -> Refusal {
-        Refusal::OutOfMemory
+    /// Returns the reason why a table accepts no more data, as far as this is known before the commit.
+    fn memory_refusal(&self, _: TableIndex) -> Option<Refusal> {
+        None
     }
 
     /// Returns whether the run is speculative: it continues past missing keys only to discover the

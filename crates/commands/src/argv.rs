@@ -78,6 +78,11 @@ impl<'a> Argv<'a> {
         Argv { bytes: self.bytes, spans: self.spans.get(args).unwrap_or_default() }
     }
 
+    /// Returns the memory of a stored copy of the request, in bytes.
+    pub fn memory(&self) -> usize {
+        self.bytes() + self.len() * quorate_base::size::ARGUMENT_BYTES
+    }
+
     /// Returns the total length of all arguments in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {

@@ -2,7 +2,7 @@
 //! the first byte.
 
 use super::argv::integer;
-use super::call::{Call, VALUE_BYTES_MAX};
+use super::call::{Call, VALUE_BYTES_MAX, reserve};
 use super::codes;
 use super::command::{
     DENYOOM, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split, WRITE, data,
@@ -106,6 +106,9 @@ fn setbit(call: &mut Call<'_>) -> CommandResult {
         call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
         call.reply.int(i64::from(set));
         return Ok(());
+    }
+    if length > held {
+        reserve(length)?;
     }
     let byte = (bit / 8) as usize;
     let value = call.tables.range_mut(call.table, call.hash, key, byte..byte + 1);
@@ -290,6 +293,7 @@ fn bitop(call: &mut Call<'_>) -> CommandResult {
         let hash = call.tables.hasher().hash(args.get(index));
         let item = call.tables.get(call.table, hash, args.get(index));
         let value = item.map_or(Ok(&[][..]), |item| item.value().string())?;
+        reserve(value.len())?;
         shortest = shortest.min(value.len());
         if count > 1 && matches!(operation, Diff | Diff1 | AndOr | One) {
             fold(&mut others, value, |a, b| a | b);
@@ -501,6 +505,9 @@ fn bitfield(call: &mut Call<'_>) -> CommandResult {
             call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
             return Ok(());
         }
+    }
+    if required_len > length {
+        reserve(required_len)?;
     }
     let length = length.max(required_len);
     call.tables.range_mut(call.table, call.hash, call.args.get(0), length..length);

@@ -7,8 +7,9 @@
 use super::call::Call;
 use super::codes;
 use super::command::{
-    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, Keys, MOVABLE_KEYS, NO_KEYS, RETURNS_VALUES, Spec,
-    Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys, in_steps,
+    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, Keys, MOVABLE_KEYS, MOVES_ELEMENT, NO_KEYS,
+    RETURNS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
+    in_steps,
 };
 use super::error::{CommandError, CommandResult};
 use super::float::{Float, is_infinite};
@@ -37,9 +38,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc(CommandGroup::List, "2.0.0", "Pops the head of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
     Spec { name: "brpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(codes::BRPOP, brpop, Split::Gather), &steps::TAKE_LAST),
         doc: doc(CommandGroup::List, "2.0.0", "Pops the tail of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
-    Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::BLMOVE, blmove, Split::Gather), &steps::MOVE),
+    Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::BLMOVE, blmove, Split::Gather), &steps::MOVE),
         doc: doc(CommandGroup::List, "6.2.0", "Moves an element between the ends of two lists, blocking while the source is empty.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout") },
-    Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::BRPOPLPUSH, brpoplpush, Split::Gather), &steps::POP_AND_PUSH),
+    Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::BRPOPLPUSH, brpoplpush, Split::Gather), &steps::POP_AND_PUSH),
         doc: doc(CommandGroup::List, "2.2.0", "Moves the tail of one list to the head of another, blocking while the source is empty.", "source destination timeout") },
     Spec { name: "blmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: in_steps(data_with_keys(codes::BLMPOP, blmpop, Split::Gather, counted::<1>), &steps::POP_FIRST_BLOCKING),
         doc: doc(CommandGroup::List, "7.0.0", "Pops elements from the first non-empty list, blocking while all are empty.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },

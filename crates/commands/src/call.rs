@@ -1,9 +1,11 @@
 //! The context in which a data handler runs one operation.
 
-use super::error::CommandResult;
+use super::error::{CommandResult, refusal_text};
 use super::reply::Reply;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::meter;
 use quorate_batch::Args;
+use quorate_batch::refusal::Refusal;
 use quorate_store::tables::{Expires, ItemRef, KeyRef, Tables};
 use quorate_store::value::WrongType;
 
@@ -38,6 +40,14 @@ pub struct Call<'a> {
 /// The maximum number of times that `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept
 /// the same key. These commands read the value again for each occurrence.
 const KEY_REPEATS_MAX: usize = 16;
+
+/// Fails unless the request may allocate this many bytes. A command calls this before it allocates them in one piece.
+pub(crate) fn reserve(bytes: usize) -> CommandResult {
+    match meter::reserve(bytes) {
+        true => Ok(()),
+        false => Err(refusal_text(&Refusal::Exhausted).into()),
+    }
+}
 
 impl<'a> Call<'a> {
     /// Runs a handler. If it fails, its error replaces any partial reply.

@@ -16,13 +16,15 @@ use quorate_store::tables::{Expires, Tables};
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(read catalog)", arity: 4, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::READ_CATALOG, read, Split::Partition),
         doc: scripts::doc("7.0.0", "Reads scripts or libraries from the catalog.", "") },
-    Spec { name: "(change catalog)", arity: 4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::CHANGE_CATALOG, change, Split::Partition),
+    Spec { name: "(change catalog)", arity: -4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::CHANGE_CATALOG, change, Split::Partition),
         doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", "") },
 ];
 
-/// Limits on the number of stored scripts and on their total size in bytes.
+/// The maximum number of stored scripts.
 const SCRIPTS_MAX: usize = 1 << 16;
-const SCRIPTS_BYTES_MAX: usize = 128 << 20;
+
+/// The bytes that a stored script needs in addition to its source.
+const SCRIPT_OVERHEAD_BYTES: usize = 64;
 
 /// The maximum number of scripts that are cached by `EVAL` alone, without `SCRIPT LOAD`. The oldest
 /// is evicted first.
@@ -56,12 +58,13 @@ pub enum CatalogQuery<'a> {
     /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
     /// otherwise 0.
     Exists(&'a [u8]),
-    /// Stores a script until the next flush. The reply has content only if the script fits within
-    /// the limits.
-    Load(Sha, &'a [u8]),
+    /// Stores a script until the next flush. The reply has content only if all scripts fit in
+    /// the given number of bytes.
+    Load(Sha, &'a [u8], usize),
     /// Caches a script from `EVAL`. Unlike a loaded script, it may be evicted later. The reply has
-    /// content only if the script fits within the limits.
-    Cache(Sha, &'a [u8]),
+    /// content only if all scripts fit in
+    /// the given number of bytes.
+    Cache(Sha, &'a [u8], usize),
     /// Deletes all scripts.
     Flush,
     /// Replaces the function libraries if their current version equals this digest
@@ -112,8 +115,10 @@ impl CatalogQuery<'_> {
             CatalogQuery::Exists(digests) => {
                 (codes::READ_CATALOG, b"exists", NO_LIBRARIES, digests)
             }
-            CatalogQuery::Load(sha, source) => (codes::CHANGE_CATALOG, b"load", sha, source),
-            CatalogQuery::Cache(sha, source) => (codes::CHANGE_CATALOG, b"remember", sha, source),
+            CatalogQuery::Load(sha, source, _) => (codes::CHANGE_CATALOG, b"load", sha, source),
+            CatalogQuery::Cache(sha, source, _) => {
+                (codes::CHANGE_CATALOG, b"remember", sha, source)
+            }
             CatalogQuery::Flush => (codes::CHANGE_CATALOG, b"flush", NO_LIBRARIES, b""),
             CatalogQuery::Swap(version, libraries) => {
                 (codes::CHANGE_CATALOG, b"swap", version, libraries)
@@ -128,7 +133,16 @@ impl CatalogQuery<'_> {
             }
         };
         let mut batch = Batch::new();
-        batch.push(OpHead::without_keys(code, partition), [verb, &digest.0, content]);
+        // The limit is logged, because replicas with different memory must evict the same scripts.
+        let limit = match self {
+            CatalogQuery::Load(.., bytes) | CatalogQuery::Cache(.., bytes) => {
+                Some((bytes as u64).to_le_bytes())
+            }
+            _ => None,
+        };
+        let args =
+            [verb, &digest.0, content].into_iter().chain(limit.as_ref().map(|limit| &limit[..]));
+        batch.push(OpHead::without_keys(code, partition), args);
         batch
     }
 }
@@ -169,9 +183,10 @@ fn read(call: &mut Call<'_>) -> CommandResult {
 fn change(call: &mut Call<'_>) -> CommandResult {
     let (mut catalog, digest, content) = (Catalog(call.tables), call.args.get(1), call.args.get(2));
     let mut is_done = digest.len() == DIGEST_BYTES;
+    let bytes_max = call.args.get(3).try_into().map_or(0, u64::from_le_bytes) as usize;
     match call.args.get(0) {
-        b"load" if is_done => is_done = catalog.store_script(digest, content, true),
-        b"remember" if is_done => is_done = catalog.store_script(digest, content, false),
+        b"load" if is_done => is_done = catalog.store_script(digest, content, true, bytes_max),
+        b"remember" if is_done => is_done = catalog.store_script(digest, content, false, bytes_max),
         b"flush" => catalog.flush(),
         b"swap" if catalog.version().0 == digest => {
             catalog.put(LIBRARIES, content);
@@ -214,14 +229,21 @@ struct Catalog<'a>(&'a mut Tables);
 impl Catalog<'_> {
     /// Stores a script, evicting the oldest `EVAL` scripts if necessary. If `is_loaded` is set, the
     /// script itself is never evicted. Returns `false` if the script does not fit.
-    fn store_script(&mut self, digest: &[u8], source: &[u8], is_loaded: bool) -> bool {
+    fn store_script(
+        &mut self,
+        digest: &[u8],
+        source: &[u8],
+        is_loaded: bool,
+        bytes_max: usize,
+    ) -> bool {
         let listed = self.get(EVALUATED).to_vec();
         let mut evaluated: Vec<&[u8]> = listed.chunks(DIGEST_BYTES).collect();
         evaluated.retain(|other| !is_loaded || *other != digest);
         let mut bytes = self.number(SCRIPTS_BYTES) as usize;
         while !self.has(digest) {
-            let fits = bytes + source.len() <= SCRIPTS_BYTES_MAX
-                && self.0.keyspace.len(TableIndex::CATALOG) < SCRIPTS_MAX
+            let count = self.0.keyspace.len(TableIndex::CATALOG);
+            let fits = bytes + source.len() + count * SCRIPT_OVERHEAD_BYTES <= bytes_max
+                && count < SCRIPTS_MAX
                 && (is_loaded || evaluated.len() < EVALUATED_MAX);
             if fits {
                 self.put(digest, source);
@@ -293,8 +315,8 @@ mod tests {
         let mut tables = Tables::new(KeyHasher::new(1));
         let sha = |number: usize| Sha::of(&number.to_le_bytes());
         for number in 0..EVALUATED_MAX + 2 {
-            execute(&mut tables, CatalogQuery::Cache(sha(number), b"return 1"));
-            execute(&mut tables, CatalogQuery::Load(sha(0), b"return 1"));
+            execute(&mut tables, CatalogQuery::Cache(sha(number), b"return 1", 1 << 20));
+            execute(&mut tables, CatalogQuery::Load(sha(0), b"return 1", 1 << 20));
         }
         let digests = [0, 1, 2].map(|number| sha(number).0).concat();
         assert_eq!(

@@ -129,7 +129,7 @@ pub(crate) const SKIP_SLOWLOG: Flags = 1 << 18;
 /// The reply may be as large as the values of the command's keys. Hidden from `COMMAND`.
 pub(crate) const RETURNS_VALUES: Flags = 1 << 19;
 /// The command may grow a value by more than the size of its arguments, as `SETRANGE` does, so its
-/// growth is estimated before it runs. Hidden from `COMMAND`.
+/// growth is measured before it is logged. Hidden from `COMMAND`.
 pub(crate) const GROWS_VALUES: Flags = 1 << 20;
 
 /// The command may scan the whole values of its keys, even if its reply is short. Their size counts
@@ -147,6 +147,10 @@ pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
 /// Only the cluster port accepts the command. Hidden from `COMMAND`.
 pub const CLUSTER_MODE: Flags = 1 << 26;
+/// The command moves an element between keys. Unlike Redis, a full node accepts it, so that a queue can drain.
+pub(crate) const MOVES_ELEMENT: Flags = 1 << 27;
+/// The write may copy much of a large value, although its arguments and reply are short.
+pub(crate) const COPIES_VALUE: Flags = 1 << 28;
 /// The command needs memory in another table, although Redis does not flag it as `DENYOOM`.
 pub(crate) const MOVES_VALUE: Flags = 1 << 29;
 
@@ -544,6 +548,12 @@ pub(super) fn counted_after_destination(
 }
 
 impl Spec {
+    /// Returns whether the command adds data, so that a full table rejects it.
+    #[inline]
+    pub const fn adds_data(&self) -> bool {
+        self.flags & (DENYOOM | MOVES_ELEMENT) == DENYOOM
+    }
+
     /// Returns whether the arity allows `len` arguments, including the command name.
     #[inline]
     pub fn accepts_arity(&self, len: usize) -> bool {

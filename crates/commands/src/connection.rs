@@ -63,7 +63,7 @@ const CLIENT: &[Spec] = &[
     Spec { name: "list", arity: -2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_list),
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]") },
     Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_evict),
-        doc: doc("7.0.0", "Sets the flag e in CLIENT LIST. No connection is ever evicted to free memory.", "ON | OFF") },
+        doc: doc("7.0.0", "Exempts the connection from maxmemory-clients, and makes it the last to be closed when memory is short.", "ON | OFF") },
     Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_touch),
         doc: doc("7.2.0", "Accepts only OFF, because every client's reads count as accesses.", "ON | OFF") },
     Spec { name: "pause", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_pause),
@@ -351,7 +351,6 @@ fn client_no_touch(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResul
     Ok(())
 }
 
-/// Records the flag. As in Redis without `maxmemory-clients`, no connection is evicted either way.
 fn client_no_evict(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let is_on = switch(call.argv.get(2)).ok_or(SYNTAX)?;
     call.client.no_evict = is_on;

@@ -47,7 +47,7 @@ mod tests;
 mod write;
 
 use super::argv::integer;
-use super::call::Call;
+use super::call::{Call, reserve};
 use super::codes;
 use super::command::{
     ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
@@ -178,6 +178,7 @@ pub(super) fn expanded_len(args: Args<'_>) -> usize {
 
 fn dump(call: &mut Call<'_>) -> CommandResult {
     let frame = (call.tables.thresholds, call.expiry_time());
+    reserve(call.tables.keyspace.value_bytes(call.table, call.hash, call.args.get(0)))?;
     let payload = call.get().map(|item| dump_value(item.value(), frame));
     call.reply.bulk_or_nil(payload.as_deref());
     Ok(())
@@ -250,6 +251,7 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) -> CommandResult {
     {
         return restored.map(|()| call.reply.ok());
     }
+    reserve(expanded_len(call.args))?;
     let value = deserialise(&payload, formats, call.tables)?;
     match expires {
         Expires::At(moment) if moment <= call.expiry_time() => drop(call.remove()),

@@ -180,8 +180,8 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::DiskAlarm => "OOM command not allowed during a disk alarm: the table's nodes are \
              about to run out of disk space; delete keys or grow their volumes"
             .into(),
-        Refusal::CopyTooLarge => "OOM command not allowed because the node lacks the memory to copy \
-             its values: use smaller values, delete keys or add memory"
+        Refusal::Exhausted => "OOM the request needs more memory than the node can spare, and had no \
+             effect: work on fewer or smaller values, or add memory"
             .into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),

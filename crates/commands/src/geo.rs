@@ -17,6 +17,7 @@ use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
 use super::{codes, double, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::packed::Text;
 use quorate_store::sorted_set::SortedSetRef;
@@ -348,7 +349,7 @@ impl<'a> GeoSearch<'a> {
         let mut found = Vec::new();
         'search: for (min, max) in self.area.scores() {
             let ranks = set.ranks_by_score(Bound::Included(min), Bound::Excluded(max));
-            for (member, score) in set.range(ranks) {
+            for (member, score) in set.range(ranks).metered() {
                 let position = GeoPoint::of_score(score);
                 let Some(distance) = self.area.distance(position) else { continue };
                 let distance = distance / self.area.unit;
@@ -409,7 +410,8 @@ fn search(call: &mut Call<'_>, kind: SearchKind) -> CommandResult {
         return Ok(());
     };
     let score = |place: &GeoMatch<'_>| if search.distances { place.distance } else { place.score };
-    let members: Vec<_> = found.iter().map(|place| (place.member.to_vec(), score(place))).collect();
+    let members: Vec<_> =
+        found.iter().metered().map(|place| (place.member.to_vec(), score(place))).collect();
     let hash = call.tables.hasher().hash(name);
     store_at(call, KeyRef { table: call.table, hash, name }, &members)
 }

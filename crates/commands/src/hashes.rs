@@ -16,6 +16,8 @@ use super::iteration::{ElementScan, write_scan_reply};
 use super::reply::Reply;
 use super::strings::Unit;
 use quorate_base::ids::Millis;
+use quorate_base::meter;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::hash::HashMut;
 use quorate_store::number::parse_int;
@@ -116,7 +118,7 @@ fn set_pairs(call: &mut Call<'_>, command: &str) -> CommandResult<usize> {
     }
     let new = call.tables.edit_hash(call.key(), |hash| {
         let pairs = (1..args.len()).step_by(2);
-        pairs.filter(|&at| hash.set(args.get(at), args.get(at + 1))).count()
+        pairs.metered().filter(|&at| hash.set(args.get(at), args.get(at + 1))).count()
     })?;
     Ok(new)
 }
@@ -185,7 +187,7 @@ fn hexists(call: &mut Call<'_>) -> CommandResult {
 fn hdel(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_hash(call.key(), |hash| {
-        args.iter().skip(1).filter(|field| hash.remove(field)).count()
+        args.iter().skip(1).metered().filter(|field| hash.remove(field)).count()
     })?;
     call.reply.count(removed);
     Ok(())
@@ -323,7 +325,7 @@ fn hrandfield(call: &mut Call<'_>) -> CommandResult {
         });
     } else {
         let (mut named, mut nth) = (BTreeSet::new(), 0);
-        while (named.len() as u64) < reply_count {
+        while (named.len() as u64) < reply_count && meter::has_room() {
             if let Some((name, value)) = hash.pick(hasher, throw(nth))
                 && named.insert(name.to_vec())
             {
@@ -533,7 +535,7 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> CommandResult {
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
-        for field in fields {
+        for field in fields.metered() {
             let Some((_, before)) = hash.as_ref().get_with_expiry(field) else {
                 reply.int(-2);
                 continue;
@@ -581,7 +583,7 @@ fn reply_expiry(call: &mut Call<'_>, unit: Unit) -> CommandResult {
     let hash = call.tables.hash(call.key())?;
     let fields = named_fields(args)?;
     call.reply.array(fields.clone().count());
-    for field in fields {
+    for field in fields.metered() {
         let expiry = match hash.get_with_expiry(field) {
             None => -2,
             Some((_, None)) => -1,
@@ -609,7 +611,7 @@ fn hpersist(call: &mut Call<'_>) -> CommandResult {
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
-        for field in fields {
+        for field in fields.metered() {
             let expires = hash.as_ref().get_with_expiry(field).map(|(_, expires)| expires);
             if let Some(Some(_)) = expires {
                 hash.set_expiry(field, None);
@@ -631,7 +633,7 @@ fn read_and<'a>(
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
-        for field in fields {
+        for field in fields.metered() {
             let value = hash.as_ref().get(field);
             reply.bulk_or_nil(value.as_deref());
             if value.is_some() {

@@ -122,6 +122,9 @@ fn memory(stats: &NodeStats, section: &mut InfoSection) {
     }
     section.bytes("maxmemory", stats.settings.size("maxmemory") as u64);
     section.field("maxmemory_policy", stats.settings.get("maxmemory-policy").unwrap_or_default());
+    for (name, bytes) in stats.memory_uses.named() {
+        section.field(&format!("mem_{name}"), bytes);
+    }
     section.field("mem_allocator", "mimalloc");
     if let Some(resident) = stats.memory_resident {
         section.bytes("used_memory_rss", resident);
@@ -146,6 +149,7 @@ fn stats(node_stats: &NodeStats, section: &mut InfoSection) {
     section.field("rejected_connections", node_stats.connections_rejected);
     section.measured("expired_keys", node_stats.expired_total);
     section.field("evicted_keys", node_stats.evicted_total);
+    section.field("evicted_clients", node_stats.clients_evicted);
     section.measured("keyspace_hits", node_stats.hits_total);
     section.measured("keyspace_misses", node_stats.misses_total);
     section.field("pubsub_channels", node_stats.messages.channels);

@@ -2,7 +2,7 @@
 //! dynamic-programming table (Cormen et al., section 15.4) and backtracks through it.
 
 use super::argv::integer;
-use super::call::Call;
+use super::call::{Call, reserve};
 use super::codes;
 use super::command::{
     CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
@@ -96,6 +96,7 @@ fn lcs(call: &mut Call<'_>) -> CommandResult {
                 .value()
                 .string()
                 .map_err(|_| "ERR The specified keys must contain string values")?;
+            reserve(value.len())?;
             string.extend_from_slice(value);
         }
     }
@@ -110,6 +111,7 @@ fn lcs(call: &mut Call<'_>) -> CommandResult {
         )
         .into());
     }
+    reserve((a.len() + 1) * (b.len() + 1) * size_of::<u32>())?;
     let lengths = Lengths::new(a, b);
     let length = lengths.at(a.len(), b.len());
     if options.length {

@@ -9,11 +9,13 @@ use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
-    DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
-    TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys, doc_of_group, in_steps,
+    DENYOOM, FAST, KEY, MOVABLE_KEYS, MOVES_ELEMENT, NO_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
+    doc_of_group, in_steps,
 };
 use super::error::{CommandError, CommandResult, NOT_NEGATABLE, SYNTAX, wrong_arity_text};
 use super::reply::Reply;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
@@ -53,9 +55,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(log(N)), where N is the length", "Trims a list to an index range.", "key start stop") },
     Spec { name: "lpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::LPOS, lpos, Split::Single),
         doc: doc("6.0.6", "O(N), where N is the number of elements compared", "Returns the positions of an element in a list.", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]") },
-    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::LMOVE, lmove, Split::Gather), &steps::MOVE),
+    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::LMOVE, lmove, Split::Gather), &steps::MOVE),
         doc: doc("6.2.0", "O(1)", "Moves an element between the ends of two lists and returns it.", "source destination <LEFT | RIGHT> <LEFT | RIGHT>") },
-    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::RPOPLPUSH, rpoplpush, Split::Gather), &steps::POP_AND_PUSH),
+    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::RPOPLPUSH, rpoplpush, Split::Gather), &steps::POP_AND_PUSH),
         doc: doc("1.2.0", "O(1)", "Moves the tail of one list to the head of another and returns it.", "source destination") },
     Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | RETURNS_VALUES, keys: NO_KEYS, run: in_steps(data_with_keys(codes::LMPOP, lmpop, Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(N+M), where N is the number of keys and M the number of elements popped", "Pops elements from the first non-empty list.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
@@ -389,7 +391,7 @@ fn lpos(call: &mut Call<'_>) -> CommandResult {
     let wanted = Element::new(call.args.get(1));
     let mut matches = options.matches(call.tables.list(call.key())?, wanted);
     if options.count.is_some() {
-        let matches: Vec<usize> = matches.collect();
+        let matches: Vec<usize> = matches.metered().collect();
         call.reply.array(matches.len());
         matches.into_iter().for_each(|place| call.reply.count(place));
         return Ok(());

@@ -5,6 +5,7 @@
 //! integers and strings. See <https://redis.io/docs/reference/protocol-spec/>.
 
 use super::double;
+use quorate_base::meter;
 use quorate_batch::machine::LARGEST_REPLY_BYTES_MAX;
 use quorate_store::number::parse_int;
 
@@ -25,6 +26,9 @@ const REPLY_BYTES_MAX: usize = LARGEST_REPLY_BYTES_MAX;
 /// A lower size limit for replies that can repeat a value. Through repetition, a short request on
 /// short values can produce a huge reply.
 const REPEATED_BYTES_MAX: usize = 128 << 20;
+
+/// The growth of the buffer in bytes that is too small to be worth a reservation.
+const UNMETERED_BYTES: usize = 32 << 10;
 
 /// The maximum header length: a type byte, a sign, 20 digits and CRLF.
 const HEADER_BYTES_MAX: usize = 24;
@@ -143,11 +147,10 @@ impl<'a> Reply<'a> {
     /// Writes a bulk string, unless the reply already exceeds its size limit.
     #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
-        if self.out.len() > self.end {
+        if self.out.len() > self.end || !self.make_room(value.len() + HEADER_BYTES_MAX + 2) {
             self.is_truncated = true;
             return;
         }
-        self.out.reserve(value.len() + HEADER_BYTES_MAX + 2);
         self.header(b'$', value.len());
         self.out.extend_from_slice(value);
         self.out.extend_from_slice(b"\r\n");
@@ -181,7 +184,9 @@ impl<'a> Reply<'a> {
     /// Begins an array of `len` replies.
     #[inline]
     pub fn array(&mut self, len: usize) {
-        self.header(b'*', len);
+        if !self.is_truncated {
+            self.header(b'*', len);
+        }
     }
 
     /// Begins a map of `len` pairs; in RESP2 a flat array.
@@ -255,8 +260,27 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(encoded);
     }
 
+    /// Makes room for more bytes. Returns false if the request is exhausted, so that its reply is not needed.
+    #[inline(always)]
+    fn make_room(&mut self, bytes: usize) -> bool {
+        self.out.capacity() - self.out.len() >= bytes || self.grow(bytes)
+    }
+
+    #[inline(never)]
+    fn grow(&mut self, bytes: usize) -> bool {
+        let more = bytes.max(self.out.len());
+        let fits = more < UNMETERED_BYTES || meter::reserve(more);
+        if fits {
+            self.out.reserve(bytes);
+        }
+        self.is_truncated |= !fits;
+        fits
+    }
+
     fn line(&mut self, kind: u8, text: &[u8]) {
-        self.out.reserve(text.len() + 3);
+        if !self.make_room(text.len() + 3) {
+            return;
+        }
         self.out.push(kind);
         self.out.extend_from_slice(text);
         self.out.extend_from_slice(b"\r\n");

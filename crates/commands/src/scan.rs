@@ -86,6 +86,17 @@ enum ScanKind {
 }
 
 impl ClusterScan {
+    /// Returns the memory of the keys that were found so far, in bytes.
+    pub fn memory(&self) -> usize {
+        match &self.kind {
+            ScanKind::Keys { pages, count, .. } => {
+                pages.iter().map(Vec::capacity).sum::<usize>() + count * size_of::<u128>()
+            }
+            ScanKind::Page { keys, .. } => keys.capacity(),
+            _ => 0,
+        }
+    }
+
     /// Creates the scan for a command with `Split::Scan` or `Split::Iterate`.
     pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &RoutingContext<'_>) -> ClusterScan {
         let kind = match code {

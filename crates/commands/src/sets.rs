@@ -11,6 +11,8 @@ use super::error::{CommandResult, MALFORMED_REPLY, NOT_NEGATABLE, SYNTAX};
 use super::iteration::{ElementScan, write_scan_reply};
 use super::reply::Reply;
 use quorate_base::ids::Millis;
+use quorate_base::meter;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::machine::Answered;
 use quorate_store::collection::SET_ENTRIES;
 use quorate_store::fields::MemberSet;
@@ -69,7 +71,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 fn sadd(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let new = call.tables.edit_set(call.key(), |set| {
-        args.iter().skip(1).filter(|member| set.insert(member)).count()
+        args.iter().skip(1).metered().filter(|member| set.insert(member)).count()
     })?;
     call.reply.count(new);
     Ok(())
@@ -78,7 +80,7 @@ fn sadd(call: &mut Call<'_>) -> CommandResult {
 fn srem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_set(call.key(), |set| {
-        args.iter().skip(1).filter(|member| set.remove(member)).count()
+        args.iter().skip(1).metered().filter(|member| set.remove(member)).count()
     })?;
     call.reply.count(removed);
     Ok(())
@@ -191,7 +193,7 @@ fn spop(call: &mut Call<'_>) -> CommandResult {
     let random = seed(call, call.now, members);
     let reply = &mut call.reply;
     call.tables.edit_set(key, |set| {
-        for nth in 0..count.unwrap_or(1) as u64 {
+        for nth in (0..count.unwrap_or(1) as u64).metered() {
             let random = hasher.digest(&(random ^ nth).to_le_bytes());
             let Some(member) = set.as_ref().pick(hasher, random).map(|member| member.to_vec())
             else {
@@ -264,7 +266,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
         () => {
             call.reply.array(wanted as usize);
             let (mut named, mut nth) = (BTreeSet::new(), 0);
-            while (named.len() as u64) < wanted {
+            while (named.len() as u64) < wanted && meter::has_room() {
                 if let Some(member) = set.pick(hasher, random(nth)).map(|member| member.to_vec())
                     && !named.contains(&member)
                 {
@@ -310,12 +312,21 @@ impl Subtraction {
     }
 
     pub(super) fn collect(&mut self, member: &[u8]) {
-        self.collected.insert(member.to_vec());
+        if meter::has_room() {
+            self.collected.insert(member.to_vec());
+        }
     }
 
     pub(super) fn contains(&self, member: &[u8]) -> bool {
         self.collected.contains(member)
     }
+}
+
+/// Returns copies of a set's members. Some are missing if the request is exhausted.
+pub(super) fn copy_members(set: SetRef<'_>) -> Vec<Vec<u8>> {
+    let mut members = Vec::new();
+    set.for_each(|member| members.extend(meter::has_room().then(|| member.to_vec())));
+    members
 }
 
 /// Combines the sets at the argument indexes `first..end`. Returns at most `most` members of the
@@ -337,7 +348,7 @@ fn combine(
             let mut united = BTreeSet::new();
             for &(_, index) in &sizes {
                 call.tables.set(call.key_at(index))?.for_each(|member| {
-                    if !united.contains(&*member) {
+                    if meter::has_room() && !united.contains(&*member) {
                         united.insert(member.to_vec());
                     }
                 });
@@ -347,14 +358,14 @@ fn combine(
         Combination::Intersection => {
             // Start from the smallest set, which bounds the cost of the intersection.
             let Some(&(1.., start)) = sizes.iter().min() else { return Ok(members) };
-            call.tables.set(call.key_at(start))?.for_each(|member| members.push(member.to_vec()));
+            members = copy_members(call.tables.set(call.key_at(start))?);
             for &(_, index) in sizes.iter().filter(|(_, index)| *index != start) {
                 let set = call.tables.set(call.key_at(index))?;
                 members.retain(|member| set.contains(member));
             }
         }
         Combination::Difference => {
-            call.tables.set(call.key_at(first))?.for_each(|member| members.push(member.to_vec()));
+            members = copy_members(call.tables.set(call.key_at(first))?);
             let mut subtraction = Subtraction::new(members.iter());
             for (index, _) in call.distinct_keys(first + 1..end) {
                 let set = call.tables.set(call.key_at(index))?;
@@ -389,7 +400,9 @@ fn large_union(
     let mut united = members.clone();
     for (index, _) in call.distinct_keys(first..end).into_iter().filter(|key| key.0 != greatest) {
         call.tables.set(call.key_at(index))?.for_each(|member| {
-            united.insert(&member);
+            if meter::has_room() {
+                united.insert(&member);
+            }
         });
     }
     Ok(Some(united))
@@ -434,7 +447,7 @@ fn store_combined(call: &mut Call<'_>, how: Combination) -> CommandResult {
         // Remove the destination's old value, of any type, and its expiry.
         call.tables.remove(key.table, key.hash, key.name);
         call.tables.edit_set(key, |set| {
-            members.iter().for_each(|member| {
+            members.iter().metered().for_each(|member| {
                 set.insert(member);
             });
         })?;

@@ -158,6 +158,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
     ("maxmemory", "0", Memory),
+    ("maxmemory-clients", "0", Memory),
     ("maxmemory-policy", "noeviction", Choice(TABLE_POLICIES.split_at(1).1)),
     ("maxmemory-samples", "5", Fixed(ADAPTIVE, &Number(1, INT))),
     ("min-replicas-to-write", "0", Fixed(NO_REPLICAS, &Number(0, INT))),

@@ -7,7 +7,7 @@
 //! it again.
 
 use super::argv::{Argv, integer};
-use super::call::Call;
+use super::call::{Call, reserve};
 use super::codes;
 use super::command::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
@@ -15,6 +15,7 @@ use super::command::{
 };
 use super::error::{CommandResult, SYNTAX, refusal_text};
 use quorate_base::ids::TableIndex;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;
 use quorate_store::hash::HashRef;
@@ -166,7 +167,7 @@ fn sort_into(call: &mut Call<'_>, stores: bool) -> CommandResult {
     let mut budget = FOUND_BYTES_MAX;
     let elements = sorted(call, &options, &mut budget)?;
     let mut selected: Vec<Option<Vec<u8>>> = Vec::new();
-    for element in elements {
+    for element in elements.into_iter().metered() {
         for pattern in &options.get {
             selected.push(look_up(call, pattern, &element, &mut budget)?.map(Cow::into_owned));
         }
@@ -188,6 +189,7 @@ fn sort_into(call: &mut Call<'_>, stores: bool) -> CommandResult {
     call.tables.edit_list(key, |list| {
         selected
             .iter()
+            .metered()
             .for_each(|value| list.push(ListEnd::Back, value.as_deref().unwrap_or_default()));
     })?;
     call.reply.count(selected.len());
@@ -250,6 +252,7 @@ fn sorted(
     if is_set {
         elements.sort_unstable();
     }
+    reserve(elements.len() * size_of::<Sorted>())?;
     let mut sorted = Vec::with_capacity(elements.len());
     let mut is_number = true;
     for element in elements {
@@ -291,17 +294,15 @@ fn elements(call: &mut Call<'_>) -> Result<(Vec<Vec<u8>>, bool), WrongType> {
     match value.encoding().value_type() {
         ValueType::List => {
             let list = ListRef::of(value)?;
-            Ok((list.iter().map(|element| element.to_vec()).collect(), false))
+            Ok((list.iter().metered().map(|element| element.to_vec()).collect(), false))
         }
         ValueType::Set => {
             let set = SetRef::of(value)?;
-            let mut members = Vec::with_capacity(set.len());
-            set.for_each(|member| members.push(member.to_vec()));
-            Ok((members, true))
+            Ok((super::sets::copy_members(set), true))
         }
         ValueType::SortedSet => {
             let set = SortedSetRef::of(value)?;
-            Ok((set.iter().map(|(member, _)| member.to_vec()).collect(), false))
+            Ok((set.iter().metered().map(|(member, _)| member.to_vec()).collect(), false))
         }
         ValueType::String | ValueType::Hash | ValueType::Stream => Err(WrongType),
     }
@@ -327,6 +328,7 @@ fn look_up<'a>(
     let bytes = size_of::<Vec<u8>>()
         + found.as_ref().map_or(0, |found| found.len())
         + name.saturating_sub(FREE_NAME_BYTES);
+    reserve(bytes)?;
     match budget.checked_sub(bytes) {
         Some(left) => *budget = left,
         None => return Err(refusal_text(&Refusal::TooLong).into()),

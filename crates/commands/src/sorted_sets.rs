@@ -10,9 +10,9 @@ pub(super) use steps::OPERATIONS;
 use super::argv::integer;
 use super::call::Call;
 use super::command::{
-    DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
-    TWO_KEYS, WRITE, counted, counted_after_destination, data, data_with_keys, doc_of_group,
-    in_steps,
+    COPIES_VALUE, DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
+    data_with_keys, doc_of_group, in_steps,
 };
 use super::error::{CommandError, CommandResult, SYNTAX, wrong_arity_text};
 use super::iteration::{ElementScan, write_scan_reply};
@@ -20,6 +20,7 @@ use super::lists::estimate_element_bytes;
 use super::reply::Reply;
 use super::{codes, double};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::packed::Text;
@@ -84,11 +85,11 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.8.9", PART, "Lists the members in a lexicographic range in reverse, assuming equal scores.", "key max min [LIMIT offset count]") },
     Spec { name: "zrangestore", arity: -5, flags: STORES, keys: TWO_KEYS, run: in_steps(data(codes::ZRANGESTORE, zrangestore, Split::Gather), &steps::STORE_RANGE),
         doc: doc("6.2.0", PART, "Stores the members in a rank, score or lexicographic range.", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]") },
-    Spec { name: "zremrangebyrank", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYRANK, zremrangebyrank, Split::Single),
+    Spec { name: "zremrangebyrank", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYRANK, zremrangebyrank, Split::Single),
         doc: doc("2.0.0", PART, "Removes the members in a range of ranks.", "key start stop") },
-    Spec { name: "zremrangebyscore", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYSCORE, zremrangebyscore, Split::Single),
+    Spec { name: "zremrangebyscore", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYSCORE, zremrangebyscore, Split::Single),
         doc: doc("1.2.0", PART, "Removes the members with scores in a range.", "key min max") },
-    Spec { name: "zremrangebylex", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYLEX, zremrangebylex, Split::Single),
+    Spec { name: "zremrangebylex", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYLEX, zremrangebylex, Split::Single),
         doc: doc("2.8.9", PART, "Removes the members in a lexicographic range, assuming equal scores.", "key min max") },
     Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::ZPOPMIN, zpopmin, Split::Single),
         doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the lowest-scoring members from a sorted set.", "key [count]") },
@@ -263,7 +264,7 @@ pub(super) fn add<'m>(
 ) -> CommandResult {
     let (mut added, mut changed, mut last) = (0, 0, None);
     call.tables.edit_sorted_set(call.key(), |set| -> CommandResult {
-        for (member, &score) in members.zip(scores) {
+        for (member, &score) in members.zip(scores).metered() {
             last = how.apply(set, member, score)?;
             match last {
                 Some((None, _)) => added += 1,
@@ -284,7 +285,7 @@ pub(super) fn add<'m>(
 fn zrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_sorted_set(call.key(), |set| {
-        args.iter().skip(1).filter(|member| set.remove(member).is_some()).count()
+        args.iter().skip(1).metered().filter(|member| set.remove(member).is_some()).count()
     })?;
     call.reply.count(removed);
     Ok(())
@@ -387,7 +388,7 @@ pub(super) fn store_at(
     let longest = members.iter().map(|(member, _)| member.len()).max().unwrap_or(0);
     call.tables.edit_sorted_set(key, |set| {
         set.reserve(members.len(), longest);
-        for (member, score) in members {
+        for (member, score) in members.iter().metered() {
             set.insert(member, *score);
         }
     })?;
@@ -602,7 +603,7 @@ fn zrandmember(call: &mut Call<'_>) -> CommandResult {
             // Floyd's sampling algorithm makes every set of ranks equally likely (Bentley and Floyd
             // 1987).
             let mut ranks = BTreeSet::new();
-            for last in members - wanted..members {
+            for last in (members - wanted..members).metered() {
                 let rank = random(last) % (last + 1);
                 let is_new = ranks.insert(rank);
                 if !is_new {

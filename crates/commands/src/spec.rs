@@ -112,19 +112,45 @@ pub fn by_code(code: OpCode) -> Option<(&'static Spec, &'static Data)> {
 struct Traits {
     flags: Flags,
     is_on_collection: bool,
+    grows: bool,
+    is_metered: bool,
+    /// Whether a write with few and short arguments can need much memory.
+    may_be_heavy: bool,
 }
 
 /// Returns the traits of an operation. An unknown opcode counts as a write, which the log orders.
 #[inline(always)]
 fn traits_of(code: OpCode) -> Traits {
-    const UNKNOWN: Traits = Traits { flags: WRITE, is_on_collection: false };
+    const UNKNOWN: Traits = Traits {
+        flags: WRITE,
+        is_on_collection: false,
+        grows: false,
+        is_metered: false,
+        may_be_heavy: false,
+    };
     static TRAITS: [Traits; CODES] = {
         let mut traits = [UNKNOWN; CODES];
         let mut code = 0;
         while code < CODES {
-            if let Some(Spec { flags, doc, .. }) = BY_CODE_CONST[code] {
-                traits[code] =
-                    Traits { flags: *flags, is_on_collection: doc.group.is_collection() };
+            if let Some(spec @ Spec { name, flags, doc, .. }) = BY_CODE_CONST[code] {
+                let is_on_collection = doc.group.is_collection();
+                let is_wrapper = matches!(
+                    OpCode(code as u16),
+                    crate::codes::EFFECT | crate::codes::GROWING_EFFECT | crate::codes::GUARDED
+                );
+                let is_internal = name.as_bytes()[0] == b'(' || *flags & ADMIN != 0;
+                let pops_one = *flags & (BLOCKING | MOVABLE_KEYS) == BLOCKING;
+                traits[code] = Traits {
+                    flags: *flags,
+                    is_on_collection,
+                    grows: spec.adds_data() || *flags & MOVES_VALUE != 0,
+                    is_metered: is_wrapper
+                        || *flags & DENYOOM != 0
+                        || *flags & (READONLY | WRITE) != 0 && !is_internal,
+                    may_be_heavy: is_wrapper
+                        || *flags & (SCANS_VALUES | GROWS_VALUES | COPIES_VALUE) != 0
+                        || *flags & RETURNS_VALUES != 0 && is_on_collection && !pops_one,
+                };
             }
             code += 1;
         }

@@ -50,6 +50,10 @@ pub struct NodeStats {
     pub memory_resident: Option<u64>,
     /// The memory available to the process in bytes, which defaults to that of its cgroup or machine.
     pub memory_system: Option<u64>,
+    /// Where the node's memory is.
+    pub memory_uses: quorate_base::governor::MemoryUses,
+    /// The number of clients that were disconnected to free memory.
+    pub clients_evicted: u64,
     /// The system and user CPU time of the process, in seconds.
     pub cpu_seconds: Option<(f64, f64)>,
     /// The number of connections accepted since startup.

@@ -21,6 +21,7 @@ use super::command::{
 use super::error::{CommandError, CommandResult, SYNTAX, clip, wrong_arity_text};
 use super::reply::Reply;
 use quorate_base::ids::Millis;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{BlockSize, EntryId, Stream, StreamEntry, Trim};
@@ -495,7 +496,7 @@ fn xdel(call: &mut Call<'_>) -> CommandResult {
     let ids = parse_ids(call.args, 1)?;
     let removed = call.tables.edit_stream(call.key(), |stream| {
         let Some(log) = stream.get_mut_untracked().map(|stream| stream.log_mut()) else { return 0 };
-        let removed = ids.iter().filter(|id| log.remove(**id)).count();
+        let removed = ids.iter().metered().filter(|id| log.remove(**id)).count();
         if removed > 0 {
             stream.get_mut();
         }

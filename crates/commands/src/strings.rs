@@ -4,11 +4,12 @@ mod compare;
 pub(super) mod msetex;
 
 use super::argv::integer;
-use super::call::{Call, VALUE_BYTES_MAX};
+use super::call::{Call, VALUE_BYTES_MAX, reserve};
 use super::codes;
 use super::command::{
-    DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS, READONLY,
-    RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, doc_of_group, in_steps,
+    COPIES_VALUE, DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
+    READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
+    in_steps,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::float::{Float, is_infinite};
@@ -22,7 +23,7 @@ doc_of_group!(String);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::APPEND, append, Split::Single),
+    Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST | COPIES_VALUE, keys: KEY, run: data(codes::APPEND, append, Split::Single),
         doc: doc("2.0.0", "O(1)", "Appends to a string value. A missing key counts as empty.", "key value") },
     Spec { name: "decr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::DECR, decr, Split::Single),
         doc: doc("1.0.0", "O(1)", "Subtracts 1 from an integer value. A missing key counts as 0.", "key") },
@@ -415,6 +416,7 @@ fn append(call: &mut Call<'_>) -> CommandResult {
     if length + suffix.len() > VALUE_BYTES_MAX {
         return Err(TOO_LONG);
     }
+    reserve(length + suffix.len())?;
     let length = call.tables.append(call.table, call.hash, call.args.get(0), suffix);
     call.reply.count(length);
     Ok(())
@@ -432,6 +434,9 @@ fn setrange(call: &mut Call<'_>) -> CommandResult {
     let end = offset.saturating_add(value.len());
     if end > VALUE_BYTES_MAX {
         return Err(TOO_LONG);
+    }
+    if end > length {
+        reserve(end)?;
     }
     let length = length.max(end);
     call.tables

@@ -54,6 +54,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const CLIENT_WATCHED_MAX: usize = 1 << 14;
 const CLIENT_WATCHED_BYTES_MAX: usize = KEY_BYTES_MAX;
 
+/// The memory of one watch in bytes, without its key.
+const WATCH_BYTES: usize = 192;
+
 /// The keys that a client watches.
 #[derive(Debug, Default)]
 pub struct WatchedKeys {
@@ -76,6 +79,11 @@ struct PendingWatch {
 }
 
 impl WatchedKeys {
+    /// Returns the memory that the watches need here and at their leaders, in bytes.
+    pub fn memory(&self) -> usize {
+        self.bytes + self.keys.len() * WATCH_BYTES
+    }
+
     /// Returns whether no key is watched, or about to be.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && !self.is_pending()
@@ -285,7 +293,7 @@ impl Queue {
         self.commands.len()
     }
 
-    /// Returns the total size of the queued commands' arguments, in bytes.
+    /// Returns the memory of the queued commands, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -295,7 +303,7 @@ impl Queue {
     /// # Errors
     /// Returns the error reply if the queue would exceed `bytes_max` bytes.
     pub fn push(&mut self, spec: &'static Spec, argv: Argv<'_>, bytes_max: usize) -> CommandResult {
-        self.bytes += argv.bytes();
+        self.bytes += argv.memory();
         if self.bytes > bytes_max {
             return Err(format!(
                 "ERR the transaction is longer than {bytes_max} bytes: split it, or raise \

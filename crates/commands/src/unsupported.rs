@@ -109,7 +109,6 @@ const SETTINGS: &[(&str, &str)] = &[
     ("protected-mode", "set `requirepass`, or `insecure` in cluster.yaml"),
     ("databases", "there are always 16 tables"),
     ("io-threads*", "set `threads` in cluster.yaml, and restart"),
-    ("maxmemory-clients", "set `limits.query_buffer` and `limits.output_buffer` in cluster.yaml"),
     ("unixsocket*", "set `unixsocket` and `unixsocketperm` in cluster.yaml, and restart"),
     ("commandlog-*", "use `slowlog-log-slower-than` and `slowlog-max-len`"),
     ("log-*", "set `log.format` in cluster.yaml, and restart"),

@@ -13,7 +13,7 @@ mod whole;
 
 pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use super::argv::Argv;
-use super::command::{DENYOOM, GROWS_VALUES, STREAM_BLOCKS, Spec};
+use super::command::{STREAM_BLOCKS, Spec};
 use super::error::{CommandError, refusal_text};
 use super::plan::{self, Plan};
 use super::reply::Reply;
@@ -22,8 +22,10 @@ use super::spec::{Redis, effects};
 use super::ttl::ScriptTtls;
 use super::{codes, with_block_size};
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
-use quorate_batch::machine::{Scope, StateMachine, TxnCost};
-use quorate_batch::refusal::Refusal;
+use quorate_base::meter;
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_store::tables::TableSizes;
+
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpCode};
 use quorate_store::collection::Thresholds;
@@ -47,7 +49,7 @@ pub enum AbortReason {
     /// The key source lacks a required key or whole partition. The script can run again once that
     /// has been locked and fetched.
     MissingKey,
-    /// The run exceeds a limit on the keys it accesses or the bytes it writes.
+    /// The run exceeds a limit on its memory, the keys it accesses or the bytes it writes.
     LimitExceeded,
 }
 
@@ -69,19 +71,13 @@ pub struct Workspace {
     /// applies to the script.
     kind: Option<OpCode>,
     emptied: [bool; TABLES],
-    /// The growth of values beyond the commands' arguments. `cost` enforces the cost limit, and
-    /// `grown` is the total in bytes.
-    cost: TxnCost,
-    grown: usize,
+
     replay: ReplayTime,
-    /// The initial size of the copies in bytes. `bytes_max` limits both the growth beyond this size
-    /// and the size of the effects.
-    copied_bytes: usize,
+    /// The limit on the size of the effects, in bytes.
     bytes_max: usize,
     rng_state: u64,
-    /// Whether the commands have run on the source's own tables, and the bytes that they have added there.
+    /// Whether the commands have run on the source's own tables.
     is_direct: bool,
-    made: usize,
 }
 
 impl Workspace {
@@ -95,14 +91,12 @@ impl Workspace {
             changed: None,
             kind: None,
             emptied: [false; TABLES],
-            cost: TxnCost::default(),
-            grown: 0,
+
             replay: ReplayTime::default(),
-            copied_bytes: 0,
+
             bytes_max,
             rng_state: 0,
             is_direct: false,
-            made: 0,
         }
     }
 
@@ -154,9 +148,9 @@ impl Workspace {
             return refuse(EVENTUAL);
         };
         if spec.access() == Access::Write && self.kind.is_none() {
-            let grows = spec.flags & DENYOOM != 0;
-            if grows && source.memory_budget(place.table) == 0 {
-                return refuse(refusal_text(&source.memory_refusal(place.table)).into());
+            let grows = spec.adds_data();
+            if grows && let Some(refusal) = source.memory_refusal(place.table) {
+                return refuse(refusal_text(&refusal).into());
             }
             self.kind = Some(if grows { codes::GROWING_EFFECT } else { codes::EFFECT });
         }
@@ -192,7 +186,7 @@ impl Workspace {
         };
         command.clear();
         self.command = command;
-        executed
+        if meter::has_room() { executed } else { Err(AbortReason::LimitExceeded) }
     }
 
     /// Runs an operation on one key.
@@ -214,30 +208,15 @@ impl Workspace {
         }
         let at = self.copy(op.head.partition, key, access, source)?;
         let timestamp = self.overlay.timestamp(at);
-        if self.run(spec, op, timestamp, source.memory_budget(op.head.table), reply)? {
+        if self.run(spec, op, timestamp, reply) {
             self.record_effect(op, timestamp)?;
         }
         Ok(())
     }
 
     /// Runs an operation on the copies. Returns whether it may have changed them.
-    fn run(
-        &mut self,
-        spec: &Spec,
-        op: &Op<'_>,
-        timestamp: Millis,
-        budget: usize,
-        reply: &mut Vec<u8>,
-    ) -> Result<bool, AbortReason> {
+    fn run(&mut self, spec: &Spec, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) -> bool {
         let (access, begun) = (spec.access(), reply.len());
-        let keyspace = &self.overlay.tables.keyspace;
-        let held = match spec.flags & GROWS_VALUES {
-            0 => 0,
-            _ => keyspace.value_bytes(op.head.table, op.head.hash, op.args.get(0)),
-        };
-        if !self.reserve_growth(spec, op, || held, budget, reply)? {
-            return Ok(false);
-        }
         self.overlay.tables.begin(timestamp, access);
         match &mut self.changed {
             Some(changed)
@@ -259,32 +238,7 @@ impl Workspace {
         }
         // An `UNKNOWN` error means that the write was applied but its reply was too long.
         let written = &reply[begun..];
-        Ok(access == Access::Write
-            && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN")))
-    }
-
-    /// Counts the bytes by which an operation may enlarge its value, whose size `held` returns. Replies
-    /// with an error and returns false if they exceed the memory `budget`.
-    #[inline]
-    fn reserve_growth(
-        &mut self,
-        spec: &Spec,
-        op: &Op<'_>,
-        mut held: impl FnMut() -> usize,
-        budget: usize,
-        reply: &mut Vec<u8>,
-    ) -> Result<bool, AbortReason> {
-        if spec.access() != Access::Write || spec.flags & GROWS_VALUES == 0 {
-            return Ok(true);
-        }
-        let growth = Redis::growth(op, &mut held);
-        if growth > budget.saturating_sub(self.grown) && self.kind == Some(codes::GROWING_EFFECT) {
-            Redis::refuse(&Refusal::OutOfMemory, reply);
-            return Ok(false);
-        }
-        self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
-        self.grown = self.grown.saturating_add(growth);
-        Ok(true)
+        access == Access::Write && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN"))
     }
 
     /// Records an operation as an effect, to be logged and replayed at `timestamp`. Fails if the
@@ -311,7 +265,10 @@ impl Workspace {
         let count = self.overlay.copies().len();
         let at = match self.overlay.find(key) {
             Some(at) => at,
-            None if count >= SCRIPT_KEYS_MAX || self.overlay.name_bytes() > self.bytes_max => {
+            None if count >= SCRIPT_KEYS_MAX
+                || self.overlay.name_bytes() > self.bytes_max
+                || !meter::has_room() =>
+            {
                 return Err(AbortReason::LimitExceeded);
             }
             None => {
@@ -321,7 +278,7 @@ impl Workspace {
                 }
                 let is_emptied = self.emptied[key.table.index()];
                 let held = if is_emptied { None } else { source.snapshot(partition, key) };
-                self.copied_bytes += held.as_ref().map_or(0, |held| held.value.bytes());
+
                 self.overlay.insert(key, timestamp, held)
             }
         };
@@ -348,11 +305,14 @@ impl Workspace {
         ttls.record(&self.effects);
     }
 
-    /// Returns the number of bytes by which the run has grown values beyond the size of its
-    /// effects, as `SETRANGE` can. The caller counts these bytes against its memory and cost
-    /// limits.
-    pub fn grown(&self) -> usize {
-        self.grown
+    /// Returns the bytes that the run has added to its copies of keys.
+    pub fn growth(&self) -> TableSizes {
+        self.overlay.growth()
+    }
+
+    /// Returns whether the memory limit applies to the run.
+    pub fn adds_data(&self) -> bool {
+        self.kind == Some(codes::GROWING_EFFECT)
     }
 
     /// Returns the tables that the run has flushed.
@@ -382,8 +342,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
-        (self.changed, self.is_direct, self.made) = (None, false, 0);
-        (self.grown, self.replay) = (0, ReplayTime::default());
-        (self.emptied, self.cost, self.copied_bytes) = ([false; TABLES], TxnCost::default(), 0);
+        (self.changed, self.is_direct) = (None, false);
+        (self.emptied, self.replay) = ([false; TABLES], ReplayTime::default());
     }
 }

@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn memory_limit_and_log_sizes_follow_the_available_memory() {
         let limit = |variables| read(variables).unwrap().limits.memory as u64;
-        assert_eq!(limit(&[]), GIB / 2);
+        assert_eq!(limit(&[]), limit(&["LIMITS_MEMORY=60%"]));
         assert_eq!(limit(&["LIMITS_MEMORY=25%"]), GIB / 4);
         assert_eq!(limit(&["LIMITS_MEMORY=100mb"]), 100 << 20);
         assert_eq!(limit(&["LIMITS_MEMORY=0"]), 0);
@@ -221,8 +221,10 @@ mod tests {
         let configured = read(&["REPLICATION_RETAIN=100mb"]).unwrap().replication;
         assert_eq!(configured.snapshot_after, Replication::default().snapshot_after);
 
+        assert_eq!(read(&["REPLICATION_SEGMENT=4mb"]).unwrap().replication.retain, GIB / 128);
+
         let local = Config::local_in(4, 7000, &environment(&[], 8 * GIB)).unwrap();
-        assert_eq!((local.limits.memory as u64, local.process_memory), (GIB, 8 * GIB));
+        assert_eq!((local.limits.memory >> 20, local.process_memory), (1228, 8 * GIB));
         assert_eq!(local.replication, Replication::default());
     }
 

@@ -10,7 +10,8 @@ pub struct Limits {
     /// The maximum length of a value, or of any single argument. Default: a 32nd of the available
     /// memory, and at most 64 MiB.
     pub value: usize,
-    /// The maximum number of arguments in a command. Default: 1,048,576.
+    /// The maximum number of arguments in a command. Default: one for every 2 KiB of the available
+    /// memory, and at most 1,048,576.
     pub arguments: usize,
     /// The maximum length of an inline (plain text, not RESP-encoded) command. Default: 64 KiB.
     pub inline: usize,
@@ -26,8 +27,8 @@ pub struct Limits {
     /// The maximum size of a command, or of a transaction's commands, that spans several
     /// partitions. Default: as for `query_buffer`, but at most 128 MiB.
     pub transaction: usize,
-    /// The maximum memory, in bytes, for a node's tables, or 0 for no limit. Default: half of the
-    /// available memory.
+    /// The maximum memory, in bytes, for a node's tables, or 0 for no limit. Default: 60% of the
+    /// available memory, or half if that is less than 1 GiB.
     pub memory: usize,
     /// The maximum number of client connections per node. Default: 10,000.
     pub connections: usize,
@@ -42,7 +43,8 @@ pub struct Limits {
     /// Beyond it, the peer is considered lost. Default: 1 GiB.
     pub peer_queue: usize,
     /// The maximum memory that a backup may use on a node to preserve data that has changed since
-    /// the backup's point in time. Beyond it, the backup fails. Default: 1 GiB.
+    /// the backup's point in time. Beyond it, the backup fails. Default: an eighth of the available
+    /// memory, and at most 1 GiB.
     pub backup: usize,
     /// The maximum time that a client may leave its replies unread. Default: 300 s.
     pub output_timeout: Duration,
@@ -51,8 +53,7 @@ pub struct Limits {
     /// The maximum time that a request waits for a partition to have a leader. With 0, the request
     /// fails immediately. Default: 5 s.
     pub failover_wait: Duration,
-    /// The maximum Lua memory of a script. Default: 256 MiB.
-    pub script_memory: usize,
+
     /// The maximum run time of a script, after which it is aborted without effect. Default: 30 s.
     pub script_time: Duration,
     /// The time allowed for a client's TLS handshake and login. Default: 30 s.
@@ -72,7 +73,17 @@ impl Limits {
         };
         let (query_buffer, transaction) =
             (limits.query_buffer.min(request), limits.transaction.min(request));
-        Limits { query_buffer, transaction, ..limits }.with_value(limits.value.min(request))
+        // Each key of a command across partitions needs locks and log records.
+        let arguments = limits.arguments.min(request / 64);
+        // The code and the threads take a larger part of a small node.
+        let memory = if memory < 1 << 30 {
+            memory / 2
+        } else {
+            quorate_base::size::Size::Percent(60).bytes(memory)
+        } as usize;
+        let backup = limits.backup.min(4 * request);
+        Limits { query_buffer, transaction, arguments, memory, backup, ..limits }
+            .with_value(limits.value.min(request))
     }
 
     /// Sets the maximum length of a value, and enlarges the limits on requests to hold one.
@@ -104,7 +115,7 @@ impl Default for Limits {
             output_timeout: Duration::from_secs(300),
             lock_wait: Duration::from_secs(5),
             failover_wait: Duration::from_secs(5),
-            script_memory: 256 << 20,
+
             login: Duration::from_secs(30),
             script_time: Duration::from_secs(30),
         }

@@ -31,10 +31,6 @@ const TIMEOUT_SECONDS_MAX: u64 = 24 * 86_400;
 /// The maximum length of a cluster or table name.
 const NAME_MAX: usize = 64;
 
-/// The default of `limits.memory`. The rest is for the allocator's overhead, buffers, and the log,
-/// which a starting node holds in memory beside its tables.
-const MEMORY: Size = Size::Percent(50);
-
 /// Parses and validates the whole file, for a process that runs `sharing` of its nodes.
 pub(super) fn config(
     text: &str,
@@ -109,7 +105,7 @@ pub(super) fn config(
     let replication = replication.fitted_to(memory);
     let limits = match root.get("limits") {
         Some(field) => limits(field, memory)?,
-        None => Limits { memory: MEMORY.bytes(memory) as usize, ..Limits::fitted_to(memory) },
+        None => Limits::fitted_to(memory),
     };
     let threads = match root.get("threads") {
         Some(field) => field.number(1..=WORKER_THREADS_MAX)?,
@@ -658,7 +654,6 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
         "output_timeout",
         "lock_wait",
         "failover_wait",
-        "script_memory",
         "script_time",
         "login",
     ])?;
@@ -689,8 +684,9 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
     if let Some(field) = section.get("transaction") {
         limits.transaction = field.bytes(1 << 10..=1 << 30)?;
     }
-    let size = section.get("memory").map_or(Ok(MEMORY), |field| field.size())?;
-    limits.memory = size.bytes(memory).min(1 << 50) as usize;
+    if let Some(field) = section.get("memory") {
+        limits.memory = field.size()?.bytes(memory).min(1 << 50) as usize;
+    }
     if let Some(field) = section.get("idle") {
         limits.idle = field.duration(Duration::ZERO..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }
@@ -722,9 +718,7 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
         // The minimum leaves ample space for the backup chunks of all partitions.
         limits.backup = field.bytes(16 << 20..=1 << 40)?;
     }
-    if let Some(field) = section.get("script_memory") {
-        limits.script_memory = field.bytes(1 << 20..=512 << 20)?;
-    }
+
     if let Some(field) = section.get("script_time") {
         limits.script_time =
             field.duration(Duration::from_millis(100)..=Duration::from_secs(3600))?;

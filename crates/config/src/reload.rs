@@ -45,10 +45,12 @@ impl Config {
             compare!("limits.memory", setting("maxmemory"), limits.memory);
             let query_buffer = setting("client-query-buffer-limit");
             compare!("limits.query_buffer", query_buffer, limits.query_buffer);
+            compare!("limits.arguments", Applied(None), limits.arguments);
         } else {
             // These may be shares of the available memory, which changes only with a restart.
             compare!("limits.memory", NeedsRestart, limits.memory);
             compare!("limits.query_buffer", NeedsRestart, limits.query_buffer);
+            compare!("limits.arguments", NeedsRestart, limits.arguments);
             compared.replication.segment = new.replication.segment;
             compared.replication.snapshot_after = new.replication.snapshot_after;
             compared.replication.retain = new.replication.retain;
@@ -56,7 +58,7 @@ impl Config {
         compare!("defaults.eviction", NeedsApply, schema.eviction);
         compare!("limits.connections", setting("maxclients"), limits.connections);
         compare!("limits.idle", setting("timeout"), limits.idle);
-        compare!("limits.arguments", Applied(None), limits.arguments);
+
         compare!("limits.inline", Applied(None), limits.inline);
         compare!("limits.output_timeout", Applied(None), limits.output_timeout);
         compare!("limits.failover_wait", Applied(None), limits.failover_wait);
@@ -103,7 +105,6 @@ impl Config {
         compare!("limits.peer_queue", NeedsRestart, limits.peer_queue);
         compare!("limits.backup", NeedsRestart, limits.backup);
         compare!("limits.lock_wait", NeedsRestart, limits.lock_wait);
-        compare!("limits.script_memory", NeedsRestart, limits.script_memory);
         compare!("acl_file", NeedsRestart, security.acl_file);
         compare!("tls", NeedsRestart, security.tls);
         compare!("secret", NeedsRestart, security.secret);
@@ -167,9 +168,11 @@ mod tests {
         let pending = [
             "limits.memory",
             "limits.query_buffer",
+            "limits.arguments",
             "process_memory",
             "limits.value",
             "limits.transaction",
+            "limits.backup",
         ]
         .map(|name| (name.into(), NeedsRestart));
         assert_eq!(config.reload(&parse("process_memory: 256mb")), pending);

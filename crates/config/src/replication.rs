@@ -28,22 +28,23 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Shrinks the log sizes for a node with less than 2 GiB of `memory`, unless one of them is
-    /// configured. A starting node reads a whole segment into memory.
-    pub(crate) fn fitted_to(self, memory: u64) -> Replication {
+    /// Shrinks the log sizes that are not configured, for a node with less than 2 GiB of `memory`. A starting
+    /// node reads a whole segment into memory.
+    pub(crate) fn fitted_to(mut self, memory: u64) -> Replication {
+        let (default, mebibytes) = (
+            Replication::default(),
+            if memory == 0 { 2048 } else { (memory >> 20).clamp(64, 2048) },
+        );
+        let fit = |bytes: u64| (bytes * mebibytes / 2048) >> 20 << 20;
+        // `snapshot_after` must cover the other two sizes.
         let sizes = |of: Replication| (of.segment, of.snapshot_after, of.retain);
-        if memory == 0 || sizes(self) != sizes(Replication::default()) {
-            return self;
+        if sizes(self) == sizes(default) {
+            (self.segment, self.snapshot_after) = (fit(self.segment), fit(self.snapshot_after));
         }
-        let mebibytes = (memory >> 20).clamp(64, 2048);
-        let fit = |default: u64| (default * mebibytes / 2048) >> 20 << 20;
-        let (segment, snapshot_after, retain) = sizes(self);
-        Replication {
-            segment: fit(segment),
-            snapshot_after: fit(snapshot_after),
-            retain: fit(retain),
-            ..self
+        if self.retain == default.retain {
+            self.retain = fit(self.retain);
         }
+        self
     }
 }
 

@@ -110,6 +110,8 @@ pub struct MemoryStatus {
     pub resident: u64,
     /// The memory of the cgroup or the machine, or 0 if it is unknown.
     pub available: u64,
+    /// Where the memory is.
+    pub uses: quorate_base::governor::MemoryUses,
 }
 
 /// The state of one replica.

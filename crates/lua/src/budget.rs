@@ -123,6 +123,9 @@ impl Budget {
     /// once the run is interrupted.
     pub(crate) fn spend(&self, units: usize) -> bool {
         let work = self.work.get().saturating_add(units);
+        if work >= WORK_PER_POLL && !quorate_base::meter::has_room() {
+            self.interrupt(Interrupted::OutOfMemory);
+        }
         self.work.set(if work < WORK_PER_POLL { work } else { 0 });
         work >= WORK_PER_POLL || self.interrupted().is_some()
     }

@@ -3,6 +3,7 @@
 //! The memory limit applies to growth during a run, so the cache does not count against it. A state
 //! that runs out of memory is dropped together with its cache, and the next load creates a new one.
 
+use quorate_base::meter;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::buffer::Metered;
@@ -67,7 +68,8 @@ struct CompiledChunk {
 }
 
 impl Interpreter {
-    /// Creates an interpreter whose runs may each use `memory_max` bytes, capped at 1 GiB.
+    /// Creates an interpreter whose runs may each use `memory_max` bytes, capped at 1 GiB and at the
+    /// [grant](meter::grant) of a request.
     ///
     /// `hash_seed` must be unpredictable to clients. It determines the iteration order of large
     /// tables.
@@ -97,8 +99,12 @@ impl Interpreter {
     ) -> Result<LibraryInfo, Vec<u8>> {
         let (name, body) = shebang::parse_library(source).map_err(|reason| error_line(&reason))?;
         // Use a new state, so that the work count does not depend on earlier runs.
-        let functions =
-            LuaRuntime::new(self.hash_seed).list_functions(sha, body, self.memory_max, is_late)?;
+        let functions = LuaRuntime::new(self.hash_seed).list_functions(
+            sha,
+            body,
+            self.memory_max.min(meter::grant()),
+            is_late,
+        )?;
         if functions.is_empty() {
             return Err(b"ERR No functions registered".into());
         }
@@ -126,7 +132,7 @@ impl Interpreter {
         let chunk = *chunk.ok_or(Interrupted::NotLoaded)?;
         let shown = std::mem::replace(&mut runtime.script_globals_selected, !chunk.is_library);
         let start = out.len();
-        let written = runtime.state.enter(Some(host), self.memory_max, |lua| {
+        let written = runtime.state.enter(Some(host), self.memory_max.min(meter::grant()), |lua| {
             if !shown && !chunk.is_library {
                 sandbox::select_globals(lua, RegistrySlot::ScriptGlobals)?;
             }
@@ -164,7 +170,8 @@ impl Interpreter {
         is_late: &dyn Fn() -> bool,
     ) -> Result<(), Vec<u8>> {
         let runtime = self.runtime.get_or_insert_with(|| LuaRuntime::new(self.hash_seed));
-        let loaded = runtime.load(sha, body, is_library, self.memory_max, is_late);
+        let loaded =
+            runtime.load(sha, body, is_library, self.memory_max.min(meter::grant()), is_late);
         self.clean_up();
         loaded.map(|_| ())
     }
@@ -175,7 +182,8 @@ impl Interpreter {
         runtime.short_stride_runs += usize::from(budget.stride() < SHORT_STRIDE);
         if budget.interrupted() == Some(Interrupted::OutOfMemory) {
             self.runtime = None;
-        } else if budget.used() > 2 * runtime.used_after_collection + GARBAGE_BYTES_MAX
+        } else if budget.used()
+            > 2 * runtime.used_after_collection + GARBAGE_BYTES_MAX.min(meter::limits().least / 2)
             || runtime.short_stride_runs > SHORT_STRIDE_RUNS_MAX
         {
             runtime.collect();
@@ -236,7 +244,8 @@ impl LuaRuntime {
             }
             let bytes = lua.budget().requested().wrapping_sub(before).max(body.len());
             self.chunk_bytes += bytes;
-            while (self.chunks.len() >= CHUNKS_MAX || self.chunk_bytes > CHUNK_BYTES_MAX)
+            while (self.chunks.len() >= CHUNKS_MAX
+                || self.chunk_bytes > CHUNK_BYTES_MAX.min(meter::limits().least))
                 && let Some(oldest) = self.oldest_first.pop_front()
                 && let Some(evicted) = self.chunks.remove(&oldest)
             {

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | [`PartitionSet`] | The partitions, and which of them need a ready cycle or a tick | `partition_set` |
 //! | [`Parking`] | The batches that wait for the log or a lock | `parking` |
-//! | [`Evictor`] | Memory usage, the budget for writes, and eviction | `eviction`, [`memory`], [`ceiling`] |
+//! | [`Evictor`] | Memory usage, the budget for writes, and eviction | `eviction`, [`memory`] |
 //! | [`Maintenance`] | Expiry, snapshots and backups | `maintenance` |
 //! | [`LeaderBalancer`] | Transfers and early elections | `leadership`, `failback` |
 //! | [`Participation`] | The replicas that are held back from raft | `participation` |
@@ -21,7 +21,7 @@
 mod admission;
 pub mod anti_entropy;
 mod batches;
-pub mod ceiling;
+
 mod eviction;
 mod failback;
 mod in_place;
@@ -41,7 +41,7 @@ mod surveyor;
 mod tombstones;
 
 pub use self::batches::Executed;
-pub use self::eviction::Evictor;
+pub use self::eviction::{Evictor, NodeConditions};
 pub use self::in_place::InPlace;
 pub use self::leadership::LeaderBalancer;
 pub use self::maintenance::Maintenance;
@@ -53,7 +53,6 @@ pub use self::succession::Succession;
 pub use self::surveyor::Surveyor;
 pub use crate::op::Parked;
 
-use self::admission::{exceeds_copy_limit, reserve_for_message};
 use self::batches::REPLY_BYTES_MAX;
 use self::maintenance::{request_snapshot, run_background_work};
 use crate::commit::decline;
@@ -255,26 +254,16 @@ impl<M: StateMachine> Bucket<M> {
                 if let Some(txn) = estimates::exceeds_cost_limit::<M>(tables, &message) {
                     return out.effects.push(PartitionEffect::rejection(txn, Refusal::CostLimit));
                 }
-                if let Some(txn) =
-                    exceeds_copy_limit(&partition.local, &message, &self.memory.budget)
-                {
-                    return out
-                        .effects
-                        .push(PartitionEffect::rejection(txn, Refusal::CopyTooLarge));
-                }
                 if let Some(answer) = locks.fail_fast_reply::<M>(&message) {
                     return out.effects.push(answer);
                 }
-                if let Err((txn, table)) = reserve_for_message(
-                    &mut partition.local,
-                    &message,
-                    &mut self.memory.budget,
-                    now,
-                ) {
-                    let refusal = self.memory.budget.refusal(table);
+                if let Some((txn, refusal)) =
+                    admission::refusal_of::<M>(&message, &self.memory.budget)
+                {
                     return out.effects.push(PartitionEffect::rejection(txn, refusal));
                 }
             }
+            partition.local.budget = self.memory.budget;
             partition.handle(message, ticket, now, &self.liveness, &mut out.effects);
             self.partitions.mark_dirty(to);
         } else if let ToPartition::FollowerRead(read) = message {
@@ -372,6 +361,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Resumes a request that the lock manager has granted.
     pub fn granted(&mut self, id: PartitionId, ticket: Ticket, now: Now, out: &mut Outbox) {
         if let Some(partition) = self.partitions.touch(id) {
+            partition.local.budget = self.memory.budget;
             self.parking.granted(partition, ticket, now, out);
         }
     }
@@ -510,6 +500,7 @@ impl<M: StateMachine> Bucket<M> {
     /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
         self.partitions.tick();
+        self.memory.tick(now);
         for partition in self.partitions.active_mut() {
             partition.tick(now, &self.liveness, &mut out.effects);
             partition.local.replica.tables_mut().accesses.track(self.memory.tracked());

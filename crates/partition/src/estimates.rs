@@ -120,20 +120,6 @@ fn growth<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     M::growth(op, &mut || value_bytes::<M>(tables, op))
 }
 
-/// Returns the table in which an operation needs memory, and the most bytes that it may add
-/// there beyond its own arguments.
-#[inline(never)]
-pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (TableIndex, usize) {
-    let Some(destination) = M::destination(op) else {
-        return (op.head.table, growth::<M>(tables, op));
-    };
-    let mut bytes = None;
-    M::keys(op, &mut |table, key| {
-        bytes.get_or_insert_with(|| tables.keyspace.value_bytes_of(table, key));
-    });
-    (destination, bytes.unwrap_or(0))
-}
-
 /// Returns whether a part of an attempt with voters may exceed its fraction of the
 /// transaction's reply limit. A vote cannot be retracted, so such a part is rejected before it
 /// is logged. Assumes that each key may receive all the data that the part writes or moves.

@@ -370,6 +370,7 @@ fn prepare_from(
         done_below,
         is_direct,
         is_group: false,
+        is_move: false,
     };
     Ok((prepare, lock_requests))
 }

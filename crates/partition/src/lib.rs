@@ -63,6 +63,7 @@
 
 mod backups;
 pub mod bucket;
+pub mod budget;
 mod clock;
 mod commit;
 mod effect;

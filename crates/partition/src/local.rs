@@ -25,11 +25,15 @@
 
 mod kind;
 mod leader_only;
+mod metering;
 
 pub(crate) use self::kind::Kind;
+pub(crate) use self::metering::TentativeWrite;
 
+use self::metering::Promise;
+use crate::budget::MemoryBudget;
 use crate::clock::HybridClock;
-use crate::estimates::oversized;
+use crate::estimates::{oversized, value_bytes};
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
 use crate::proposals::{Completion, ProposalPipeline};
@@ -39,9 +43,10 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableInde
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::refusal::Refusal;
 use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
 use quorate_store::tables::Access;
-use quorate_txn::protocol::Prepare;
+use quorate_txn::protocol::{Prepare, Prepared};
 
 /// The smallest forward jump of the partition clock, in ms, that is logged as a warning.
 const CLOCK_JUMP_WARN_MS: u64 = 3_600_000;
@@ -64,6 +69,10 @@ pub(crate) struct LocalReplica<M> {
     /// The Lamport clock. Incoming requests advance it, and grants and votes report it to the
     /// Coordinator.
     pub(crate) lamport: u64,
+    /// The Bucket's budget when a transaction or a granted request last arrived.
+    pub(crate) budget: MemoryBudget,
+    /// The growth of the admitted writes that have not run yet.
+    promises: Vec<Promise>,
 }
 
 impl<M: StateMachine> LocalReplica<M> {
@@ -84,6 +93,8 @@ impl<M: StateMachine> LocalReplica<M> {
             kind,
             clock: HybridClock::default(),
             lamport: 0,
+            budget: MemoryBudget::unlimited(),
+            promises: Vec::new(),
         }
     }
 
@@ -112,10 +123,11 @@ impl<M: StateMachine> LocalReplica<M> {
         now: Now,
         waiter: OpWaiter,
         may_overtake: bool,
-        allowance: usize,
+        (allowance, budget): (usize, &MemoryBudget),
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
+        let is_measured = !reads && (budget.is_tight || M::is_heavy(op)) && self.may_abort(op);
         let timestamp = self.timestamp(now);
         let is_in_order = |log: &ProposalPipeline| {
             !log.holds_batch_of(waiter) && (may_overtake || log.backlog() == 0)
@@ -123,7 +135,10 @@ impl<M: StateMachine> LocalReplica<M> {
         let is_in_order = match &self.kind {
             Kind::InMemory => {
                 match reads {
-                    true => self.replica.read(op, timestamp, reply),
+                    true => self.read_measured(op, timestamp, allowance, reply),
+                    false if is_measured => {
+                        self.write_measured_unlogged(op, timestamp, budget, reply)
+                    }
                     false => self.replica.run(op, timestamp, reply),
                 }
                 self.remove_expired(locks, timestamp);
@@ -139,8 +154,13 @@ impl<M: StateMachine> LocalReplica<M> {
             Kind::Replicated(log) => is_in_order(log),
             Kind::LeaderOnly(log) => {
                 let is_in_order = is_in_order(log);
-                if !reads && is_in_order && self.may_skip_log(op, now) {
-                    self.replica.run(op, timestamp, reply);
+                // The undo records of an unlogged write cannot be freed before those of earlier entries.
+                let may_skip = !is_measured || self.replica.tables().undo.is_empty();
+                if !reads && is_in_order && may_skip && self.may_skip_log(op, now) {
+                    match is_measured {
+                        true => self.write_measured_unlogged(op, timestamp, budget, reply),
+                        false => self.replica.run(op, timestamp, reply),
+                    }
                     return ExecuteStatus::Done;
                 }
                 is_in_order
@@ -150,9 +170,10 @@ impl<M: StateMachine> LocalReplica<M> {
         let is_logged = match reads {
             true => {
                 self.replica.clear_expired();
-                self.replica.read(op, timestamp, reply);
+                self.read_measured(op, timestamp, allowance, reply);
                 self.remove_expired(locks, timestamp)
             }
+            false if is_measured => self.write_measured(op, timestamp, budget, reply),
             false => self.write(op, timestamp, reply),
         };
         if !is_logged
@@ -180,12 +201,18 @@ impl<M: StateMachine> LocalReplica<M> {
         if may_read {
             let start = reply.len();
             self.replica.clear_expired();
-            self.replica.read(op, timestamp, reply);
+            self.read_measured(op, timestamp, allowance, reply);
             if self.replica.expired().is_none() {
                 return ExecuteStatus::Done;
             }
             // The expiry must be logged before any client observes it.
             reply.truncate(start);
+        }
+        // An operation in the log cannot be aborted.
+        let reply_bytes = M::reply_bytes(op, &mut || value_bytes::<M>(self.replica.tables(), op));
+        if M::is_metered(op.head.code) && reply_bytes > quorate_base::meter::grant() {
+            M::refuse(&Refusal::Exhausted, reply);
+            return ExecuteStatus::Done;
         }
         if M::access(op.head.code) == Access::Read
             && let Some(status) = oversized(&mut self.replica, op, timestamp, allowance)
@@ -233,18 +260,31 @@ impl<M: StateMachine> LocalReplica<M> {
 
     /// Executes and logs a transaction that has no other participant. Its Coordinator gets the replies
     /// after the commit.
-    pub(crate) fn commit_alone(&mut self, prepare: Box<Prepare>, now: Now) {
+    ///
+    /// # Errors
+    /// Fails, without any effect, if the node lacks the memory.
+    pub(crate) fn commit_alone(&mut self, prepare: Box<Prepare>, now: Now) -> Result<(), Refusal> {
         let (txn, timestamp, first_event) = (prepare.txn, self.timestamp(now), self.event_count());
-        let Some(pipeline) = self.kind.pipeline_mut() else { return };
+        let replies = match &prepare.work {
+            Prepared::Part(part) => {
+                Some(self.run_part_measured(&prepare, &part.batch, timestamp)?)
+            }
+            Prepared::KeyStates(_) | Prepared::Whole(..) => {
+                self.admit_prepare(&prepare, timestamp).map(|()| None)?
+            }
+        };
+        let Some(pipeline) = self.kind.pipeline_mut() else { return Ok(()) };
         if prepare.synced {
             pipeline.sync();
         }
         pipeline.log_transaction(&prepare, timestamp);
-        let replies = self.tentatively(|replica| replica.run_alone(*prepare, timestamp));
+        let replies = replies
+            .unwrap_or_else(|| self.tentatively(|replica| replica.run_alone(*prepare, timestamp)));
         self.hold_events(first_event);
         if let Some(pipeline) = self.kind.pipeline_mut() {
             pipeline.hold(Completion::Executed(txn, Box::new(replies)));
         }
+        Ok(())
     }
 
     /// Calls `write`, and records how to undo its changes of the tables.

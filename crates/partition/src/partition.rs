@@ -6,6 +6,7 @@ mod temporary_log;
 pub(crate) use self::ready::ReadyOutput;
 
 use crate::backups::BackupTimer;
+use crate::budget::MemoryBudget;
 use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader, SentReplies};
 use crate::effect::PartitionEffect;
 use crate::liveness::Liveness;
@@ -201,14 +202,14 @@ impl<M: StateMachine> Partition<M> {
     /// Runs a single operation on behalf of `waiter`, if this node is the leader.
     /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
     /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
-    /// instead. `allowance` is the batch's limit on its replies in bytes.
+    /// instead. `limits` are the batch's allowance for replies in bytes, and the Bucket's budget.
     #[inline]
     pub(crate) fn execute(
         &mut self,
         op: &Op<'_>,
         now: Now,
         waiter: OpWaiter,
-        allowance: usize,
+        limits: (usize, &MemoryBudget),
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         let Some(Leader { locks, .. }) = &self.leader else { return ExecuteStatus::NotLeader };
@@ -221,7 +222,7 @@ impl<M: StateMachine> Partition<M> {
             M::refuse(&refusal, reply);
             return ExecuteStatus::Done;
         }
-        self.local.run(op, locks, now, waiter, true, allowance, reply)
+        self.local.run(op, locks, now, waiter, true, limits, reply)
     }
 
     /// Removes the expired keys that a script has read, and returns whether there were any.
@@ -263,14 +264,14 @@ impl<M: StateMachine> Partition<M> {
         let leader = leader?;
         match leader.locks.granted(ticket, cx.local.term, now.mono, cx.effects)? {
             WaitingRequest::Op => {
-                let (op, waiter) = op?;
+                let ((op, waiter), budget) = (op?, cx.local.budget);
                 return Some(cx.local.run(
                     op,
                     &leader.locks,
                     now,
                     waiter,
                     false,
-                    usize::MAX,
+                    (usize::MAX, &budget),
                     reply,
                 ));
             }

@@ -112,6 +112,11 @@ impl Subscriptions {
         self.bytes + names.map(|name| name.len() + TOPIC_BYTES).sum::<usize>() <= FEW_BYTES_MAX
     }
 
+    /// Returns the memory of one copy of the topics, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds a topic. Returns false if it was already present.
     pub fn add(&mut self, kind: TopicKind, name: &[u8]) -> bool {
         if !self.topics.insert((kind, name.into())) {

@@ -132,6 +132,17 @@ impl RequestParser {
         self.start
     }
 
+    /// Returns the memory of the parser in bytes.
+    pub fn memory(&self) -> usize {
+        self.spans.capacity() * size_of::<Span>()
+    }
+
+    /// Returns the number of arguments that the incomplete request has announced.
+    #[inline]
+    pub fn announced(&self) -> usize {
+        if self.missing > 0 { self.spans.len() + self.missing } else { 0 }
+    }
+
     /// Adjusts the parser's offsets after the caller has removed `count` bytes from the front of
     /// the buffer. `count` must be at most [`RequestParser::consumed`].
     pub fn discard(&mut self, count: usize) {

@@ -139,7 +139,9 @@ impl CatalogCache {
         if answer.is_some_and(|answer| answer.flushes != self.flushes) {
             return;
         }
-        if self.scripts.len() >= CACHED_MAX || self.bytes > CACHED_BYTES_MAX {
+        if self.scripts.len() >= CACHED_MAX
+            || self.bytes > CACHED_BYTES_MAX.min(quorate_base::meter::limits().least)
+        {
             (self.scripts, self.bytes) = (BTreeMap::new(), 0);
         }
         self.bytes += program.text.len();

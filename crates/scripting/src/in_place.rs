@@ -8,6 +8,8 @@ use super::tally::CommandTally;
 use super::transaction::is_transaction;
 use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::{Now, TableSet};
+use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
@@ -65,12 +67,21 @@ impl Evaluator {
                 break;
             }
             let is_expensive = self.workspace.replay().is_noticeable();
-            self.commit(index, &mut site);
+            if let Err(refusal) = self.commit(index, &mut site) {
+                replies.discard_partial();
+                // The path with locks reports the error of a transaction.
+                self.buffers.tally.clear();
+                match is_transaction(&op) {
+                    true => replies.bytes.push(NEEDS_LOCKS),
+                    false => Redis::refuse(&refusal, &mut replies.bytes),
+                }
+            }
             count(&self.buffers.tally);
             replies.end();
             calls += 1;
             let checks_deadline = is_expensive || calls.is_multiple_of(CALLS_PER_DEADLINE_CHECK);
             if replies.bytes.len() > site.reply_bytes_max()
+                || site.needs_measurement()
                 || checks_deadline && context.is_late(false)
             {
                 break;
@@ -79,12 +90,18 @@ impl Evaluator {
         site.end(batch, replies)
     }
 
-    fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) {
+    /// Commits the run's effects, or undoes the run if they do not fit in the tables.
+    fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) -> Result<(), Refusal> {
         let workspace = &mut self.workspace;
-        let grown = workspace.grown();
-        site.reserve_memory(workspace.effects(), grown);
-        workspace.drop_copies();
+        let admitted =
+            site.admit(workspace.effects(), workspace.adds_data(), || workspace.growth());
+        if admitted.is_ok() {
+            workspace.drop_copies();
+        } else {
+            workspace.clear();
+        }
         site.commit(index, workspace.effects(), workspace.is_direct());
         workspace.clear();
+        admitted
     }
 }

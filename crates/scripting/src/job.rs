@@ -229,14 +229,20 @@ impl Job {
                     evaluator.run(&op, calls.text(index), &mut source, context, out)
                 }
             };
+            let grown = evaluator.workspace.growth().total();
             self.locked.store_writes(&mut evaluator.workspace);
             let is_guessing = self.locked.is_guessing();
-            let fits = is_guessing || ran.is_err() || self.end_call(&op, evaluator);
-            let exceeds_growth_limit = evaluator.workspace.grown() > GUESSED_GROWTH_MAX;
+            let fits = is_guessing || ran.is_err() || self.end_call(&op, evaluator, grown);
+            let exceeds_growth_limit = grown > GUESSED_GROWTH_MAX;
             self.done.answers.discard_partial();
             evaluator.workspace.clear();
             match ran {
                 _ if !fits => return JobStep::Abort(Refusal::CostLimit),
+                _ if self.done.answered.total() + self.done.grown.total()
+                    > quorate_base::meter::grant() =>
+                {
+                    return JobStep::Abort(Refusal::Exhausted);
+                }
                 Ok(_) if !exceeds_growth_limit && !context.is_late(is_guessing) => {}
                 Err(RetryReason::TimedOut) if !is_guessing && index == first => {
                     return JobStep::MoreTime;
@@ -256,7 +262,7 @@ impl Job {
     }
 
     /// Records a call as done. Returns whether the transaction is still within its limits.
-    fn end_call(&mut self, op: &Op<'_>, evaluator: &Evaluator) -> bool {
+    fn end_call(&mut self, op: &Op<'_>, evaluator: &Evaluator, grown: usize) -> bool {
         let replay_max = if self.may_split() { REPLAY_SHORT } else { REPLAY_MAX };
         let (done, effects) = (&mut self.done, evaluator.workspace.effects());
         for effect in effects.iter() {
@@ -276,7 +282,7 @@ impl Job {
         done.replay.join(evaluator.workspace.replay());
         done.answered.end(&mut done.answers).is_ok()
             && done.written <= evaluator.limits.written
-            && done.grown.add(evaluator.workspace.grown()).is_ok()
+            && done.grown.add(grown).is_ok()
             && done.replay.excluding_longest() <= replay_max
     }
 

@@ -74,6 +74,7 @@ use self::call::{CallKind, ScriptCall};
 use self::host::{HostBuffers, ScriptHost};
 use quorate_acl::rights::Rights;
 use quorate_acl::user::{DEFAULT, User};
+use quorate_base::meter;
 use quorate_batch::Op;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
@@ -120,8 +121,6 @@ pub trait RunContext {
 /// The resource limits for scripts, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptLimits {
-    /// The maximum Lua memory of a run.
-    pub memory: usize,
     /// The maximum size of the writes of one call or transaction.
     pub written: usize,
     /// The maximum length of a key.
@@ -175,7 +174,7 @@ impl Evaluator {
         limits: ScriptLimits,
         lua_seed: u64,
     ) -> Evaluator {
-        let interpreter = Interpreter::new(limits.memory, lua_seed);
+        let interpreter = Interpreter::new(usize::MAX, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
         let (buffers, callers) = Default::default();
         Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
@@ -234,8 +233,10 @@ impl Evaluator {
         let Some(call) = ScriptCall::read(op) else {
             return self.fail(b"ERR malformed script call", out);
         };
-        if call.needs_memory() && source.memory_budget(op.head.table) == 0 {
-            return match source.memory_refusal(op.head.table) {
+        if call.needs_memory()
+            && let Some(refusal) = source.memory_refusal(op.head.table)
+        {
+            return match refusal {
                 Refusal::OutOfMemory => self.fail(host::NO_MEMORY.as_bytes(), out),
                 refusal => self.fail(quorate_commands::refusal_text(&refusal).as_bytes(), out),
             };
@@ -264,10 +265,20 @@ impl Evaluator {
         let (keys, args) = all.split_at(call.keys);
         let function = (call.kind == CallKind::Function).then(|| ScriptCall::function(op));
         let invocation = Invocation { sha: call.sha, function, keys, args, resp3, seed: call.seed };
-        let mut ran = match call.kind {
-            CallKind::Command => host.command(&all, resp3, out).map_err(|_| Interrupted::Stopped),
-            CallKind::Script | CallKind::Function => interpreter.run(&invocation, &mut host, out),
+        let mut invoke = |interpreter: &mut Interpreter, out: &mut Vec<u8>| {
+            let ran = meter::run(|| match call.kind {
+                CallKind::Command => {
+                    host.command(&all, resp3, out).map_err(|_| Interrupted::Stopped)
+                }
+                CallKind::Script | CallKind::Function => {
+                    interpreter.run(&invocation, &mut host, out)
+                }
+            });
+            ran.ok()
+                .filter(|_| meter::can_keep(out.len() - begun))
+                .unwrap_or(Err(Interrupted::OutOfMemory))
         };
+        let mut ran = invoke(interpreter, out);
         if ran == Err(Interrupted::NotLoaded) && Sha::of(text) == call.sha {
             let compiled = match function {
                 Some(_) => interpreter.reload_library(call.sha, text),
@@ -276,7 +287,7 @@ impl Evaluator {
             if let Err(error) = compiled {
                 return self.fail(&error, out);
             }
-            ran = interpreter.run(&invocation, &mut host, out);
+            ran = invoke(interpreter, out);
         }
         let (unfinished, mut notices) = host.finish();
         if ran.is_ok() && !source.is_speculative() && !workspace.condense(&place) {
@@ -293,15 +304,12 @@ impl Evaluator {
         };
         out.truncate(begun);
         self.workspace.clear();
-        let ScriptLimits { memory, written, .. } = self.limits;
+
         let error = match (interrupted, unfinished) {
             (Interrupted::NotLoaded, _) => return Err(RetryReason::NotLoaded),
             (_, Some(unfinished)) => return Err(unfinished),
-            (Interrupted::OutOfMemory, None) => format!(
-                "ERR the script needs more than {memory} bytes of memory (limits.script_memory): it had \
-                 no effect"
-            ),
-            (Interrupted::Stopped, None) => size_limit_error(written),
+            (Interrupted::OutOfMemory, None) => quorate_commands::refusal_text(&Refusal::Exhausted),
+            (Interrupted::Stopped, None) => size_limit_error(self.limits.written),
         };
         self.fail(error.as_bytes(), out)
     }

@@ -131,7 +131,7 @@ impl Evaluator {
         context: &mut dyn RunContext,
         replies: &mut Replies,
     ) -> Result<TableSet, RetryReason> {
-        let has_memory = site.memory_budget(op.head.table) > 0;
+        let has_memory = site.memory_refusal(op.head.table).is_none();
         let (calls, watched) = decode(op).filter(|_| has_memory).ok_or(RetryReason::MissingKeys)?;
         for key in &watched {
             if !site.is_unchanged(key).ok_or(RetryReason::MissingKeys)? {

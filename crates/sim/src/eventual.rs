@@ -174,11 +174,7 @@ impl EventualWorld {
             bucket.memory.budget(),
             now,
         );
-        all.extend(bucket.eventual.replication_messages(
-            &mut bucket.partitions,
-            bucket.memory.budget(),
-            now,
-        ));
+        all.extend(bucket.eventual.replication_messages(&mut bucket.partitions, now));
         for message in all {
             let (mut batch, to) = (Batch::new(), (message.to, message.envelope));
             messages::push_all(

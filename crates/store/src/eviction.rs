@@ -53,16 +53,26 @@ const BARREN_STEPS_MAX: usize = 256;
 /// The number of steps that such a sweep still takes for each key from the probation queue.
 const BARREN_STEPS_PER_KEY: usize = 4;
 
-/// A node's report of how much a table that evicts may hold there. The leaders of the node's
-/// replicas evict on its behalf.
+/// A node's report of its memory. A follower cannot refuse or evict, so its leaders do that on its behalf.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryReport {
+    /// The bytes by which the node's tables may grow. Negative if they exceed its capacity.
+    pub room: isize,
+    /// The bytes that one request may use on the node.
+    pub grant: usize,
+    /// The replicated caches that are too large.
+    pub caches: Vec<CacheExcess>,
+}
+
+/// The part of a cache that a node needs to have evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheRoom {
+pub struct CacheExcess {
     /// The table.
     pub table: TableIndex,
-    /// The evictable bytes to which a partition with all slots would be entitled. A smaller one gets its part.
-    pub share: usize,
-    /// The bytes by which the table may grow on the node. Negative if it must shrink.
-    pub free: isize,
+    /// The bytes above the limit.
+    pub bytes: usize,
+    /// The evictable bytes of all the table's replicas on the node.
+    pub evictable: usize,
 }
 
 /// The partitions from which a [`VictimSelector`] chooses.

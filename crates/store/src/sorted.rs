@@ -276,7 +276,7 @@ impl SortedSet {
     ) -> usize {
         let wanted = ranks.len().min(most);
         let mut removed = 0;
-        while removed < wanted {
+        while removed < wanted && quorate_base::meter::has_room() {
             let left = wanted - removed;
             match self.tree.remove_at(ranks.start, left, &mut self.index, &mut visit) {
                 0 => break,

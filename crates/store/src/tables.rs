@@ -28,6 +28,7 @@ mod observers;
 mod overlay;
 mod restore;
 mod seal;
+mod sizes;
 mod undo;
 mod verification;
 
@@ -56,6 +57,7 @@ use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, TableIndex, TableSet};
 pub use seal::{FENCE_KEY, SEAL_KEY, Seal, SlotKeys};
 use serde::{Deserialize, Serialize};
+pub use sizes::TableSizes;
 use std::ops::Range;
 pub use undo::{Savepoint, UndoLog};
 pub use verification::{ContentDigest, Verifier};

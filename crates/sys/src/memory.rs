@@ -5,6 +5,7 @@
 //! this, each thread releases its cache once a burst of work has ended.
 
 use mimalloc::MiMalloc;
+use quorate_base::meter;
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_void;
 
@@ -67,6 +68,48 @@ unsafe impl GlobalAlloc for Allocator {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
             false => unsafe { MiMalloc.realloc(block, layout, size) },
         }
+    }
+}
+
+/// The [`Allocator`] of a node, which reports each block to the [`meter`].
+pub struct MeteredAllocator;
+
+#[inline(always)]
+fn count(bytes: usize) {
+    if meter::on_allocate(bytes) {
+        release_free_memory();
+    }
+}
+
+// SAFETY: each method forwards its arguments to `Allocator`. The meter neither allocates nor panics.
+unsafe impl GlobalAlloc for MeteredAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { Allocator.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { Allocator.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        meter::on_free(layout.size());
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { Allocator.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        meter::on_free(layout.size());
+        count(size);
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { Allocator.realloc(block, layout, size) }
     }
 }
 

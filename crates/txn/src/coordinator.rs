@@ -728,6 +728,8 @@ impl<M: StateMachine> Transactions<M> {
             && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
         let (synced, done_below) = (self.is_synced(&txn.request), self.done_below());
+        let commands = &txn.request.coordinator_ops;
+        let is_move = !commands.is_empty() && !commands.heads().any(|head| M::grows(head.code));
         let mut later = VoterPrepares::new();
         for (id, part) in &txn.request.parts {
             let work = match &mut writes {
@@ -751,6 +753,7 @@ impl<M: StateMachine> Transactions<M> {
                 done_below,
                 is_direct,
                 is_group: txn.is_group_commit(),
+                is_move,
             });
             match votes(&id) || voters > 0 && !enabled(Rule::VotersPrepareLast) {
                 true => later.push((id, prepare)),
@@ -794,6 +797,9 @@ impl<M: StateMachine> Transactions<M> {
             || copied.any(|value| txn.gathered.add(value.bytes()).is_err())
         {
             return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
+        }
+        if txn.answers.total() + txn.gathered.total() > quorate_base::meter::grant() {
+            return self.on_rejected(id, TxnResult::Refused(Refusal::Exhausted), effects);
         }
         txn.round.record(grants, partition, grant);
         if !waiting.is_empty() {

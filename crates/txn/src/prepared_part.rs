@@ -31,12 +31,14 @@ const WHOLE: u8 = u8::MAX;
 const LOCK_HEADER_BYTES: usize = 6;
 
 /// The flag bit for [`PrepareHead::synced`]. The next bits are, in order: [`PrepareHead::replies`],
-/// whether a timestamp follows, [`PrepareHead::is_direct`] and [`PrepareHead::is_group_commit`].
+/// whether a timestamp follows, [`PrepareHead::is_direct`], [`PrepareHead::is_group_commit`] and
+/// [`PrepareHead::is_move`].
 const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
 const DIRECT: u8 = 8;
 const GROUP_COMMIT: u8 = 16;
+const MOVE: u8 = 32;
 
 /// The fixed-size header of a prepare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,8 @@ pub struct PrepareHead {
     pub is_direct: bool,
     /// Whether the part combines the operations of several transactions. See [`Prepare::is_group`].
     pub is_group_commit: bool,
+    /// See [`Prepare::is_move`].
+    pub is_move: bool,
 }
 
 impl From<&Prepare> for PrepareHead {
@@ -86,6 +90,7 @@ impl From<&Prepare> for PrepareHead {
             checked,
             is_direct: prepare.is_direct,
             is_group_commit: prepare.is_group,
+            is_move: prepare.is_move,
         }
     }
 }
@@ -143,6 +148,7 @@ impl<'a> PreparedPart<'a> {
             replies: flags & REPLIES != 0,
             is_direct: flags & DIRECT != 0,
             is_group_commit: flags & GROUP_COMMIT != 0,
+            is_move: flags & MOVE != 0,
             voters: u16::from_le_bytes(*voters),
             checked: checked.first_chunk().map(|timestamp| Millis(u64::from_le_bytes(*timestamp))),
         };
@@ -168,6 +174,7 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, lock_requests: &
             | flag(head.replies, REPLIES)
             | flag(head.is_direct, DIRECT)
             | flag(head.is_group_commit, GROUP_COMMIT)
+            | flag(head.is_move, MOVE)
             | flag(head.checked.is_some(), CHECKED),
     );
     if let Some(timestamp) = head.checked {

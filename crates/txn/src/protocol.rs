@@ -466,6 +466,9 @@ pub struct Prepare {
     /// possible with [`Prepared::Part`].
     #[serde(skip)]
     pub is_group: bool,
+    /// Whether the Coordinator computed the writes from commands that add no data. A full table accepts them,
+    /// such as the push of an `LMOVE` from another partition.
+    pub is_move: bool,
 }
 
 impl Prepare {

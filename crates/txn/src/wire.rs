@@ -105,6 +105,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         done_below: head.done_below,
         is_direct: head.is_direct,
         is_group: head.is_group_commit,
+        is_move: head.is_move,
     })
 }
 
@@ -130,6 +131,7 @@ mod tests {
             synced: true,
             term,
             is_group: matches!(work, Prepared::Part(_)),
+            is_move: true,
             work,
             done_below: 2,
             is_direct: true,

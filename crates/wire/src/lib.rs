@@ -23,7 +23,7 @@ mod raft;
 pub use self::raft::{RaftMessage, RaftMessages};
 
 use quorate_acl::lease::UsersGossip;
-use quorate_base::eviction::AlarmScope;
+
 use quorate_base::ids::{
     AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId, TABLES, Term,
 };
@@ -37,7 +37,7 @@ use quorate_cluster::map::MapMessage;
 use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
-use quorate_store::eviction::CacheRoom;
+use quorate_store::eviction::MemoryReport;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use serde::{Deserialize, Serialize};
@@ -161,11 +161,8 @@ pub enum Packet {
     /// Whether clients may be sent to the sender. Sent on each new link and after every change, if
     /// the cluster has a Sentinel port.
     Available(AvailabilityReport),
-    /// The sender is about to run out of memory. The receiver rejects writes that need memory, for
-    /// as long as the sender repeats this packet.
-    LowMemory(AlarmScope),
-    /// The room in each of the sender's replicated tables that evict. Sent ten times per second.
-    CacheRooms(Vec<CacheRoom>),
+    /// The sender's memory. Sent once a second, and ten times as often while it is short.
+    Memory(MemoryReport),
     /// A request for the data of the web console, or its response. Sent only while a console is open.
     Console(ConsoleMessage),
     /// The first packet of a data connection, instead of a `Hello`. The receiver accepts the
@@ -419,7 +416,7 @@ impl PacketBounds {
                 | Refusal::OutOfMemory
                 | Refusal::MemoryAlarm
                 | Refusal::DiskAlarm
-                | Refusal::CopyTooLarge => Ok(()),
+                | Refusal::Exhausted => Ok(()),
                 other => Err(format!("invalid reason for a rejection: {other:?}")),
             },
             ToCoordinator::Changed { .. }
@@ -451,7 +448,7 @@ impl Packet {
                 extent.node(*to)?;
                 extent.relayed(relayed)
             }
-            Packet::CacheRooms(rooms) if rooms.len() > TABLES => Err(format!("a report on {} tables", rooms.len())),
+            Packet::Memory(report) if report.caches.len() > TABLES => Err(format!("a report on {} tables", report.caches.len())),
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
                 extent.partition(*id)?;
@@ -489,8 +486,7 @@ impl Packet {
             | Packet::Users(_)
             | Packet::Keepalive
             | Packet::Available(_)
-            | Packet::LowMemory(_)
-            | Packet::CacheRooms(_)
+            | Packet::Memory(_)
             // The console uses ids only to look up entries, and its arithmetic saturates.
             | Packet::Console(_)
             | Packet::Attach(_)

@@ -43,8 +43,8 @@ impl Bucket {
     pub(super) fn replicate_writes(&mut self, router: &Arc<Router>) {
         if self.own.is_some() {
             let now = self.now();
-            let core::Bucket { eventual, partitions, memory, .. } = &mut self.core;
-            let messages = eventual.replication_messages(partitions, memory.budget(), now);
+            let core::Bucket { eventual, partitions, .. } = &mut self.core;
+            let messages = eventual.replication_messages(partitions, now);
             self.send_to_replicas(messages, router);
         }
     }

@@ -179,6 +179,7 @@ impl Handler<Observe> for Bucket {
         for partition in self.core.partitions() {
             let replica = partition.replica();
             report.bytes += replica.tables().bytes();
+            report.log_bytes += partition.pipeline().map_or(0, |log| log.group().log_bytes());
             report.watched += replica.tables().observers.watches.len();
             report.unresolved += replica.intents().len() + replica.outcomes().len();
             let preferred = self.core.leaders.preferred(partition.id()).map(|node| node.0);

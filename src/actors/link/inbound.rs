@@ -104,19 +104,10 @@ impl PeerLink {
                 }
                 router.notify_sentinel(AvailabilityEvent::Reported(self.other, report));
             }
-            Packet::CacheRooms(rooms) => {
+            Packet::Memory(report) => {
                 for bucket in &router.buckets {
                     // A stalled Bucket's mailbox must not grow, and the sender repeats the report.
-                    let _ = bucket.try_send(bucket::RemoteCacheRooms(self.other, rooms.clone()));
-                }
-            }
-            Packet::LowMemory(scope) => {
-                if router.memory_alarm.raise(scope, (self.clock)().mono) {
-                    log::warn!(
-                        target: "peer",
-                        "memory alarm: node {} is short of memory, rejecting {}",
-                        self.other, crate::actors::memory_alarm::rejected_writes(scope)
-                    );
+                    let _ = bucket.try_send(bucket::RemoteMemory(self.other, report.clone()));
                 }
             }
             Packet::Ready => {

@@ -46,7 +46,7 @@ impl MapStore {
     }
 
     fn update_disk_alarm(&mut self) {
-        let Some(alarm) = self.router.as_ref().map(|router| &router.memory_alarm) else { return };
+        let Some(alarm) = self.router.as_ref().map(|router| &router.memory) else { return };
         self.full_disks.retain(|_, reported| reported.elapsed() < REPORT_TIME);
         let full: BTreeSet<NodeId> = self.full_disks.keys().copied().collect();
         let tables = edit::tables_that_need(&self.known, &full, self.controller.reachable());

@@ -41,7 +41,7 @@ address! {
     ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteCacheRooms,
+    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
@@ -197,10 +197,10 @@ pub struct NodeDown {
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
 
-/// Another node's report of the room in its replicated caches.
+/// Another node's report of its memory.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct RemoteCacheRooms(pub NodeId, pub Vec<quorate_store::eviction::CacheRoom>);
+pub struct RemoteMemory(pub NodeId, pub quorate_store::eviction::MemoryReport);
 
 /// The watchdog's notification that this node's disk is busy with a large write, so the disk gets
 /// more time before it counts as hung.

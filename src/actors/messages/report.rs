@@ -27,6 +27,8 @@ pub struct Report {
     pub core: BucketCounts,
     /// The size of the Bucket's tables, in bytes.
     pub bytes: usize,
+    /// The size of the log entries in memory, in bytes.
+    pub log_bytes: u64,
     /// The memory limit of the node's tables in bytes, or 0 for no limit.
     pub memory_limit: usize,
     /// Whether the node's data that cannot be evicted is within 1% of that limit, or above it.

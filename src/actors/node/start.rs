@@ -8,6 +8,7 @@ use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
 use crate::actors::coordinator::{self, Connector, Coordinator, LoggedReplica, Replicas, Startup};
+use crate::actors::governor::NodeMemory;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
@@ -21,11 +22,12 @@ use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::actors::worker::WorkerSetup;
-use crate::actors::{link, maps, memory_alarm, watchdog};
+use crate::actors::{link, maps, watchdog};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
+use quorate_base::governor::Memory;
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId};
 use quorate_base::slots::SlotRanges;
 use quorate_batch::admission::BufferBudgets;
@@ -187,7 +189,8 @@ pub async fn start(
         sentinel: sentinel.map(Actor::start),
         console: console.clone().into(),
     };
-    let router = Router::new(id, topology, (map, plan.config.clone()), local);
+    let router =
+        Router::new(id, topology, (map, plan.config.clone()), plan.setup.memory.clone(), local);
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(RejectedConnections::default());
@@ -213,7 +216,7 @@ pub async fn start(
         ConnectionLimiter { connected: connected.clone(), refused: refused.clone(), limit };
     let (http_sender, http_requests) = mpsc::channel(HTTP_QUEUE);
     let clients = actix_rt::spawn(accept_clients(clients, router.clone(), limiter));
-    let config = &plan.config;
+
     if let Some(peers) = peers {
         let credentials = credentials.clone();
         actix_rt::spawn(link::accept(
@@ -227,8 +230,7 @@ pub async fn start(
     if let Some(web) = web {
         actix_rt::spawn(serve_web(web, http_sender, router.clone(), plan.own.clone(), credentials));
     }
-    let memory = plan.setup.memory.clone();
-    actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), memory));
+    actix_rt::spawn(router.memory.clone().govern(env));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { router, connected, clients, log, metrics, users, formed: Some(formed) })
@@ -339,11 +341,14 @@ fn setup(
 ) -> WorkerSetup {
     let slot_map = SlotMap::new(SlotRanges::new(1), |_| 0);
     let hasher = KeyHasher::new(config.hash_seed());
-    let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
-    let scripts = ScriptLimits { memory, written, key, value };
+    let Limits { transaction: written, key, value, .. } = config.limits;
+    let scripts = ScriptLimits { written, key, value };
+    let [process, memory] =
+        [config.process_memory, config.node_memory].map(|bytes| Memory(bytes as usize));
     let (id, places) = (own.id, slot_map.clone());
     let runners = RunnerPool::start(move || {
         quorate_logging::set_node(id);
+        quorate_base::meter::set_limits(memory.request_limits());
         Evaluator::new(places.clone(), hasher, scripts, lua_seed)
     });
     WorkerSetup {
@@ -365,8 +370,7 @@ fn setup(
         connected: Arc::new(AtomicUsize::new(0)),
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
-        memory: Arc::default(),
-        available_memory: config.node_memory as usize,
+        memory: Arc::new(NodeMemory::new(process, memory)),
         budgets: Arc::new(ClientBudgets::new(BufferBudgets::new(
             config.process_memory,
             config.nodes().len() - 1,

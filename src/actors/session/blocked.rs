@@ -319,7 +319,9 @@ impl Session {
         wait: &mut Wait,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<Event>> {
-        if self.entry.signal.poll(context) || self.input.has_ended(&self.worker, context)? {
+        if self.entry.signal.poll(context)
+            || self.input.has_ended(&self.worker, &self.entry, context)?
+        {
             return Poll::Ready(Ok(Event::Gone));
         }
         if let Poll::Ready(wakeups) = self.entry.waker.poll(context) {
@@ -367,7 +369,7 @@ async fn run_transaction(
     let (ended, mut result) = oneshot::channel();
     let start = Some(Start { work, ended });
     worker.router.coordinator.do_send(BlockingAttempt { connection, start });
-    let is_gone = poll_fn(|context| match input.has_ended(worker, context) {
+    let is_gone = poll_fn(|context| match input.has_ended(worker, entry, context) {
         Ok(false) if !entry.signal.poll(context) => Poll::Pending,
         _ => Poll::Ready(()),
     });

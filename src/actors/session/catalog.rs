@@ -134,7 +134,11 @@ pub(super) async fn find(
         let program = compile(worker, name, LOAD_MAX)?;
         let response = timeout(
             REQUEST_TIMEOUT,
-            query_catalog(worker, budget, CatalogQuery::Cache(program.sha, name)),
+            query_catalog(
+                worker,
+                budget,
+                CatalogQuery::Cache(program.sha, name, worker.setup.scripts_bytes_max()),
+            ),
         )
         .await;
         (program, response.ok().and_then(Result::ok))
@@ -227,8 +231,12 @@ async fn execute(
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
             let program = compile(worker, argv.get(2), LOAD_MAX)?;
-            let answer =
-                query_catalog(worker, budget, CatalogQuery::Load(program.sha, argv.get(2))).await?;
+            let answer = query_catalog(
+                worker,
+                budget,
+                CatalogQuery::Load(program.sha, argv.get(2), worker.setup.scripts_bytes_max()),
+            )
+            .await?;
             answer
                 .content
                 .as_ref()

@@ -426,7 +426,7 @@ impl Executor {
             };
             self.share = tokio::select! {
                 biased;
-                share = self.worker.setup.budgets.replies.acquire(size, memory_alarm(&self.worker)) => share,
+                share = self.worker.setup.budgets.replies.acquire(size, &self.worker.setup.memory) => share,
                 () = poll_fn(is_killed) => return Err(killed()),
             };
         }
@@ -642,10 +642,4 @@ impl Executor {
         recorder.command(&self.worker, txn.spec, || slowlog_args(txn.args.argv()), at);
         self.round.end(number, reply);
     }
-}
-
-/// Returns a function that reports whether the memory alarm is raised.
-pub(super) fn memory_alarm(worker: &Rc<WorkerState>) -> impl Fn() -> bool + use<> {
-    let worker = worker.clone();
-    move || worker.router.memory_alarm.is_raised((worker.setup.clock)().mono)
 }

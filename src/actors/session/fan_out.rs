@@ -86,6 +86,7 @@ impl Session {
             self.executor.is_partial = true;
             self.executor.run(ReplyLimit::None, Recorder::Parts(&self.state), keep).await?;
             self.executor.is_partial = false;
+            self.charge(scan.memory())?;
             // Tasks that keep waking each other run dozens of times before the runtime polls the
             // sockets. Yielding waits for that poll.
             tokio::task::yield_now().await;

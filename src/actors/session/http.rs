@@ -3,7 +3,7 @@
 //! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
 //! count in the statistics.
 
-use super::executor::{Executor, ReplyLimit, memory_alarm};
+use super::executor::{Executor, ReplyLimit};
 use super::guard::{NO_LOGIN, UNCONFIRMED, check_state, needs_majority};
 use super::request::count_operation;
 use super::{place, slowlog_args};
@@ -200,7 +200,7 @@ async fn execute_within_budgets(
         (Executor::new(worker.clone(), None), batch.op(0).args.bytes().len());
     let size = ShareSize { preferred: bytes, required: bytes };
     let _admitted = match bytes > executor.allowance.request {
-        true => worker.setup.budgets.requests.acquire(size, memory_alarm(worker)).await,
+        true => worker.setup.budgets.requests.acquire(size, &worker.setup.memory).await,
         false => None,
     };
     let budget = &mut RetryBudget::default();

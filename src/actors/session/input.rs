@@ -4,7 +4,7 @@
 //! obtains the share before it reads the rest of a large request, and returns it after the reply. A share also
 //! expires after a lease, for example if a partition is unavailable.
 
-use super::executor::{Executor, memory_alarm};
+use super::executor::Executor;
 use super::request::GATHER_BYTES_MAX;
 use super::{State, node_query};
 use crate::actors::budgets::Share;
@@ -77,6 +77,12 @@ impl Input {
         (self.buffer.len(), self.buffer.capacity() - self.buffer.len())
     }
 
+    /// Returns the memory of the buffer and the parser, in bytes.
+    #[inline]
+    pub(super) fn memory(&self) -> usize {
+        self.buffer.capacity() + self.parser.memory()
+    }
+
     /// Frees the buffer if it is empty and has more than `bytes` bytes.
     #[inline]
     pub(super) fn free_above(&mut self, bytes: usize) {
@@ -97,7 +103,9 @@ impl Input {
         }
         // Growing the buffer copies its unused part too, and makes it resident.
         if self.buffer_usage().1 < 4 * READ_BYTES {
-            self.buffer.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
+            // A length line alone must not claim much memory.
+            self.buffer
+                .reserve(missing_bytes.min(8 * self.buffer.len()).clamp(least, GATHER_BYTES_MAX));
         }
         let most =
             self.admission.as_ref().map_or(allowance.request, |admission| admission.share.bytes);
@@ -124,13 +132,19 @@ impl Input {
     pub(super) fn has_ended(
         &mut self,
         worker: &WorkerState,
+        entry: &ClientEntry,
         context: &mut Context<'_>,
     ) -> io::Result<bool> {
         // The limit may change while the client is blocked.
         while self.buffer.is_empty() || self.buffer.len() < node_query::limits(worker).request_bytes
         {
             if self.buffer.spare_capacity_mut().is_empty() {
+                let before = self.memory();
                 self.buffer.reserve(READ_BYTES);
+                worker.outputs.memory.charge(entry, entry.charge.get() + self.memory() - before);
+                if entry.signal.is_killed() {
+                    break;
+                }
             }
             match poll_read_buf(Pin::new(&mut self.stream), context, &mut self.buffer)? {
                 Poll::Pending => return Ok(false),
@@ -200,7 +214,7 @@ impl Input {
         };
         let share = tokio::select! {
             biased;
-            share = budgets.requests.acquire(size, memory_alarm(worker)) => share,
+            share = budgets.requests.acquire(size, &worker.setup.memory) => share,
             () = poll_fn(must_close) => None,
         };
         let Some(share) = share else { return };
@@ -238,6 +252,8 @@ impl Input {
     /// Returns the size in bytes that the incomplete request is known to have at least.
     #[inline]
     fn request_bytes(&self, state: &State) -> usize {
-        state.queue.as_ref().map_or(0, Queue::bytes) + self.parser.required_len(self.buffer.len())
+        state.queue.as_ref().map_or(0, Queue::bytes)
+            + self.parser.announced() * quorate_base::size::ARGUMENT_BYTES
+            + self.parser.required_len(self.buffer.len())
     }
 }

@@ -13,7 +13,7 @@ use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
 };
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{self, DENYOOM, Spec};
+use quorate_commands::spec::{self, Spec};
 use quorate_commands::stats::NodeStats;
 use quorate_commands::transaction::Queue;
 use quorate_resp::Limits;
@@ -45,7 +45,7 @@ pub(super) fn grows_when_full(
         let partition = worker.setup.slot_map.partition_of_key(table, argv.get(at));
         worker.router.holds(partition)
     };
-    spec.flags & DENYOOM != 0
+    spec.adds_data()
         && worker.full_tables.get().contains(table)
         && spec.keys.positions(argv.len()).any(here)
 }

@@ -5,11 +5,9 @@ use super::{Session, State, killed};
 use crate::actors::messages::bucket::FlushRedirected;
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
-use quorate_batch::admission::MemoryPressure;
-use quorate_batch::refusal::Refusal;
+
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::pubsub::{self, PubSubCall};
-use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::tracking::{read_mode, visit_keys_read, writes_one_key};
@@ -167,12 +165,6 @@ impl Session {
                 });
             }
             PubSubCall::Subscribe(kind) => {
-                if self.worker.setup.memory.pressure() == MemoryPressure::Critical
-                    && !self.entry.topics.borrow().stay_few(argv.from(1))
-                {
-                    reply.error(&refusal_text(&Refusal::MemoryAlarm));
-                    return Ok(());
-                }
                 let patterns = self.worker.pubsub.with_subscriptions(|all| all.patterns_cost());
                 if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
                     reply.error(&error);
@@ -191,6 +183,7 @@ impl Session {
                         pubsub::confirm(call, Some(name), left, &mut reply);
                     }
                     self.count_topics();
+                    self.charge(argv.memory() + reply.bytes())?;
                     // Any message published after the confirmation must reach the client.
                     let left = deadline.saturating_duration_since(Instant::now());
                     self.await_ack(self.worker.pubsub.next_announcement(), left).await?;

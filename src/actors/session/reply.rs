@@ -41,6 +41,7 @@ impl Session {
             return Ok(());
         }
         self.executor.seal(ReplyLimit::Each);
+        let mut has_waited = false;
         loop {
             match self.state.watching.is_pending() {
                 true => self.collect_versions(),
@@ -48,6 +49,9 @@ impl Session {
             }
             if self.executor.round.is_done() {
                 break;
+            }
+            if std::mem::replace(&mut has_waited, true) {
+                self.trim_buffers()?;
             }
             if let Some(needed) = self.executor.round.needed() {
                 Box::pin(self.make_room(needed)).await?;
@@ -84,6 +88,15 @@ impl Session {
         Ok(())
     }
 
+    /// Frees the large buffers of replies that have been written, and charges the client for the rest.
+    fn trim_buffers(&mut self) -> io::Result<()> {
+        if self.out.is_empty() {
+            self.executor.round.free_large_buffers(self.executor.allowance.retained);
+            self.out.shrink_to(self.executor.allowance.retained);
+        }
+        self.charge(0)
+    }
+
     /// Collects the replies of a round with a `WATCH`, and stores its versions.
     #[inline(never)]
     fn collect_versions(&mut self) {
@@ -113,7 +126,7 @@ impl Session {
         if !self.out.is_empty() {
             self.write_collected().await?;
         }
-        self.out.shrink_to(self.executor.allowance.retained);
+        self.trim_buffers()?;
         self.executor.resume(needed, ReplyLimit::Each).await
     }
 
@@ -203,19 +216,17 @@ impl Session {
     }
 
     /// Waits until the client has read most of its replies. Returns early if it is not reading but
-    /// has sent more requests, unless the node is short of memory.
+    /// has sent more requests.
     async fn wait_for_reader(&mut self) -> io::Result<()> {
-        self.executor.round.free_large_buffers(self.executor.allowance.retained);
-        self.out.shrink_to(self.executor.allowance.retained);
+        self.trim_buffers()?;
         loop {
             self.update_info();
-            let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
+            let (taken, is_crowded) = (self.output.taken(), self.worker.setup.memory.is_crowded());
             let is_stalled = self.stalled == Some(taken);
-            self.executor.share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
-            let may_continue =
-                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.executor.allowance);
+            // Further large replies wait for the clients that are reading, or these would be disconnected.
+            self.executor.share.take_if(|_| is_stalled || !is_crowded);
             let waited =
-                timeout(STALL, self.drain_to(self.executor.allowance.unsent, may_continue)).await;
+                timeout(STALL, self.drain_to(self.executor.allowance.unsent, is_stalled)).await;
             if let Ok(result) = waited {
                 return result;
             }

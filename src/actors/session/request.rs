@@ -11,6 +11,7 @@ use super::transaction::{control_transaction, enqueue, forget_watched};
 use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
+use quorate_base::size::ARGUMENT_BYTES;
 use quorate_batch::OpHead;
 use quorate_batch::machine::Scope;
 use quorate_commands::argv::Argv;
@@ -32,6 +33,9 @@ use tokio::time::Instant;
 /// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
 /// them.
 pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
+
+/// The size in bytes of a round that the fixed charge of a connection covers.
+const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 
 /// The action that follows the execution of the gathered requests.
 pub(super) enum Next {
@@ -57,7 +61,7 @@ impl Session {
     /// Parses as many requests from the input as can be executed together.
     pub(super) fn gather(&mut self) -> Next {
         let mut next = Next::Read;
-        let (mut bytes, mut calls) = (0, 0);
+        let (mut bytes, mut arguments, mut calls) = (0, 0, 0);
         let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
@@ -96,6 +100,7 @@ impl Session {
                 self.state.client.usage.rounds += 1;
             }
             bytes += argv.buffer_len();
+            arguments += argv.len();
             self.state.client.begin_reply();
             let gathered = self.executor.round.len();
             let request = request(argv, &mut self.state, &self.worker, &mut self.executor);
@@ -136,6 +141,7 @@ impl Session {
             }
             if round.len() + calls >= pipeline
                 || bytes >= GATHER_BYTES_MAX
+                || round.immediate().len() > self.executor.allowance.retained
                 || round.transactions() >= TRANSACTIONS_MAX
             {
                 next = Next::Flush;
@@ -144,6 +150,12 @@ impl Session {
         }
         self.state.passes_pause = false;
         self.input.consume();
+        // Commands that wait keep copies of their arguments. A client that is killed here still finishes the round.
+        let copies = if matches!(next, Next::Block(..)) { 4 } else { 1 };
+        let working = copies * (bytes + arguments * ARGUMENT_BYTES);
+        if working + self.executor.round.immediate().len() > UNCHARGED_BYTES_MAX {
+            let _ = self.charge(working);
+        }
         next
     }
 }

@@ -637,6 +637,7 @@ impl Session {
                         From::Later(spec, args) => self.serve_later(spec, args.argv(), out).await?,
                     }
                     self.check_output_limit(out.len())?;
+                    self.charge(2 * out.capacity())?;
                 }
             }
         }

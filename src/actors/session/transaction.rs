@@ -69,6 +69,7 @@ impl Session {
                     self.serve_later(spec, argv_buf.argv(), out).await?;
                     // Check after each step, because a single reply may list every key.
                     self.check_output_limit(out.len())?;
+                    self.charge(2 * out.capacity())?;
                 }
             }
         } else {
@@ -184,7 +185,7 @@ pub(super) fn write_exec_result(
         refusal @ (Refusal::OutOfMemory
         | Refusal::MemoryAlarm
         | Refusal::DiskAlarm
-        | Refusal::CopyTooLarge
+        | Refusal::Exhausted
         | Refusal::CostLimit),
     ) = &ended
     {

@@ -62,6 +62,10 @@ pub struct ClientEntry {
     pub waker: BlockedWaker,
     /// The output buffer, through which other tasks push messages to the client.
     pub output: RefCell<Weak<OutputBuffer>>,
+    /// The bytes that the client holds outside its output buffer.
+    pub charge: Cell<usize>,
+    /// Whether the client was disconnected to free memory.
+    pub(super) is_evicted: Cell<bool>,
 }
 
 /// A signal that closes a Session, gracefully or at once.
@@ -84,9 +88,9 @@ impl ClientEntry {
 }
 
 impl Clients {
-    /// Returns the output buffers of all clients.
-    pub(super) fn outputs(&self) -> Vec<Rc<OutputBuffer>> {
-        self.entries.borrow().values().filter_map(|entry| entry.output.borrow().upgrade()).collect()
+    /// Returns the entries of all clients.
+    pub(super) fn all(&self) -> Vec<Rc<ClientEntry>> {
+        self.entries.borrow().values().cloned().collect()
     }
 
     /// Returns the number of clients.
@@ -122,9 +126,9 @@ impl Clients {
     }
 
     /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for
-    /// more ms than `unread` returns for their size. An `idle` of 0 disables the idle timeout,
+    /// more than `unread` ms. An `idle` of 0 disables the idle timeout,
     /// which never applies to monitors and subscribers.
-    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: impl Fn(usize) -> u64) {
+    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: u64) {
         // The time of the last activity is only accurate to one tick.
         let idle_max = idle + TICK.as_millis() as u64;
         let since = |then: Millis| now.0.saturating_sub(then.0);
@@ -138,14 +142,11 @@ impl Clients {
                     entry.unread_since.set(Some(now));
                 }
             }
-            if let Some(ms) = entry.unread_since.get().map(since)
-                && let Some(unsent) = entry.output.borrow().upgrade().map(|output| output.unsent())
-                && ms > unread(unsent)
-            {
+            if entry.unread_since.get().is_some_and(|then| since(then) > unread) {
                 log::warn!(
                     target: "session",
                     "closing client {} at {}: it has left replies unread for {} ms",
-                    info.id, info.address, unread(unsent)
+                    info.id, info.address, unread
                 );
                 entry.signal.kill();
             } else if idle > 0
@@ -175,6 +176,8 @@ impl Clients {
             signal: Signal::default(),
             waker: BlockedWaker::default(),
             output: RefCell::default(),
+            charge: Cell::new(0),
+            is_evicted: Cell::new(false),
         });
         if self.draining.get() {
             entry.signal.raise();

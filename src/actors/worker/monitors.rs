@@ -9,6 +9,7 @@ use quorate_commands::client::Client;
 use quorate_commands::node_query::{ClientFilter, WorkerRequest};
 use std::cell::RefCell;
 use std::sync::Arc;
+use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
 /// The number of commands by which a monitor may lag before it is disconnected.
@@ -79,7 +80,14 @@ impl Monitors {
         }
         line.extend_from_slice(b"\r\n");
         let line: Arc<[u8]> = line.into();
-        self.feeds.borrow_mut().retain(|(client, feed)| match feed.try_send(line.clone()) {
+        // The longer the lines, the fewer may wait.
+        let send = |feed: &Sender<Arc<[u8]>>| match (MONITOR_QUEUE - feed.capacity()) * line.len()
+            > quorate_base::meter::grant()
+        {
+            true if !feed.is_closed() => Err(TrySendError::Full(line.clone())),
+            _ => feed.try_send(line.clone()),
+        };
+        self.feeds.borrow_mut().retain(|(client, feed)| match send(feed) {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
             Err(TrySendError::Full(_)) => {

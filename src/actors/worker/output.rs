@@ -7,13 +7,12 @@
 //!
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
 //! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
-//! If the unread messages exceed the thread's [`PushLimit`], the slowest clients are closed.
 
-use super::backlog::{Backlog, Chunk, PushTotal};
+use super::backlog::{Backlog, Chunk};
+use super::client_memory::ClientMemory;
 use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
 use quorate_base::ids::Millis;
-use quorate_batch::admission::PushLimit;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_transport::stream::Writer;
@@ -21,7 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 /// The state that a thread's output buffers share. It must not own a buffer, because that cycle
@@ -32,9 +31,8 @@ pub struct Outputs {
     subscriber_limit: Cell<OutputLimit>,
     /// The total bytes of push messages that were sent.
     pushed: Cell<u64>,
-    unread: PushTotal,
-    unread_limit: RefCell<PushLimit>,
-    clients: Weak<Clients>,
+    /// The account of the memory that the clients hold.
+    pub memory: ClientMemory,
 }
 
 /// The size in bytes above which a client's messages are sent before the end of the turn, and above
@@ -123,13 +121,12 @@ impl OutputLimit {
 impl Outputs {
     /// Creates the state for one of the node's worker `threads`.
     pub(super) fn new(setup: Rc<WorkerSetup>, clients: &Rc<Clients>, threads: usize) -> Outputs {
-        let (subscriber_limit, pushed, unread) = Default::default();
-        let clients = Rc::downgrade(clients);
-        let unread_limit = RefCell::new(PushLimit::new(setup.budgets.sizes, threads));
-        Outputs { setup, subscriber_limit, pushed, unread, unread_limit, clients }
+        let memory = ClientMemory::new(setup.clone(), clients, threads);
+        Outputs { setup, subscriber_limit: Cell::default(), pushed: Cell::default(), memory }
     }
 
     pub(super) fn configure(&self, settings: &Settings) {
+        self.memory.configured.set(settings.size("maxmemory-clients"));
         let [hard, soft, seconds] = settings.pubsub_output_limits();
         self.subscriber_limit.set(OutputLimit { hard, soft, soft_ms: seconds as u64 * 1000 });
     }
@@ -143,33 +140,7 @@ impl Outputs {
     pub(super) fn share(&self, payload: &[u8]) -> Rc<Chunk> {
         let mut bytes = Vec::with_capacity(payload.len() + BULK_FRAME_BYTES);
         Reply::new(&mut bytes, false).bulk(payload);
-        Chunk::new(bytes, Some(&self.unread))
-    }
-
-    /// Closes clients if the thread holds too many unread push messages.
-    fn limit_unread(&self) {
-        let headroom = self.setup.memory.headroom();
-        let Some(target) = self.unread_limit.borrow_mut().target(self.unread.get(), headroom)
-        else {
-            return;
-        };
-        let mut buffers = self.clients.upgrade().map_or(Vec::new(), |clients| clients.outputs());
-        // Size alone would blame a fast reader that has just been sent a large message.
-        let now = self.setup.steady();
-        buffers.sort_by_cached_key(|buffer| {
-            let behind_ms = now.0.saturating_sub(buffer.behind_since.get().0);
-            (buffer.unread() as u64).saturating_mul(behind_ms + 1)
-        });
-        // The total also includes the message that is being delivered. Clients that together hold
-        // less than the target are not to blame for it.
-        let mut rest: usize = buffers.iter().map(|buffer| buffer.unread()).sum();
-        while rest.min(self.unread.get()) > target
-            && let Some(worst) = buffers.pop()
-        {
-            let bytes = worst.unread();
-            rest -= bytes;
-            worst.close_behind(bytes, "the node is short of memory; read faster or add memory");
-        }
+        Chunk::new(bytes, &self.memory.held)
     }
 }
 
@@ -198,12 +169,15 @@ impl OutputBuffer {
 
     /// Returns the bytes of push messages that are waiting for the end of the turn or for a reply.
     pub fn waiting(&self) -> usize {
-        self.messages.waiting.borrow().len() + self.messages.held.borrow().push_bytes()
+        self.messages.waiting.borrow().len() + self.messages.held.borrow().bytes()
     }
 
-    /// Returns the bytes of the buffered and held push messages.
-    fn unread(&self) -> usize {
-        self.backlog.borrow().push_bytes() + self.messages.held.borrow().push_bytes()
+    /// Returns the bytes of the buffered and held output, and their weight in the choice of a client to disconnect.
+    /// Size alone would blame a fast reader that has just been sent a large message.
+    pub(super) fn unread(&self, now: Millis) -> (usize, usize) {
+        let bytes = self.backlog.borrow().bytes() + self.messages.held.borrow().bytes();
+        let behind_ms = now.0.saturating_sub(self.behind_since.get().0).min(1_000) as usize;
+        (bytes, bytes + bytes / 100 * behind_ms)
     }
 
     /// Returns the total number of bytes that were buffered and later written. The Session uses its
@@ -225,7 +199,8 @@ impl OutputBuffer {
     pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
         let rest = self.write(bytes)?;
         if !rest.is_empty() {
-            self.buffer(rest.len(), |backlog| backlog.copy(rest, None));
+            self.buffer(rest.len(), |backlog| backlog.copy(rest, &self.shared.memory.held));
+            self.shared.memory.check();
         }
         if self.messages.hold.get() == Hold::NextReply {
             self.messages.hold.set(Hold::None);
@@ -394,23 +369,28 @@ impl OutputBuffer {
         self.messages.over_soft_since.set(is_many.then_some(since));
         let exceeds_hard_limit = limit.hard > 0 && bytes > limit.hard;
         if exceeds_hard_limit || is_many && for_ms > limit.soft_ms {
-            self.close_behind(bytes, "that exceeds its limit; read faster or raise the limit");
+            self.close_behind(bytes);
         }
     }
 
     /// Closes a client that has fallen this many `bytes` behind its messages, and frees them.
     #[cold]
-    fn close_behind(&self, bytes: usize, reason: &str) {
+    fn close_behind(&self, bytes: usize) {
         if !self.entry.signal.is_killed() {
             let info = self.entry.info.borrow();
             log::warn!(
                 target: "session",
                 "closing client {} at {}: it has left {bytes} bytes of push messages unread, and \
-                 {reason}",
+                 that exceeds its limit; read faster or raise the limit",
                 info.id, info.address
             );
             self.entry.signal.kill();
         }
+        self.discard();
+    }
+
+    /// Frees the output of a client that is being closed.
+    pub(super) fn discard(&self) {
         self.messages.waiting.take();
         self.messages.held.take();
         self.fail(io::ErrorKind::ConnectionAborted);
@@ -426,10 +406,10 @@ impl OutputBuffer {
     /// Sends the queued push messages, or holds them back.
     pub fn send_messages(&self) {
         let is_held = self.messages.hold.get() != Hold::None;
-        if !is_held && self.messages.held.borrow().push_bytes() > 0 {
+        if !is_held && self.messages.held.borrow().bytes() > 0 {
             self.messages.held.take().into_chunks().for_each(|chunk| self.deliver_shared(&chunk));
         }
-        let (messages, total) = (self.messages.waiting.take(), Some(&self.shared.unread));
+        let (messages, total) = (self.messages.waiting.take(), &self.shared.memory.held);
         match is_held {
             _ if messages.is_empty() => {}
             true => self.hold_back(|held| held.copy(&messages, total)),
@@ -442,11 +422,11 @@ impl OutputBuffer {
         if self.entry.signal.is_killed() {
             return;
         }
-        if self.unread() == 0 && self.unsent.get() == 0 {
+        if self.messages.held.borrow().bytes() == 0 && self.unsent.get() == 0 {
             self.behind_since.set(self.shared.setup.steady());
         }
         add(&mut self.messages.held.borrow_mut());
-        self.shared.limit_unread();
+        self.shared.memory.check();
     }
 
     fn deliver_shared(&self, chunk: &Rc<Chunk>) {
@@ -464,7 +444,7 @@ impl OutputBuffer {
             Ok([]) => {}
             Ok(rest) => {
                 self.buffer(rest.len(), |backlog| keep(backlog, rest));
-                self.shared.limit_unread();
+                self.shared.memory.check();
             }
             // Report the socket error to the Session.
             Err(error) => {

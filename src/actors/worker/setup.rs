@@ -1,7 +1,7 @@
 //! The configuration that each worker thread starts with.
 
 use crate::actors::budgets::ClientBudgets;
-use crate::actors::node_memory::NodeMemory;
+use crate::actors::governor::NodeMemory;
 use crate::actors::runner::RunnerPool;
 use crate::net::credentials::LatestCredentials;
 use log::LevelFilter;
@@ -42,9 +42,7 @@ pub struct WorkerSetup {
     pub clients_max: Arc<AtomicUsize>,
     /// The id of the next slow log entry on this node.
     pub slow: Arc<AtomicU64>,
-    /// The memory that is available to the node's process in bytes, or 0 if it is unknown.
-    pub available_memory: usize,
-    /// The memory usage of the node's tables, as last measured by its Buckets.
+    /// The node's memory counters.
     pub memory: Arc<NodeMemory>,
     /// The limits on the large requests and replies that the node holds at once.
     pub budgets: Arc<ClientBudgets>,
@@ -86,6 +84,11 @@ impl WorkerSetup {
     /// Returns the memory that each connection may currently use without a share of a budget.
     pub fn allowance(&self) -> ClientAllowance {
         self.budgets.sizes.allowance(self.connected.load(Ordering::Relaxed))
+    }
+
+    /// Returns the most bytes of scripts that the catalog stores.
+    pub fn scripts_bytes_max(&self) -> usize {
+        self.memory.node.part(64).min(128 << 20)
     }
 
     /// Returns the routing context for commands on a table.

@@ -4,6 +4,7 @@ use crate::client::{elements, text};
 use crate::scripted::{Client, Cluster, Setup, TIMEOUT, ms, seconds};
 use quorate_resp::Value;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// Table 0 never evicts. Tables 1 and 2 are caches with and without replicas, and table 3 has a
 /// budget but no policy.
@@ -144,4 +145,31 @@ fn keys_of_a_failed_node_become_misses_and_never_return() {
         wait_for_failback();
         hits(cluster, 2, &keys, "fourth");
     });
+}
+
+#[test]
+fn cache_makes_room_for_one_partition_in_all_the_others() {
+    for nodes in [1, 3] {
+        Setup::new().nodes(nodes).with("threads: 4").with("partitions: 12").run(|cluster| {
+            let mut client = cluster.connect(1);
+            assert_eq!(client.call("CONFIG SET maxmemory 24mb maxmemory-policy allkeys-lru"), "OK");
+            let mut write = |prefix: &str, keys: usize, bytes: usize| {
+                let writes: Vec<_> =
+                    (0..keys).map(|key| format!("SETRANGE {prefix}{key} {bytes} x")).collect();
+                for some in writes.chunks(100) {
+                    client.pipeline(some);
+                    cluster.advance(Duration::from_millis(10));
+                }
+                cluster.advance(Duration::from_secs(2));
+                let names: String = (0..keys).map(|key| format!(" {prefix}{key}")).collect();
+                let used: usize = client.info("used_memory").parse().unwrap();
+                assert!((22 << 20..(24 << 20) + 50_000).contains(&used), "{used} bytes");
+                format!("EXISTS{names}")
+            };
+            write("old", 14_000, 2_000);
+            assert_eq!(cluster.call(1, &write("large", 1, 2_500_000)), "1");
+            let kept: usize = cluster.call(1, &write("{tag}", 3_000, 2_000)).parse().unwrap();
+            assert!(kept > 1_500, "{kept} of the newest 3,000 keys remain");
+        });
+    }
 }

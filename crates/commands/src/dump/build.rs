@@ -2,6 +2,7 @@
 
 use super::dumped::Dumped;
 use quorate_base::ids::Millis;
+use quorate_base::meter::MeteredIterator;
 use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
 use quorate_store::packed::Element;
@@ -11,33 +12,33 @@ use quorate_store::value::{Encoding, ValueBuf};
 /// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
 /// field.
 pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
-    let (value, distinct) = match value {
-        Dumped::String(string) => (ValueBuf::string(string), true),
-        Dumped::List(elements) => tables.builder().list(|list| {
-            elements.iter().for_each(|element| list.push(ListEnd::Back, element));
-            true
-        }),
-        Dumped::Set(members) => {
-            tables.builder().set(|set| members.iter().all(|member| set.insert(member)))
-        }
-        Dumped::Hash(fields) => tables
-            .builder()
-            .hash(|hash| fields.pairs().all(|(field, value)| hash.set(field, value))),
-        Dumped::ExpiringHash(fields, moments) => tables.builder().hash(|hash| {
-            fields
-                .pairs()
-                .zip(moments)
-                .all(|((field, value), moment)| hash.set_with_expiry(field, value, expiry(moment)))
-        }),
-        Dumped::SortedSet(members, scores) => tables.builder().sorted_set(|set| {
-            let mut scored = members.iter().zip(scores);
-            scored.all(|(member, score)| set.insert(member, score).is_none())
-        }),
-        Dumped::Stream(stream) => {
-            let stream = Box::new(Large::Stream(stream.build()?));
-            (ValueBuf::Large(stream), true)
-        }
-    };
+    let (value, distinct) =
+        match value {
+            Dumped::String(string) => (ValueBuf::string(string), true),
+            Dumped::List(elements) => tables.builder().list(|list| {
+                elements.iter().metered().for_each(|element| list.push(ListEnd::Back, element));
+                true
+            }),
+            Dumped::Set(members) => tables
+                .builder()
+                .set(|set| members.iter().metered().all(|member| set.insert(member))),
+            Dumped::Hash(fields) => tables
+                .builder()
+                .hash(|hash| fields.pairs().metered().all(|(field, value)| hash.set(field, value))),
+            Dumped::ExpiringHash(fields, moments) => tables.builder().hash(|hash| {
+                fields.pairs().metered().zip(moments).all(|((field, value), moment)| {
+                    hash.set_with_expiry(field, value, expiry(moment))
+                })
+            }),
+            Dumped::SortedSet(members, scores) => tables.builder().sorted_set(|set| {
+                let mut scored = members.iter().metered().zip(scores);
+                scored.all(|(member, score)| set.insert(member, score).is_none())
+            }),
+            Dumped::Stream(stream) => {
+                let stream = Box::new(Large::Stream(stream.build()?));
+                (ValueBuf::Large(stream), true)
+            }
+        };
     distinct.then_some(value)
 }
 
@@ -55,20 +56,24 @@ pub(super) fn build_large(value: Dumped) -> Option<Large> {
     let mut large = Large::new(encoding, KeyHasher::unseeded())?;
     let distinct = match (&mut large, value) {
         (Large::List(list), Dumped::List(elements)) => {
-            elements.iter().for_each(|element| list.push_back(Element::new(element)));
+            elements.iter().metered().for_each(|element| list.push_back(Element::new(element)));
             true
         }
-        (Large::Set(set), Dumped::Set(members)) => members.iter().all(|member| set.insert(member)),
+        (Large::Set(set), Dumped::Set(members)) => {
+            members.iter().metered().all(|member| set.insert(member))
+        }
         (Large::Hash(hash), Dumped::Hash(fields)) => {
-            fields.pairs().all(|(field, value)| hash.insert(field, value, None))
+            fields.pairs().metered().all(|(field, value)| hash.insert(field, value, None))
         }
         (Large::Hash(hash), Dumped::ExpiringHash(fields, moments)) => {
-            let mut rows = fields.pairs().zip(moments);
+            let mut rows = fields.pairs().metered().zip(moments);
             rows.all(|((field, value), moment)| hash.insert(field, value, expiry(moment)))
         }
-        (Large::SortedSet(set), Dumped::SortedSet(members, scores)) => {
-            members.iter().zip(scores).all(|(member, score)| set.insert(member, score).is_none())
-        }
+        (Large::SortedSet(set), Dumped::SortedSet(members, scores)) => members
+            .iter()
+            .metered()
+            .zip(scores)
+            .all(|(member, score)| set.insert(member, score).is_none()),
         _ => false,
     };
     distinct.then_some(large)

@@ -7,6 +7,8 @@ use crate::call::Call;
 use crate::double;
 use crate::error::{CommandResult, SYNTAX};
 use crate::sets::Subtraction;
+use quorate_base::meter;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
@@ -93,9 +95,13 @@ impl<'a> ScoredSource<'a> {
 
     fn for_each(self, mut visit: impl FnMut(&[u8], f64)) {
         match self {
-            ScoredSource::Set(set) => set.for_each(|member| visit(&member, 1.0)),
+            ScoredSource::Set(set) => set.for_each(|member| {
+                if meter::has_room() {
+                    visit(&member, 1.0);
+                }
+            }),
             ScoredSource::SortedSet(set) => {
-                set.iter().for_each(|(member, score)| visit(&member, score));
+                set.iter().metered().for_each(|(member, score)| visit(&member, score));
             }
         }
     }
@@ -220,7 +226,7 @@ impl CombineRequest {
                         }
                     });
                 }
-                united.into_iter().collect()
+                united.into_iter().metered().collect()
             }
             ZsetOperation::Intersection | ZsetOperation::Difference => self.filter_first(call)?,
         };

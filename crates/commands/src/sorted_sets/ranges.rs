@@ -5,6 +5,7 @@ use crate::argv::integer;
 use crate::call::Call;
 use crate::double;
 use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::sorted_set::SortedSetRef;
@@ -234,7 +235,7 @@ pub(super) fn zrangestore(call: &mut Call<'_>) -> CommandResult {
     let query = RangeQuery::read(call.args, 2, None, true)?;
     let set = call.tables.sorted_set(call.key_at(1))?;
     let members = set.range(query.ranks(set)).map(|(member, score)| (member.to_vec(), score));
-    let members: Vec<_> = members.collect();
+    let members: Vec<_> = members.metered().collect();
     super::store(call, &members)
 }
 

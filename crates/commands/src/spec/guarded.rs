@@ -35,7 +35,7 @@ pub(crate) fn push_guarded(batch: &mut Batch, guards: &Batch, pop: OpHead, argv:
 }
 
 /// Decodes the output of [`push_guarded`] into the positions of the guards' keys, and the pop.
-fn read_guarded(head: OpHead, args: Args<'_>) -> Option<(StepBy<Range<usize>>, Op<'_>)> {
+pub(super) fn read_guarded(head: OpHead, args: Args<'_>) -> Option<(StepBy<Range<usize>>, Op<'_>)> {
     let mut prefix = args.get(0);
     let [code, count] = [take(&mut prefix)?, take(&mut prefix)?].map(u16::from_le_bytes);
     let (code, end) = (OpCode(code), 1 + 2 * usize::from(count));

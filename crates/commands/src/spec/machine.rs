@@ -3,7 +3,7 @@
 use super::{CODES, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
 use crate::command::{
-    CommandGroup, DENYOOM, GROWS_VALUES, MOVES_VALUE, RETURNS_VALUES, SCANS_VALUES, Spec,
+    COPIES_VALUE, CommandGroup, GROWS_VALUES, RETURNS_VALUES, SCANS_VALUES, Spec,
 };
 use crate::error::refusal_text;
 use crate::events::{self, default_event};
@@ -39,12 +39,30 @@ impl StateMachine for Redis {
 
     #[inline]
     fn grows(code: OpCode) -> bool {
-        traits_of(code).flags & (DENYOOM | MOVES_VALUE) != 0
+        traits_of(code).grows
     }
 
-    fn destination(op: &Op<'_>) -> Option<TableIndex> {
-        let op = effects::growing_command(op).unwrap_or(*op);
-        rename::destination(by_code(op.head.code)?.0, op.head.table, op.args)
+    fn destination(op: &Op<'_>) -> TableIndex {
+        let Op { head, args } = effects::growing_command(op).unwrap_or(*op);
+        by_code(head.code)
+            .and_then(|(spec, _)| rename::destination(spec, head.table, args))
+            .unwrap_or(head.table)
+    }
+
+    #[inline]
+    fn is_metered(code: OpCode) -> bool {
+        traits_of(code).is_metered
+    }
+
+    fn is_blind(op: &Op<'_>) -> bool {
+        op.head.code == codes::MSET || op.head.code == codes::SET && op.args.len() == 2
+    }
+
+    #[inline]
+    fn is_heavy(op: &Op<'_>) -> bool {
+        op.args.len() > LIGHT_ARGUMENTS_MAX
+            || op.args.bytes().len() > LIGHT_BYTES_MAX
+            || traits_of(op.head.code).may_be_heavy && outgrows_arguments(op)
     }
 
     #[inline]
@@ -220,15 +238,10 @@ impl StateMachine for Redis {
     }
 
     fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
-        let Some((spec, _)) = by_code(op.head.code) else { return false };
         if matches!(op.head.code, codes::EFFECT | codes::GROWING_EFFECT) {
             return true;
         }
-        let is_ok = match spec.name {
-            "mset" => true,
-            "set" => op.args.len() == 2,
-            _ => false,
-        };
+        let is_ok = Redis::is_blind(op);
         if is_ok {
             Reply::new(reply, op.head.resp3).ok();
         }
@@ -255,6 +268,27 @@ impl StateMachine for Redis {
 
     fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
         Reply::new(reply, false).error(&refusal_text(refusal));
+    }
+}
+
+/// The limits on a write that needs no savepoint. Each argument can make it copy one block of a collection.
+const LIGHT_ARGUMENTS_MAX: usize = 64;
+const LIGHT_BYTES_MAX: usize = 32 << 10;
+
+/// Returns whether an operation may need more than [`LIGHT_BYTES_MAX`], however short its arguments are.
+#[inline(never)]
+fn outgrows_arguments(op: &Op<'_>) -> bool {
+    match op.head.code {
+        codes::EFFECT | codes::GROWING_EFFECT => {
+            effects::command(op).is_some_and(|(_, command)| Redis::is_heavy(&command))
+        }
+        codes::GUARDED => super::guarded::read_guarded(op.head, op.args)
+            .is_some_and(|(_, pop)| Redis::is_heavy(&pop)),
+        code => {
+            traits_of(code).flags & (SCANS_VALUES | COPIES_VALUE) != 0
+                || Redis::max_growth(op).max(Redis::reply_bytes(op, &mut || usize::MAX))
+                    > LIGHT_BYTES_MAX
+        }
     }
 }
 

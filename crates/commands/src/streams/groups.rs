@@ -10,6 +10,7 @@ use crate::command::SessionCall;
 use crate::error::{CommandError, CommandResult, SYNTAX, clip};
 use crate::reply::Reply;
 use quorate_base::ids::Millis;
+use quorate_base::meter::MeteredIterator;
 use quorate_store::stream::{
     ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
 };
@@ -173,7 +174,7 @@ pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
     }
     let acknowledged = call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(args.get(1), |group| {
-            ids.iter().filter(|id| group.acknowledge(**id)).count()
+            ids.iter().metered().filter(|id| group.acknowledge(**id)).count()
         })
     })?;
     call.reply.count(acknowledged.unwrap_or(0));
@@ -364,7 +365,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
                 idle(now, entry.delivery.time) >= min_idle || group.log.get(entry.id).is_none()
             };
             let looked_at = pending.by_ref().take(most.saturating_mul(ATTEMPTS));
-            let due: Vec<PendingEntry> = looked_at.filter(is_due).take(most).collect();
+            let due: Vec<PendingEntry> = looked_at.filter(is_due).take(most).metered().collect();
             let next = pending.next().map_or(EntryId::MIN, |entry| entry.id);
             drop(pending);
             reply.array(3);

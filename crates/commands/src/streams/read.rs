@@ -19,6 +19,7 @@ use crate::call::Call;
 use crate::error::{CommandResult, SYNTAX};
 use crate::reply::Reply;
 use quorate_base::ids::{Millis, TableIndex};
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{
@@ -354,7 +355,7 @@ fn read_group(
         let is_new = group.consumer(name).is_none();
         let claimed: Vec<EntryId> = match (from, request.claim) {
             (ReadFrom::New, Some(ms)) => {
-                claimable(log, group, ms, now).take(request.count).collect()
+                claimable(log, group, ms, now).take(request.count).metered().collect()
             }
             _ => Vec::new(),
         };
@@ -415,7 +416,7 @@ fn deliver(
     }
     let first = group.as_ref().state().last.next();
     let new = first.into_iter().flat_map(|first| log.range(first, EntryId::MAX));
-    for entry in new.take(request.count - number) {
+    for entry in new.take(request.count - number).metered() {
         group.advance(entry.id);
         if !request.noack {
             group.deliver(entry.id, Delivery { consumer, time: now, count: 1 });
@@ -440,7 +441,7 @@ fn redeliver(
 ) -> usize {
     let first = after.next().unwrap_or(EntryId::MAX);
     let pending = group.as_ref().consumer(name).map(|own| own.pending(first));
-    let pending: Vec<PendingEntry> = pending.into_iter().flatten().take(count).collect();
+    let pending: Vec<PendingEntry> = pending.into_iter().flatten().take(count).metered().collect();
     for &PendingEntry { id, delivery } in &pending {
         let Some(entry) = group.log.get(id) else {
             // The entry was deleted but is still pending.

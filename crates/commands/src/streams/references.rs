@@ -7,6 +7,7 @@
 use super::parse_id;
 use crate::call::Call;
 use crate::error::{CommandError, CommandResult, SYNTAX};
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, REFERENCE_CHECKS_MAX, Stream};
@@ -95,7 +96,7 @@ fn delete(call: &mut Call<'_>, group: Option<&[u8]>) -> CommandResult {
     let reply = &mut call.reply;
     reply.array(ids.len());
     call.tables.edit_stream(key, |draft| {
-        for id in ids {
+        for id in ids.into_iter().metered() {
             let Some(stream) = draft.get_mut_untracked() else { return };
             let (outcome, is_changed) = delete_one(stream, group, references, id);
             reply.int(outcome as i64);

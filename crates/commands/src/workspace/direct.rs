@@ -10,7 +10,7 @@ use crate::spec::Redis;
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::source::KeySource;
-use quorate_store::tables::{Access, KeyRef};
+use quorate_store::tables::KeyRef;
 
 impl Workspace {
     /// Runs an operation on the tables of `source`. `key` is its key, if it has exactly one.
@@ -34,24 +34,17 @@ impl Workspace {
                 timestamp.filter(|_| are_open)
             }
         };
-        let budget = source.memory_budget(op.head.table);
+
         let (timestamp, tables) =
             timestamp.zip(source.tables(partition)).ok_or(AbortReason::MissingKey)?;
         self.is_direct = true;
-        let held = || tables.keyspace.value_bytes(op.head.table, op.head.hash, op.args.get(0));
-        if !self.reserve_growth(spec, op, held, budget, reply)? {
-            return Ok(());
-        }
-        // A command such as `SUNIONSTORE` can make far more data than its arguments have.
-        let bytes = (access == Access::Write && key.is_none()).then(|| tables.bytes());
         let changes = tables.undo.changes();
         tables.begin(timestamp, access);
         Redis::run(op, tables, timestamp, reply);
         if tables.undo.changes() != changes {
             self.effects.push_op(op);
         }
-        self.made += bytes.map_or(0, |before| tables.bytes().saturating_sub(before));
-        match self.effects.encoded_len().max(self.made) > self.bytes_max {
+        match self.effects.encoded_len() > self.bytes_max {
             true => Err(AbortReason::LimitExceeded),
             false => Ok(()),
         }

@@ -48,13 +48,13 @@ impl Workspace {
             self.overlay.timestamp(*at) == latest
                 && place.slot_map.partition_of_key(table, name) == op.head.partition
         });
-        let budget = source.memory_budget(op.head.table);
+
         if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
-            if self.run_across(spec, op, &keys, budget, reply)? && !keys.is_empty() {
+            if self.run_across(spec, op, &keys, reply) && !keys.is_empty() {
                 self.record_effect(op, latest)?;
             }
         } else if let Split::PerKey(_) = data.split {
-            self.run_across(spec, op, &keys, budget, reply)?;
+            self.run_across(spec, op, &keys, reply);
             let mut piece = Batch::new();
             for at in spec.keys.positions(op.args.len() + 1) {
                 let args = op.args.tail(at - 1);
@@ -69,13 +69,12 @@ impl Workspace {
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
             self.overlay.tables.observers.record_events(true);
-            let ran = self.run_across(spec, op, &keys, budget, reply);
+            self.run_across(spec, op, &keys, reply);
             let events = self.overlay.tables.observers.take_changed_keys();
-            ran?;
+
             self.record_states(op.head, events, place)?;
         }
-        let made = self.overlay.tables.bytes().saturating_sub(self.copied_bytes);
-        if made > self.bytes_max { Err(AbortReason::LimitExceeded) } else { Ok(()) }
+        Ok(())
     }
 
     fn copy_all(
@@ -117,7 +116,7 @@ impl Workspace {
             }
             trial.overlay.take_missed();
             let all = trial.overlay.copies().collect();
-            trial.run_across(spec, op, &all, usize::MAX, &mut Vec::new())?;
+            trial.run_across(spec, op, &all, &mut Vec::new());
             let missed = trial.overlay.take_missed();
             if missed.is_empty() {
                 return Ok(());
@@ -127,16 +126,9 @@ impl Workspace {
     }
 
     /// Runs an operation at the latest timestamp among its keys.
-    fn run_across(
-        &mut self,
-        spec: &Spec,
-        op: &Op<'_>,
-        keys: &Copies,
-        budget: usize,
-        reply: &mut Vec<u8>,
-    ) -> Result<bool, AbortReason> {
+    fn run_across(&mut self, spec: &Spec, op: &Op<'_>, keys: &Copies, reply: &mut Vec<u8>) -> bool {
         let latest = self.overlay.align(keys).unwrap_or_default();
-        let ran = self.run(spec, op, latest, budget, reply);
+        let ran = self.run(spec, op, latest, reply);
         self.overlay.unalign(keys, latest);
         ran
     }

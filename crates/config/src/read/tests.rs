@@ -97,7 +97,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("limits: { zzz: 1GiB }"),
-            "c.yaml:5:11: limits.zzz: unknown field; expected one of: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, output_timeout, lock_wait, failover_wait, script_memory, script_time, login",
+            "c.yaml:5:11: limits.zzz: unknown field; expected one of: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, output_timeout, lock_wait, failover_wait, script_time, login",
         ),
         (
             with("limits:\n  conections: 3"),

@@ -12,9 +12,9 @@
 //! Any failure abandons the round. Rounds must complete under constant writes too, because
 //! tombstones are collected only below the watermark.
 
-use super::memory::MemoryBudget;
 use super::replication::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
 use super::{EventualReplicas, PartitionSet};
+use crate::budget::MemoryBudget;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;

@@ -5,7 +5,7 @@
 //! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the batch's
 //! replies. The batch is parked until all holes are closed.
 
-use super::admission::{is_too_large_to_replicate, try_reserve_memory};
+use super::admission::admit_op;
 use super::parking::ParkedBatch;
 use super::{Bucket, Outbox};
 use crate::Partition;
@@ -14,7 +14,7 @@ use crate::op::{ExecuteStatus, OpWaiter, Parked};
 use crate::prefetch::{prefetch, prefetch_further_keys};
 use quorate_base::ids::Now;
 use quorate_batch::machine::{StateMachine, too_long};
-use quorate_batch::refusal::Refusal;
+
 use quorate_batch::{Batch, Op, OpHead, Replies};
 
 /// The total size in bytes of a batch's replies above which the batch stops; the remaining
@@ -52,7 +52,8 @@ pub(super) struct BatchRun {
     /// The requester's limit on the replies in bytes, and the lower of that and the Bucket's limit.
     allowance: usize,
     bytes_max: usize,
-    has_eventual: bool,
+    /// Whether the operations that add data need a check before they run.
+    is_checked: bool,
 }
 
 impl BatchRun {
@@ -101,7 +102,7 @@ impl<M: StateMachine> Bucket<M> {
             cost: 0,
             allowance: replies.bytes_max(),
             bytes_max: replies.bytes_max().min(self.reply_bytes_max),
-            has_eventual: self.eventual.has_replicas(),
+            is_checked: self.eventual.has_replicas() || self.memory.budget.has_full_table,
         }
     }
 
@@ -118,36 +119,26 @@ impl<M: StateMachine> Bucket<M> {
         let id = self.eventual.local_replica_for(op.head.partition);
         let waiter = OpWaiter { parked: run.parked, index: replies.len() as u32 };
         match self.partitions.get_mut(id) {
-            Some(partition)
-                if run.has_eventual
-                    && M::grows(op.head.code)
-                    && is_too_large_to_replicate(
-                        &self.memory.budget,
-                        &self.eventual,
-                        partition,
-                        op,
-                        &mut run.cost,
-                    ) =>
-            {
-                M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
-            }
-            Some(partition)
-                if M::grows(op.head.code)
-                    && !try_reserve_memory(
-                        &mut self.memory.budget,
-                        partition,
-                        op,
-                        &mut run.cost,
-                    ) =>
-            {
-                let table = M::destination(op).unwrap_or(op.head.table);
-                M::refuse(&self.memory.budget.refusal(table), &mut replies.bytes);
-            }
             Some(partition) => {
                 if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), op) {
                     run.cost = run.cost.saturating_add(more);
                 }
-                let took = partition.execute(op, now, waiter, run.allowance, &mut replies.bytes);
+                let took = if run.is_checked
+                    && M::grows(op.head.code)
+                    && let Err(refusal) =
+                        admit_op(&self.memory, &self.eventual, partition, op, &mut run.cost)
+                {
+                    M::refuse(&refusal, &mut replies.bytes);
+                    ExecuteStatus::Done
+                } else {
+                    partition.execute(
+                        op,
+                        now,
+                        waiter,
+                        (run.allowance, &self.memory.budget),
+                        &mut replies.bytes,
+                    )
+                };
                 let touched = partition.has_ready();
                 match took {
                     ExecuteStatus::Done => {}
@@ -177,7 +168,9 @@ impl<M: StateMachine> Bucket<M> {
             return false;
         }
         replies.end();
-        run.cost <= BATCH_COST_MAX
+        // Replication between eventual replicas repeats a whole batch that stops, so it would never finish.
+        let is_outdated = self.memory.budget.needs_measurement() && M::is_metered(op.head.code);
+        run.cost <= BATCH_COST_MAX && !is_outdated
     }
 
     /// Returns a batch with its replies, or parks it if some of them wait.

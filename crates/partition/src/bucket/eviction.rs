@@ -5,15 +5,16 @@
 //! the writes that arrived together with them.
 
 use super::PartitionSet;
-use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
-use crate::Partition;
-use quorate_base::eviction::{AlarmScope, EvictionOrder, EvictionPolicy};
+use super::memory::{MemoryLimits, MemoryUsage, OVERDRAFT_PART, scale};
+
+use crate::budget::MemoryBudget;
+use quorate_base::eviction::{EvictionOrder, EvictionPolicy};
 use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
-use quorate_base::slots::SLOTS;
+use quorate_base::meter::{self, RequestLimits};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
-use quorate_store::eviction::{CacheRoom, PartitionPool, VictimSelector};
+use quorate_store::eviction::{CacheExcess, MemoryReport, PartitionPool, VictimSelector};
 use quorate_store::tables::{TableUsage, Tables, TrackedTables};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +32,28 @@ const STEPS_MAX: usize = 64 * STEPS;
 /// suspension therefore causes no errors.
 const SUSPENDED_EXCESS_PART: usize = 8;
 
-/// The time in ms for which another node's report of its room is valid.
-const REPORT_MS: u64 = 1_000;
+/// Up to 1/n of a cache may be over its limit until the next tick divides that excess among the pools.
+const SLACK_PART: usize = 5;
+
+/// The time in ms for which another node's report is valid. A node that is cut off must not block writes.
+const REPORT_MS: u64 = 2_500;
+
+/// The state of the node's process, which only an actor can observe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeConditions {
+    /// The bytes that the node's tables may reach.
+    pub capacity: usize,
+    /// Whether the memory in use is above the low watermark.
+    pub is_short: bool,
+    /// The tables whose nodes are short of disk space.
+    pub short_of_disk: TableSet,
+}
+
+impl Default for NodeConditions {
+    fn default() -> NodeConditions {
+        NodeConditions { capacity: usize::MAX, is_short: false, short_of_disk: TableSet::default() }
+    }
+}
 
 /// A Bucket's memory limits, its usage, and the budget and evictions that follow from them.
 #[derive(Debug)]
@@ -52,15 +73,17 @@ pub struct Evictor {
     caches: Vec<Cache>,
     /// The partitions that this Bucket led at the start of the round, in order.
     led: Vec<PartitionId>,
-    /// The mapping from tables to partitions. Without it, the Bucket has each table to itself.
+    /// The mapping from tables to partitions.
     slot_map: Option<SlotMap>,
     /// Whether the last round ended before it had evicted enough.
     is_behind: bool,
     /// Whether the limits may be outdated, so that nothing may be evicted.
     is_suspended: bool,
-    /// Reserved bytes whose operations may still be in the log. They are released once each listed
-    /// partition has applied this many mutations.
-    unapplied: (super::memory::Reservations, Vec<(PartitionId, u64)>),
+    conditions: NodeConditions,
+    /// The limits of the other nodes that replicate this Bucket's partitions.
+    followers: BTreeMap<NodeId, FollowerLimits>,
+    /// Whether the next round is the first after a tick.
+    is_due: bool,
     key: Vec<u8>,
 }
 
@@ -73,28 +96,29 @@ struct Cache {
     pool: TableUsage,
     /// The pool's bytes at the end of the previous round.
     previous: usize,
-    /// The number of the table's slots on this node, as of the last tick.
-    held: usize,
-    /// The limits that follow from the room on the pool's followers.
-    reports: BTreeMap<NodeId, Report>,
+    /// The bytes that the pool must still evict in this tick, and those that it had to at the start.
+    debt: usize,
+    assigned: usize,
+    /// The pool's part of the largest excess that a follower has reported in this tick.
+    reported: usize,
     /// Whether the last round made no progress. The next waits for a tick or for new data.
     is_stuck: bool,
 }
 
-/// A limit on a pool of `led` slots, valid until the monotonic time `expires`.
+/// The limits that follow from another node's report, until the monotonic time `expires`.
 #[derive(Clone, Copy, Debug)]
-struct Report {
-    allowed: usize,
-    led: usize,
+struct FollowerLimits {
+    /// The size of this node's tables at which that node is full, if both grow equally.
+    capacity: usize,
+    grant: usize,
     expires: u64,
 }
 
 impl Cache {
-    /// Returns the bytes that a node with this room allows a pool of `led` slots: its share,
-    /// or more if the node has free memory.
-    fn allowed(&self, room: CacheRoom, led: usize) -> usize {
-        let share = scale(room.share, led, SLOTS.into()).saturating_add(self.pool.pinned());
-        share.max(self.pool.bytes.saturating_add_signed(room.free))
+    /// Returns the pool's part of a node's excess, in bytes.
+    fn part_of(&self, excess: CacheExcess) -> usize {
+        scale(excess.bytes, self.pool.evictable.min(excess.evictable), excess.evictable)
+            .max(excess.bytes.min(1))
     }
 
     /// Estimates the number of keys in the pool that the policy may evict. The selector's history
@@ -118,10 +142,10 @@ impl Cache {
 impl Evictor {
     /// Creates the state of a Bucket without limits.
     pub(super) fn new(topology: Arc<Topology>) -> Evictor {
-        let (limits, others, own, dormant, tracked, unapplied) = Default::default();
+        let (limits, others, own, dormant, tracked, conditions, followers) = Default::default();
         Evictor {
             topology,
-            budget: MemoryBudget::of(usize::MAX),
+            budget: MemoryBudget::unlimited(),
             limits,
             others,
             own,
@@ -132,7 +156,9 @@ impl Evictor {
             slot_map: None,
             is_behind: false,
             is_suspended: false,
-            unapplied,
+            conditions,
+            followers,
+            is_due: false,
             key: Vec::new(),
         }
     }
@@ -168,8 +194,7 @@ impl Evictor {
         node
     }
 
-    /// Sets the mapping from tables to partitions, which determines this Bucket's share of a
-    /// table's memory.
+    /// Sets the mapping from tables to partitions.
     pub fn set_slot_map(&mut self, slot_map: SlotMap) {
         self.slot_map = Some(slot_map);
     }
@@ -181,7 +206,6 @@ impl Evictor {
         partitions: &mut PartitionSet<M>,
         mut limits: MemoryLimits,
     ) {
-        limits.ceiling = self.limits.ceiling;
         let is_eventual = |table| self.slot_map.as_ref().is_some_and(|map| map.is_eventual(table));
         for table in TableIndex::all().filter(|table| is_eventual(*table)) {
             limits.tables[table.index()].policy = EvictionPolicy::NoEviction;
@@ -189,8 +213,10 @@ impl Evictor {
         let policy = |table: TableIndex| limits.tables[table.index()].policy;
         if std::mem::replace(&mut self.limits, limits) != limits {
             // The other nodes receive the same change, so their reports are outdated.
-            self.caches.iter_mut().for_each(|cache| cache.reports.clear());
+            self.caches.iter_mut().for_each(|cache| cache.reported = 0);
+            self.is_due = true;
         }
+        self.caches.iter_mut().for_each(|cache| cache.is_stuck = false);
         self.caches.retain(|cache| cache.selector.policy() == policy(cache.table));
         (self.tracked, self.is_behind) = (TrackedTables::default(), false);
         for table in TableIndex::all().filter(|table| policy(*table).order().is_some()) {
@@ -204,8 +230,9 @@ impl Evictor {
                     selector: VictimSelector::new(table, policy(table)),
                     pool: TableUsage::default(),
                     previous: usize::MAX,
-                    held: 0,
-                    reports: BTreeMap::new(),
+                    debt: 0,
+                    assigned: 0,
+                    reported: 0,
                     is_stuck: false,
                 });
             }
@@ -216,9 +243,17 @@ impl Evictor {
         partitions.activate_all();
     }
 
-    /// Sets the ceiling on the node's table bytes, which [`Evictor::set_limits`] keeps.
-    pub fn set_ceiling(&mut self, ceiling: Option<usize>) {
-        self.limits.ceiling = ceiling;
+    /// Sets the state of the node's process for the next update of the budget. Returns whether it has changed.
+    #[inline]
+    pub fn set_conditions(&mut self, conditions: NodeConditions) -> bool {
+        std::mem::replace(&mut self.conditions, conditions) != conditions
+    }
+
+    /// Expires the reports, and makes the next round divide the excess among the pools.
+    pub(super) fn tick(&mut self, now: Now) {
+        self.followers.retain(|_, follower| now.mono < follower.expires);
+        self.caches.iter_mut().for_each(|cache| cache.is_stuck = false);
+        self.is_due = true;
     }
 
     /// Measures this Bucket's memory usage and updates the budget. Call it on every tick, and pass
@@ -229,15 +264,20 @@ impl Evictor {
         }
         let mut own = self.dormant;
         own += &self.usage_of(partitions, true);
-        for at in 0..self.caches.len() {
-            let held = self.slots_held(partitions, self.caches[at].table);
-            let cache = &mut self.caches[at];
-            (cache.held, cache.is_stuck) = (held, false);
+        for partition in partitions.active_mut() {
+            let promised = partition.local.promised_growth();
+            own.total += promised.total();
+            own.tables
+                .iter_mut()
+                .zip(promised.0)
+                .for_each(|(usage, bytes)| usage.bytes += bytes as usize);
+        }
+        for cache in &self.caches {
             own.total += cache.selector.bytes();
             own.tables[cache.table.index()] += cache.selector_usage();
         }
         self.own = own;
-        self.release_reservations(partitions);
+        self.budget.volume = meter::volume();
         self.update_budget();
         own
     }
@@ -247,13 +287,13 @@ impl Evictor {
         let mut usage = MemoryUsage::default();
         let selected = partitions.iter().filter(|one| partitions.is_active(one.id()) == active);
         for tables in selected.map(|partition| partition.replica().tables()) {
-            usage.total += tables.bytes();
             usage.garbage += tables.garbage_bytes();
             for (table, limit) in TableIndex::all().zip(&self.limits.tables) {
                 usage.tables[table.index()] +=
                     tables.usage(table, limit.policy).unwrap_or_default();
             }
         }
+        usage.total = usage.garbage + usage.tables.iter().map(|table| table.bytes).sum::<usize>();
         usage
     }
 
@@ -264,16 +304,38 @@ impl Evictor {
     }
 
     fn update_budget(&mut self) {
-        let (limits, node, reserved) = (&self.limits, self.node_usage(), self.budget.reserved);
-        self.budget = limits.budget(&node);
-        self.budget.reserved = reserved;
+        let (node, followers) = (self.node_usage(), self.followers.values());
+        let own = self.limits.available.request_limits();
+        meter::set_limits(RequestLimits {
+            followers: followers.clone().map(|one| one.grant).fold(own.most, usize::min),
+            ..own
+        });
+        let capacity = followers.map(|one| one.capacity).fold(self.conditions.capacity, usize::min);
+        let mut budget = self.limits.budget(&node, capacity);
         for table in self.tracked.all.iter().filter(|_| self.is_suspended) {
-            let bytes = node.tables[table.index()].bytes;
-            let limits = MemoryLimits { ceiling: None, ..*limits };
-            if bytes - bytes / SUSPENDED_EXCESS_PART > limits.allowance(table, &node) {
-                self.budget.exhaust(table);
+            if self.limits.excess(table, &node, usize::MAX).bytes
+                > node.tables[table.index()].bytes / SUSPENDED_EXCESS_PART
+            {
+                budget.rooms[table.index()] = 0;
             }
         }
+        (budget.volume, budget.short_of_disk) = (self.budget.volume, self.conditions.short_of_disk);
+        budget.is_tight = self.conditions.is_short || budget.is_alarmed();
+        budget.has_full_table =
+            TableIndex::stored().any(|table| budget.refusal_of(table, 1).is_some());
+        self.budget = budget;
+    }
+
+    /// Returns the follower with the least room, if it has less than this node.
+    pub fn fullest_follower(&self) -> Option<NodeId> {
+        let (node, limits) = self.followers.iter().min_by_key(|(_, limits)| limits.capacity)?;
+        (limits.capacity < self.conditions.capacity).then_some(*node)
+    }
+
+    /// Returns the most bytes that concurrent writes may leave in a key of an eventual table. It does not
+    /// depend on the usage, so that a backup can be restored in any order.
+    pub(super) fn record_bytes_max(&self) -> usize {
+        self.limits.available.part(quorate_base::size::MEMORY_PER_RECORD)
     }
 
     /// Returns the memory usage of the eviction history in bytes. It counts towards the limits.
@@ -298,83 +360,14 @@ impl Evictor {
         &self.budget
     }
 
-    /// Releases the reservations of the operations that have been applied.
-    fn release_reservations<M: StateMachine>(&mut self, partitions: &PartitionSet<M>) {
-        let (bytes, mut fences) = std::mem::take(&mut self.unapplied);
-        fences.retain(|(id, proposed)| {
-            let pipeline = partitions.get(*id).and_then(Partition::pipeline);
-            // The numbers restart with each leadership.
-            pipeline.is_some_and(|pipeline| {
-                pipeline.leads()
-                    && *proposed <= pipeline.proposed()
-                    && !pipeline.has_resolved(*proposed)
-            })
-        });
-        if !fences.is_empty() {
-            self.unapplied = (bytes, fences);
-            return;
-        }
-        self.budget.release(bytes);
-        let bytes = self.budget.reserved;
-        fences.extend(partitions.iter().filter_map(|partition| {
-            let pipeline = partition.pipeline().filter(|pipeline| pipeline.backlog() > 0)?;
-            Some((partition.id(), pipeline.proposed()))
-        }));
-        match bytes.is_none() || fences.is_empty() {
-            true => self.budget.release(bytes),
-            false => self.unapplied = (bytes, fences),
-        }
-    }
-
-    /// Applies a memory alarm and a disk alarm: rejects the operations that add data, until the budget is
-    /// next updated.
-    pub fn forbid_growth(&mut self, scope: Option<AlarmScope>, short_of_disk: TableSet) {
-        for table in TableIndex::stored() {
-            let lacks_memory = scope.is_some_and(|scope| {
-                scope == AlarmScope::AllTables || self.tracked.all.contains(table)
-            });
-            if lacks_memory || short_of_disk.contains(table) {
-                self.budget.raise_alarm(table, !lacks_memory);
-            }
-        }
-    }
-
     /// Returns whether the last flush left keys to evict, so that another one should follow soon.
     #[inline]
     pub fn is_evicting(&self) -> bool {
         self.is_behind
     }
 
-    /// Returns the number of the table's slots whose keys are on this node.
-    fn slots_held<M: StateMachine>(
-        &self,
-        partitions: &PartitionSet<M>,
-        table: TableIndex,
-    ) -> usize {
-        let (Some(_), Some(own)) = (&self.slot_map, partitions.iter().next()) else {
-            return partitions.iter().count();
-        };
-        let topology = &self.topology;
-        let is_held = |id: &PartitionId| match partitions.is_leader_only(*id) {
-            true => topology.leader(*id) == Some(own.node()),
-            false => topology.placement().replicas(*id).contains(&own.node()),
-        };
-        self.count_slots(table, is_held)
-    }
-
-    /// Returns the number of slots in some of a table's partitions. Without a slot map, each led one counts as 1.
-    fn count_slots(&self, table: TableIndex, is_counted: impl Fn(&PartitionId) -> bool) -> usize {
-        let Some(slot_map) = &self.slot_map else { return self.led.len() };
-        slot_map
-            .partitions_of(table)
-            .slots()
-            .filter(|(id, _)| is_counted(id))
-            .map(|(_, slots)| usize::from(slots.count()))
-            .sum()
-    }
-
-    /// Returns this node's room in each replicated table that evicts, for the other nodes.
-    pub fn cache_rooms<M: StateMachine>(&self, partitions: &PartitionSet<M>) -> Vec<CacheRoom> {
+    /// Returns this node's report for the other nodes.
+    pub fn report<M: StateMachine>(&self, partitions: &PartitionSet<M>) -> MemoryReport {
         let Evictor { caches, limits, slot_map, .. } = self;
         let is_replicated = |cache: &&Cache| {
             // The first partition may be the catalog, which can have more replicas than its class.
@@ -383,25 +376,46 @@ impl Evictor {
                 .map_or(PartitionId(0), |map| map.partitions_of(cache.table).last());
             self.topology.placement().is_replicated(last) && !partitions.is_leader_only(last)
         };
-        let node = self.node_usage();
-        let caches = caches.iter().filter(|cache| node.tables[cache.table.index()].bytes > 0);
-        caches
+        let (node, capacity) = (self.node_usage(), self.conditions.capacity);
+        let excess = caches
+            .iter()
             .filter(is_replicated)
-            .filter_map(|cache| limits.room(cache.table, &node, cache.held))
-            .collect()
+            .map(|cache| limits.excess(cache.table, &node, capacity));
+        MemoryReport {
+            room: isize::try_from(capacity)
+                .unwrap_or(isize::MAX)
+                .saturating_sub_unsigned(node.total),
+            grant: limits.available.request_limits().grant(meter::free()),
+            caches: excess.filter(|excess| excess.bytes > 0).collect(),
+        }
     }
 
-    /// Records another node's room in a table. It limits this Bucket's pool if that node replicates
-    /// part of the pool.
-    pub fn on_cache_room(&mut self, node: NodeId, room: CacheRoom, now: Now) {
-        let placement = self.topology.placement();
-        let follows = self.pool_of(room.table).any(|id| placement.replicas(id).contains(&node));
-        let led = self.count_slots(room.table, |id| self.led.binary_search(id).is_ok());
-        let cache = self.caches.iter_mut().find(|cache| cache.table == room.table);
-        if let Some(cache) = cache.filter(|_| follows) {
-            let report =
-                Report { allowed: cache.allowed(room, led), led, expires: now.mono + REPORT_MS };
-            cache.reports.insert(node, report);
+    /// Records the report of another node, if that node may replicate this Bucket's writes.
+    pub fn on_report<M: StateMachine>(
+        &mut self,
+        partitions: &PartitionSet<M>,
+        node: NodeId,
+        report: &MemoryReport,
+        now: Now,
+    ) {
+        let placement = self.topology.placement().clone();
+        if partitions.iter().any(|one| {
+            placement.holds(one.id(), node) || one.replica().tables().eventual().is_some()
+        }) {
+            let capacity = self.node_usage().total.saturating_add_signed(report.room);
+            self.followers.insert(
+                node,
+                FollowerLimits { capacity, grant: report.grant, expires: now.mono + REPORT_MS },
+            );
+            self.update_budget();
+        }
+        for excess in &report.caches {
+            let follows = self.pool_of(excess.table).any(|id| placement.holds(id, node));
+            if let Some(cache) =
+                self.caches.iter_mut().find(|cache| follows && cache.table == excess.table)
+            {
+                cache.reported = cache.reported.max(cache.part_of(*excess));
+            }
         }
     }
 
@@ -412,20 +426,38 @@ impl Evictor {
         let mut caches = std::mem::take(&mut self.caches);
         let node = self.node_usage();
         self.is_behind = false;
+        let is_due = std::mem::take(&mut self.is_due);
         for cache in caches.iter_mut().filter(|cache| cache.pool.keys > 0 || cache.previous > 0) {
-            let led = self.count_slots(cache.table, |id| self.led.binary_search(id).is_ok());
-            // A report no longer fits a pool that has gained or lost partitions.
-            cache.reports.retain(|_, report| now.mono < report.expires && report.led == led);
-            let own = self.limits.room(cache.table, &node, cache.held.max(led));
-            let allowed = cache.reports.values().map(|report| report.allowed);
-            let allowed = allowed.chain(own.map(|room| cache.allowed(room, led))).min();
+            let excess = self.limits.excess(cache.table, &node, self.conditions.capacity);
+            if is_due {
+                // A follower may have reported before it applied the evictions of the last tick.
+                let reported =
+                    std::mem::take(&mut cache.reported).saturating_sub(cache.assigned - cache.debt);
+                cache.assigned = cache.part_of(excess).max(reported);
+                cache.debt = cache.assigned;
+            }
+            // Between ticks, a pool compensates for its own growth unless the other pools soon will.
+            let others = excess.evictable.saturating_sub(cache.pool.evictable);
+            let slack =
+                (excess.evictable / SLACK_PART).min(self.limits.available.part(OVERDRAFT_PART));
+            let before = cache.pool.bytes;
+            let urgent = match others {
+                0 => excess.bytes,
+                _ => excess.bytes.saturating_sub(slack).min(before.saturating_sub(cache.previous)),
+            };
+            let allowed = before.saturating_sub(cache.debt.max(urgent));
             let evictable_keys = cache.evictable_keys();
             cache.selector.set_keys(cache.pool.keys, evictable_keys);
-            if let Some(allowed) = allowed.filter(|allowed| cache.pool.bytes > *allowed)
+            if before > allowed
                 && !self.is_suspended
                 && (!cache.is_stuck || cache.pool.bytes > cache.previous)
             {
                 self.shrink(partitions, cache, allowed, now);
+                if cache.debt > 0 {
+                    // The other pools must see these evictions before their next tick.
+                    meter::add_volume(self.budget.volume_max.saturating_add(1));
+                }
+                cache.debt = cache.debt.saturating_sub(before - cache.pool.bytes);
             }
             cache.selector.trim();
             cache.previous = if cache.pool.keys > 0 { cache.pool.bytes } else { 0 };

@@ -12,15 +12,16 @@
 use super::batches::BatchRun;
 use super::{Bucket, Executed, Outbox};
 use crate::Partition;
+use crate::local::TentativeWrite;
 use crate::op::OpWaiter;
-use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TableSet};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::HeldValue;
-use quorate_store::tables::{Access, KeyRef, Savepoint, Tables};
+use quorate_store::tables::{Access, KeyRef, TableSizes, Tables};
 use quorate_txn::protocol::Watched;
 
 /// Exclusive access to a Bucket while it runs a batch of scripts directly on its partitions,
@@ -42,9 +43,8 @@ pub struct InPlace<'a, M> {
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
     timestamp: Option<Millis>,
-    /// The state of `home` before the running script, if the script has access to its tables: the position
-    /// in the undo log, and the number of keyspace events.
-    before: Option<(Savepoint, Option<usize>)>,
+    /// The state of `home` before the running script, if the script has access to its tables.
+    before: Option<TentativeWrite>,
     /// Whether the running script must work on copies, because a `WATCH` guards it.
     is_watching: bool,
 }
@@ -135,27 +135,42 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// Returns the index of its first keyspace event.
     #[inline]
     fn close_tables(&mut self, kept: bool) -> Option<usize> {
-        let (savepoint, first_event) = self.before.take()?;
-        let tables = self.partition(self.home)?.local.replica.tables_mut();
-        tables.set_tentative(false);
-        if !kept && enabled(Rule::AbandonedScriptsAreUndone) {
-            tables.roll_back(savepoint);
-            if let Some((events, first)) = tables.observers.events_mut().zip(first_event) {
-                events.hold(first, &mut Vec::new());
-            }
-        }
-        tables.release_nested();
-        first_event
+        let attempt = self.before.take()?;
+        self.partition(self.home)?
+            .local
+            .end_attempt(&attempt, kept || !enabled(Rule::AbandonedScriptsAreUndone));
+        attempt.first_event
     }
 
-    /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
-    /// They count towards each table of its `effects` in full, because the share of each is unknown.
+    /// Checks that the running script's writes fit. `on_copies` returns their growth if they have not run on the tables.
+    ///
+    /// # Errors
+    /// Returns the reason if they do not. The caller must then commit no effects.
     #[inline]
-    pub fn reserve_memory(&mut self, effects: &Batch, bytes: usize) {
-        if bytes > 0 {
-            let tables: TableSet = effects.heads().map(|head| head.table).collect();
-            tables.iter().for_each(|table| self.bucket.memory.budget.reserve(table, bytes));
+    pub fn admit(
+        &self,
+        effects: &Batch,
+        adds_data: bool,
+        on_copies: impl FnOnce() -> TableSizes,
+    ) -> Result<(), Refusal> {
+        let budget = &self.bucket.memory.budget;
+        if !budget.is_tight
+            && !budget.needs_measurement()
+            && !effects.iter().any(|op| M::is_heavy(&op))
+        {
+            return Ok(());
         }
+        let growth = match self.before.as_ref().zip(self.bucket.partition(self.home)) {
+            Some((attempt, home)) => home.replica().tables().keyspace.sizes().since(&attempt.sizes),
+            None => on_copies(),
+        };
+        budget.admit(&growth, adds_data.then(|| effects.bytes()))
+    }
+
+    /// Returns whether the batch must stop, because its memory budget is outdated.
+    #[inline]
+    pub fn needs_measurement(&self) -> bool {
+        self.bucket.memory.budget.needs_measurement()
     }
 
     /// Returns the size of a batch's replies above which the remaining scripts are left for the sender to
@@ -197,11 +212,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         if id != self.home || self.is_watching || !local.kind.executes_ahead() {
             return None;
         }
-        if self.before.is_none() {
-            self.before =
-                Some((local.replica.tables_mut().undo.nested_savepoint(), local.event_count()));
-            local.replica.tables_mut().set_tentative(true);
-        }
+        self.before.get_or_insert_with(|| local.begin_attempt());
         Some(local.replica.tables_mut())
     }
 
@@ -233,11 +244,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         true
     }
 
-    fn memory_budget(&self, table: TableIndex) -> usize {
-        self.bucket.memory.budget.room(table)
-    }
-
-    fn memory_refusal(&self, table: TableIndex) -> Refusal {
+    fn memory_refusal(&self, table: TableIndex) -> Option<Refusal> {
         self.bucket.memory.budget.refusal(table)
     }
 }

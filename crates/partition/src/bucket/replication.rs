@@ -12,7 +12,6 @@
 
 use super::PartitionSet;
 use super::anti_entropy::RepairRound;
-use super::memory::MemoryBudget;
 use super::tombstones::TombstoneCollector;
 use crate::Partition;
 use quorate_base::class::Conflict;
@@ -331,14 +330,13 @@ impl EventualReplicas {
     pub fn replication_messages<M: StateMachine>(
         &mut self,
         partitions: &mut PartitionSet<M>,
-        budget: &MemoryBudget,
         now: Now,
     ) -> Vec<ReplicaMessage> {
         let mut messages = Vec::new();
         let EventualReplicas { others, queues, collectors, last_sender, .. } = self;
         // A record in flight is copied several times, so queued keys wait while this many bytes are
         // unacknowledged by their node.
-        let window = budget.copy_bytes_max / 8;
+        let window = quorate_base::meter::grant() / 8;
         let mut unacked = BTreeMap::<Option<NodeId>, usize>::new();
         for queue in queues.values() {
             if let Some(UnackedMessage { bytes: bytes @ 1.., .. }) = &queue.sent {

@@ -343,6 +343,7 @@ fn prepare(txn: TxnId, part: TxnPart) -> ToPartition {
         done_below: 0,
         is_direct: false,
         is_group: false,
+        is_move: false,
     }))
 }
 
@@ -687,34 +688,38 @@ fn batch_of_expensive_commands_stops_early() {
     }
 }
 
-/// Each operation that enlarges a value consumes memory budget until the next measurement.
+/// A large write makes the budget outdated, so that the actor measures before the next one.
 #[test]
 fn value_growth_accumulates_against_the_memory_budget() {
     let (mut bucket, hasher) = bucket();
-    bucket.leave_room(5 << 19);
-    let set = |bucket: &mut Bucket<Redis>, key: &str| {
-        run(bucket, hasher, SETBIT, &[key, "8000000", "1"], 5)
+    bucket.memory.set_limits(
+        &mut bucket.partitions,
+        memory::MemoryLimits { node: 5 << 19, ..Default::default() },
+    );
+    let mut set = |key: &str| {
+        bucket.memory.measure(&mut bucket.partitions);
+        let reply = run(&mut bucket, hasher, SETBIT, &[key, "8000000", "1"], 5);
+        assert_eq!(bucket.memory.budget().needs_measurement(), reply == ":0\r\n");
+        reply
     };
-    assert_eq!(set(&mut bucket, "a"), ":0\r\n");
-    assert_eq!(set(&mut bucket, "b"), ":0\r\n");
-    assert!(set(&mut bucket, "c").starts_with("-OOM"), "a third megabyte");
-    assert_eq!(set(&mut bucket, "a"), ":1\r\n", "it is there");
-    assert_eq!(run(&mut bucket, hasher, SET, &["d", "1"], 5), "+OK\r\n");
-    bucket.leave_room(1 << 20);
-    assert_eq!(set(&mut bucket, "c"), ":0\r\n");
+    assert_eq!([set("a"), set("b")], [":0\r\n"; 2]);
+    assert!(set("c").starts_with("-OOM"), "a third megabyte");
+    assert_eq!(set("a"), ":1\r\n", "it is there");
 }
 
 #[test]
 fn copies_and_moves_count_towards_the_budget_of_their_destination() {
     let (mut bucket, hasher) = bucket();
     for key in ["a", "b", "c"] {
-        run(&mut bucket, hasher, SET, &[key, &"v".repeat(10_000)], 5);
+        run(&mut bucket, hasher, SET, &[key, &"v".repeat(100_000)], 5);
     }
     let mut limits = memory::MemoryLimits::default();
-    (limits.tables[0].bytes, limits.tables[1].bytes) = (1, 25_000);
+    (limits.tables[0].bytes, limits.tables[1].bytes) = (1, 250_000);
     bucket.memory.set_limits(&mut bucket.partitions, limits);
-    bucket.memory.measure(&mut bucket.partitions);
-    let mut run = |code, args: &[&str]| run(&mut bucket, hasher, code, args, 5);
+    let mut run = |code, args: &[&str]| {
+        bucket.memory.measure(&mut bucket.partitions);
+        run(&mut bucket, hasher, code, args, 5)
+    };
     assert!(run(COPY, &["a", "d"]).starts_with("-OOM"), "the source table is full");
     assert_eq!(run(COPY, &["a", "d", "DB", "1"]), ":1\r\n");
     assert_eq!(run(MOVE, &["b", "1"]), ":1\r\n");
@@ -724,18 +729,14 @@ fn copies_and_moves_count_towards_the_budget_of_their_destination() {
 }
 
 #[test]
-fn memory_alarm_rejects_writes_only_in_its_scope_and_names_itself() {
-    use quorate_base::eviction::AlarmScope::{AllTables, Caches};
-    for (policy, scope, is_rejected) in [
-        ("allkeys-lru", Caches, true),
-        ("noeviction", Caches, false),
-        ("noeviction", AllTables, true),
-    ] {
-        let (mut bucket, hasher) = cache(policy, 1);
-        bucket.memory.forbid_growth(Some(scope), Default::default());
+fn node_at_its_capacity_rejects_writes_and_names_the_alarm() {
+    let (mut bucket, hasher) = cache("noeviction", 1);
+    for (capacity, expected) in [(0, "-OOM command not allowed during a memory"), (1 << 20, "+OK")]
+    {
+        bucket.memory.set_conditions(NodeConditions { capacity, ..Default::default() });
+        bucket.memory.measure(&mut bucket.partitions);
         let reply = run(&mut bucket, hasher, SET, &["a", "1"], 5);
-        let expected = if is_rejected { "-OOM command not allowed during a memory" } else { "+OK" };
-        assert!(reply.starts_with(expected), "{policy}, {scope:?}: {reply}");
+        assert!(reply.starts_with(expected), "{reply}");
     }
 }
 

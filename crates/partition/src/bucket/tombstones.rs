@@ -8,10 +8,10 @@
 //! the record stays until it has expired by the clocks of all replicas. Its values are freed
 //! earlier.
 
-use super::memory::MemoryBudget;
 use super::replication::ReplicaMessage;
 use super::{EventualReplicas, PartitionSet};
 use crate::Liveness;
+use crate::budget::MemoryBudget;
 use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;

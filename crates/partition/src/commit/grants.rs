@@ -6,9 +6,11 @@ use crate::locks::{LockOwner, WaitingRequest};
 use crate::proposals::{Completion, ReadMode};
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Term, TxnId};
+use quorate_base::meter;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TXN_ELEMENTS_MAX, TxnCost};
+use quorate_batch::refusal::Refusal;
 use quorate_store::tables::{Access, Tables};
 use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::protocol::{Lock, LockKey, LockRequest, Mode, ReadKind, Ticket, ToCoordinator};
@@ -96,19 +98,25 @@ impl Leader {
             }
             Mode::Read | Mode::Write | Mode::Interactive(ReadKind::Replies) => (&[][..], false),
         };
-        if exceeds_collect_limit(cx.local.replica.tables(), shown, are_shared) {
-            return cx.report_cost_limit(lock.txn);
+        let txn = lock.txn;
+        let exhausted = ToCoordinator::Rejected { txn, refusal: Refusal::Exhausted };
+        match collected_bytes(cx.local.replica.tables(), shown, are_shared) {
+            None => return cx.report_cost_limit(txn),
+            Some(bytes) if !meter::can_keep(bytes) => return cx.reply(txn, exhausted),
+            Some(_) => {}
         }
         let images = cx.local.replica.key_snapshots(shown, timestamp);
         for image in &images {
             cx.local.replica.tables_mut().record_hit(image.table, &image.key);
         }
-        let replies = match lock.mode {
+        let is_metered = lock.part.batch.heads().any(|head| M::is_metered(head.code));
+        let replies = meter::run_as(is_metered.then_some(meter::Work::Read), || match lock.mode {
             Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
                 cx.local.replica.read_all(&lock.part.batch, timestamp)
             }
             Mode::Write | Mode::Interactive(ReadKind::Copies) => Ok(Replies::default()),
-        };
+        });
+        let Ok(replies) = replies else { return cx.reply(txn, exhausted) };
         let Ok(mut replies) = replies else { return cx.report_cost_limit(lock.txn) };
         if let Some(mut expired) = cx.local.replica.expired() {
             // A key that another transaction's intent reads cannot be removed until that
@@ -149,6 +157,12 @@ impl Leader {
             && !lock.part.batch.heads().any(|head| M::must_run_once(head.code))
         {
             dropped = std::mem::take(&mut replies).bytes.len() as u32;
+        }
+        if is_metered
+            && replies.bytes.len() > lock.allowance as usize
+            && !meter::can_keep(replies.bytes.len())
+        {
+            return cx.reply(txn, exhausted);
         }
         let granted = ToCoordinator::Granted {
             txn: lock.txn,
@@ -224,15 +238,19 @@ impl Leader {
     }
 }
 
-/// Returns whether the requested keys hold more data than may be collected at one node. Large
+/// Returns the size of the requested keys' values, unless they exceed a transaction's cost limits. Large
 /// collections are not counted if they `are_shared` rather than copied.
-fn exceeds_collect_limit(tables: &Tables, lock_requests: &[LockRequest], are_shared: bool) -> bool {
+fn collected_bytes(
+    tables: &Tables,
+    lock_requests: &[LockRequest],
+    are_shared: bool,
+) -> Option<usize> {
     let (mut cost, mut elements) = (TxnCost::default(), 0);
     let mut keys = lock_requests.iter().filter_map(|lock_request| match &lock_request.key {
         LockKey::Key(table, key) => Some((*table, key)),
         _ => None,
     });
-    keys.any(|(table, key)| {
+    let is_too_costly = keys.any(|(table, key)| {
         let hash = tables.hasher().hash(key);
         let more = tables.keyspace.value_elements(table, hash, key);
         if are_shared && more > 0 {
@@ -241,5 +259,6 @@ fn exceeds_collect_limit(tables: &Tables, lock_requests: &[LockRequest], are_sha
         elements += more;
         cost.add(tables.keyspace.value_bytes(table, hash, key)).is_err()
             || elements > quorate_base::rules::limit(TXN_ELEMENTS_MAX, 1 << 10)
-    })
+    });
+    (!is_too_costly).then(|| cost.total())
 }

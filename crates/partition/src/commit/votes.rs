@@ -203,7 +203,7 @@ impl Leader {
     }
 
     /// Proposes a prepare. If its replies may be too large, sends `LargeReplies` to the Coordinator
-    /// instead and returns false.
+    /// instead and returns false. Likewise rejects a prepare for which the node lacks the memory.
     ///
     /// Returns whether the transaction still needs its locks. A single-participant transaction does
     /// not, because the log orders it like a single operation.
@@ -220,11 +220,18 @@ impl Leader {
             return false;
         }
         prepare.checked = checked;
-        match is_sole && cx.local.kind.executes_ahead() {
-            true => cx.local.commit_alone(prepare, cx.now),
-            false => {
+        let admitted = if is_sole && cx.local.kind.executes_ahead() {
+            cx.local.commit_alone(prepare, cx.now)
+        } else {
+            let timestamp = cx.local.timestamp(cx.now);
+            let admitted = cx.local.admit_prepare(&prepare, timestamp);
+            admitted.map(|()| {
                 self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx)
-            }
+            })
+        };
+        if let Err(refusal) = admitted {
+            cx.reply(txn, ToCoordinator::Rejected { txn, refusal });
+            return false;
         }
         !is_sole
     }

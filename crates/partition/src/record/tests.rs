@@ -40,6 +40,7 @@ fn prepare(work: Prepared) -> (Prepare, Vec<LockRequest>) {
         done_below: 2,
         is_direct: false,
         is_group: false,
+        is_move: false,
     };
     let whole = LockRequest { key: LockKey::Whole, access: Access::Read };
     (prepare, vec![LockRequest { key, access: Access::Write }, whole])

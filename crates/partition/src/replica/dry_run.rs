@@ -7,7 +7,7 @@ use quorate_batch::machine::{
     CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, may_exceed_reply_limit,
 };
 use quorate_batch::{BatchRef, Op, Replies};
-use quorate_store::tables::{Access, KeyRef};
+use quorate_store::tables::{Access, KeyRef, TableSizes};
 use quorate_store::watches::Watches;
 
 impl<M: StateMachine> Replica<M> {
@@ -32,6 +32,18 @@ impl<M: StateMachine> Replica<M> {
         Ok(replies)
     }
 
+    /// Returns the growth of the tables and the bytes of the replies that a transaction part would cause.
+    pub(crate) fn measure(
+        &mut self,
+        ops: BatchRef<'_>,
+        timestamp: Millis,
+    ) -> Result<(TableSizes, usize), CostLimit> {
+        let counts = self.tables.counts;
+        let measured = self.dry_run(ops, timestamp, false, &mut Replies::default());
+        self.tables.counts = counts;
+        measured
+    }
+
     /// Runs operations on copies of their keys. Stores the replies if `store_replies` is true, and
     /// otherwise only measures them. Stops copying keys as soon as the replies are too large.
     fn dry_run(
@@ -40,7 +52,7 @@ impl<M: StateMachine> Replica<M> {
         timestamp: Millis,
         store_replies: bool,
         replies: &mut Replies,
-    ) -> Result<(), CostLimit> {
+    ) -> Result<(TableSizes, usize), CostLimit> {
         self.overlay.tables.expiry.set_held(self.tables.expiry.is_held());
         let whole = ops.heads(0, ops.len()).any(|head| M::scope(head.code) == Scope::Partition);
         if whole {
@@ -51,6 +63,10 @@ impl<M: StateMachine> Replica<M> {
         let mut answered = TxnReplyBytes::default();
         let fits = ops.iter().try_for_each(|op| {
             self.copy_keys(&op, timestamp, whole);
+            // The overlay would not free a key that lacks its copy.
+            if !quorate_base::meter::has_room() {
+                return Err(CostLimit);
+            }
             // A whole-partition read must use the real tables, because the overlay lacks the other
             // keys.
             let is_partition_read = M::scope(op.head.code) == Scope::PartitionRead;
@@ -65,6 +81,7 @@ impl<M: StateMachine> Replica<M> {
             replies.bytes.clear();
             answered.add(bytes)
         });
+        let growth = self.overlay.growth();
         if whole {
             // A whole-partition operation may have moved keys between tables.
             self.overlay.tables.begin(timestamp, Access::Write);
@@ -72,7 +89,7 @@ impl<M: StateMachine> Replica<M> {
         }
         self.overlay.tables.observers.watches = Watches::default();
         self.overlay.clear();
-        fits
+        fits.map(|()| (growth, answered.total()))
     }
 
     /// Copies the keys of an operation that are not in the overlay yet.
@@ -88,7 +105,7 @@ impl<M: StateMachine> Replica<M> {
             let is_needed = |table: &_| *table == own || whole && *table != TableIndex::CATALOG;
             for table in TableIndex::stored().filter(is_needed) {
                 let key = KeyRef { table, hash, name };
-                if self.overlay.find(key).is_none() {
+                if self.overlay.find(key).is_none() && quorate_base::meter::has_room() {
                     self.overlay.insert(key, timestamp, self.tables.copy(key));
                 }
             }

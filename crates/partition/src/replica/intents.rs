@@ -191,17 +191,29 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs a transaction that has no other participant, and returns its replies.
     pub(crate) fn run_alone(&mut self, prepare: Prepare, timestamp: Millis) -> Replies {
-        let head = PrepareHead::from(&prepare);
-        let since = head.checked.unwrap_or(timestamp);
-        match prepare.work {
-            Prepared::Part(part) if head.replies => {
-                self.run_and_reply(part.batch.as_batch_ref(), since)
-            }
-            work => {
-                self.write(Writes::Outcome(Write::all_of(work)), since);
-                Replies::default()
-            }
+        if let Prepared::Part(part) = &prepare.work {
+            return self.run_ops_alone(PrepareHead::from(&prepare), &part.batch, timestamp);
         }
+        self.write(
+            Writes::Outcome(Write::all_of(prepare.work)),
+            prepare.checked.unwrap_or(timestamp),
+        );
+        Replies::default()
+    }
+
+    /// Like [`Replica::run_alone`], for a prepare that consists of operations.
+    pub(crate) fn run_ops_alone(
+        &mut self,
+        head: PrepareHead,
+        ops: &Batch,
+        timestamp: Millis,
+    ) -> Replies {
+        let since = head.checked.unwrap_or(timestamp);
+        if head.replies {
+            return self.run_and_reply(ops.as_batch_ref(), since);
+        }
+        self.run_writes(ops.as_batch_ref(), since);
+        Replies::default()
     }
 
     /// Records the commit of a transaction that has no other participant.
@@ -478,7 +490,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn run_write(&mut self, op: &Op<'_>, timestamp: Millis) {
-        if M::access(op.head.code) == Access::Write {
+        if M::access(op.head.code) == Access::Write && quorate_base::meter::has_room() {
             self.tables.begin(timestamp, Access::Write);
             M::run(op, &mut self.tables, timestamp, &mut self.discarded_reply);
             self.discarded_reply.clear();

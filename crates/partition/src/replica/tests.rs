@@ -142,6 +142,7 @@ impl LogGenerator {
             done_below: self.sequence.saturating_sub(20 + self.rng.range(0..20)),
             is_direct: false,
             is_group: false,
+            is_move: false,
         };
         self.writer.prepare(&prepare, &lock_requests);
         self.open.push(txn);
@@ -281,6 +282,7 @@ fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockReque
         done_below,
         is_direct: false,
         is_group: false,
+        is_move: false,
     };
     (prepare, lock_requests)
 }

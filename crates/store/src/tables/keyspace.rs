@@ -4,6 +4,7 @@
 //! effects. Other crates change its items only through [`Tables`](super::Tables).
 
 use super::garbage::Garbage;
+use super::sizes::TableSizes;
 use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
 use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
@@ -183,6 +184,12 @@ impl Keyspace {
     #[inline(always)]
     pub fn lookahead(&self, table: TableIndex, hash: u64) -> Option<Lookahead<'_>> {
         Some(self.table(table)?.lookahead(hash))
+    }
+
+    /// Returns the size of each client table's items.
+    pub fn sizes(&self) -> TableSizes {
+        let size = |table: &Table| table.item_bytes() as isize;
+        TableSizes(std::array::from_fn(|at| self.tables[at].as_deref().map_or(0, size)))
     }
 
     /// Returns the memory usage in bytes of the tables that have not been cleared.

@@ -8,7 +8,7 @@
 //! Copies from different partitions may have different timestamps, because of clock skew. Each key
 //! expires by its own timestamp.
 
-use super::{Access, ItemRef, KeyHasher, KeyRef, Tables};
+use super::{Access, ItemRef, KeyHasher, KeyRef, TableSizes, Tables};
 use crate::item::Item;
 use crate::key_state::{HeldValue, KeyState};
 use crate::value::ValueBuf;
@@ -31,6 +31,8 @@ pub struct Overlay {
     /// The numbers of the copies, by key hash.
     index: HashTable<usize>,
     names: Vec<u8>,
+    /// The sizes of the copies when they were inserted.
+    inserted: TableSizes,
 }
 
 #[derive(Debug)]
@@ -52,8 +54,8 @@ impl KeyCopy {
 impl Overlay {
     /// Creates an empty overlay.
     pub fn new(hasher: KeyHasher) -> Overlay {
-        let (copies, index, names) = Default::default();
-        Overlay { tables: Tables::new(hasher), copies, index, names }
+        let (copies, index, names, inserted) = Default::default();
+        Overlay { tables: Tables::new(hasher), copies, index, names, inserted }
     }
 
     /// Returns the numbers of all copies.
@@ -66,6 +68,11 @@ impl Overlay {
     #[inline]
     pub fn name_bytes(&self) -> usize {
         self.names.len()
+    }
+
+    /// Returns the bytes that commands have added to the copies.
+    pub fn growth(&self) -> TableSizes {
+        self.tables.keyspace.sizes().since(&self.inserted)
     }
 
     /// Returns the number of a key's copy.
@@ -86,6 +93,7 @@ impl Overlay {
         if let Some(held) = held {
             let item = Item::of(name, held.value.unpacked(self.tables.hasher()), held.expires);
             self.tables.begin(timestamp, Access::Write);
+            self.inserted.add(table, item.bytes() as isize);
             self.tables.insert(table, hash, item);
         }
         let (at, start) = (self.copies.len(), self.names.len());
@@ -183,6 +191,7 @@ impl Overlay {
         self.tables.expiry.forget_expired();
         self.index.clear();
         self.names.clear();
+        self.inserted = TableSizes::default();
     }
 
     #[cold]

@@ -537,6 +537,14 @@ impl Tables {
         self.reload_catalog();
     }
 
+    /// Undoes one request, and frees its values at once. That takes less time than building them did, and
+    /// aborted requests would otherwise leave garbage faster than it is freed.
+    pub fn abandon(&mut self, savepoint: Savepoint) {
+        let earlier = std::mem::take(&mut self.garbage);
+        self.roll_back(savepoint);
+        self.garbage = earlier;
+    }
+
     /// Calls `read` with the keyspace as it is without the uncommitted changes. A copy that `read` begins
     /// therefore contains only committed data.
     pub fn as_committed<T>(&mut self, read: impl FnOnce(&mut Keyspace) -> T) -> T {

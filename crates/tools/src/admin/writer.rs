@@ -246,9 +246,7 @@ impl Failure {
 /// Returns whether an error reports a lack of space that can end. After `FLUSHALL`, the nodes need up to
 /// several minutes to free the memory.
 fn is_full(error: &str) -> bool {
-    ["OOM command not allowed when", "OOM command not allowed during"]
-        .iter()
-        .any(|start| error.starts_with(start))
+    error.starts_with("OOM ")
 }
 
 /// A connection, and the writes that it has yet to get acknowledged.

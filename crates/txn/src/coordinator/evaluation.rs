@@ -4,6 +4,7 @@
 use super::interactive::{LockedRead, NextStep, PartitionWrites};
 use crate::protocol::{LockKey, LockRequest, Prepared, TxnPart, TxnRequest};
 use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::meter;
 use quorate_batch::machine::{Answered, Scope, StateMachine, TxnCost, TxnReplyBytes, cost_of};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
@@ -51,19 +52,26 @@ pub(super) fn evaluate<M: StateMachine>(
     overlay.take_missed();
     let mut replies = Replies::default();
     let (mut cost, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
-    let fits = request.coordinator_ops.iter().try_for_each(|op| {
-        let keyspace = &overlay.tables.keyspace;
-        cost.add(cost_of::<M>(&op, |table, key| keyspace.value_bytes_of(table, key)))?;
-        let mut copies = BTreeSet::new();
-        M::keys(&op, &mut |table, key| copies.extend(overlay.find(overlay.tables.key(table, key))));
-        let timestamp = overlay.align(&copies).unwrap_or(latest);
-        overlay.tables.begin(timestamp, M::access(op.head.code));
-        M::run(&op, &mut overlay.tables, timestamp, &mut replies.bytes);
-        overlay.unalign(&copies, timestamp);
-        answers.end(&mut replies)
+    let fits = meter::run(|| {
+        request.coordinator_ops.iter().try_for_each(|op| {
+            let keyspace = &overlay.tables.keyspace;
+            cost.add(cost_of::<M>(&op, |table, key| keyspace.value_bytes_of(table, key)))?;
+            let mut copies = BTreeSet::new();
+            M::keys(&op, &mut |table, key| {
+                copies.extend(overlay.find(overlay.tables.key(table, key)))
+            });
+            let timestamp = overlay.align(&copies).unwrap_or(latest);
+            overlay.tables.begin(timestamp, M::access(op.head.code));
+            M::run(&op, &mut overlay.tables, timestamp, &mut replies.bytes);
+            overlay.unalign(&copies, timestamp);
+            answers.end(&mut replies)
+        })
     });
-    if fits.is_err() {
-        return NextStep::Abort(Refusal::CostLimit);
+    // `COPY` shares blocks here, but each copy is encoded for its partition.
+    match fits {
+        Ok(Err(_)) => return NextStep::Abort(Refusal::CostLimit),
+        Ok(Ok(())) if meter::can_keep(replies.bytes.len() + overlay.growth().total()) => {}
+        _ => return NextStep::Abort(Refusal::Exhausted),
     }
     let missed = overlay.take_missed();
     if let Some(slot_map) = slot_map.filter(|_| !missed.is_empty()) {

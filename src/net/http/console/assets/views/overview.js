@@ -217,6 +217,10 @@ function nodeTable({ nodes, node: serving, now_ms }) {
           h("span.muted.optional", `of ${format.bytes(limit)}`),
         ])
       : format.bytes(used);
+  const resident = ({ memory: { resident, uses } }) => {
+    const lines = Object.entries(uses).map(([name, bytes]) => `${name}: ${format.bytes(bytes)}`);
+    return h("abbr", { title: lines.join("\n") }, format.bytes(resident));
+  };
   const disk = ({ disk_free }) => (disk_free === null ? format.UNKNOWN : format.bytes(disk_free));
   const columns = [
     ["Node", "", name],
@@ -227,7 +231,7 @@ function nodeTable({ nodes, node: serving, now_ms }) {
     ["Leads", "number", reported((status) => `${status.leads} of ${status.replicas}`)],
     ["Clients", "number optional", reported((status) => format.count(status.clients))],
     ["Load", "number", reported((status) => format.rate(status.commands_per_s))],
-    ["Resident", "number optional", reported((status) => format.bytes(status.memory.resident))],
+    ["Resident", "number optional", reported(resident)],
     ["Free disk", "number optional", reported(disk)],
     ["Memory", "number", reported(memory)],
   ];

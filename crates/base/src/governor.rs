@@ -1,0 +1,159 @@
+//! The memory governor's policy: how a node divides its memory among tables, clients and requests.
+//!
+//! The memory in use is the heap, which [`meter`](crate::meter) counts as it changes, plus the *overhead*:
+//! code, stacks and fragmentation. Two watermarks apply to that sum.
+//!
+//! | Memory in use | Action |
+//! | --- | --- |
+//! | Any | A request may take a quarter of the memory that is free below the high watermark. |
+//! | Above the low watermark, 75% | The largest clients are disconnected, and leaders measure every write. |
+//! | Above the high watermark, 85% | Only small requests succeed. |
+//!
+//! The rest is for work that a node cannot refuse, such as applying a committed entry.
+//!
+//! Clients and requests give way to the tables. The tables' *capacity* therefore ignores them: it is the
+//! memory halfway between the watermarks, less the overhead. For example, a node of 1,000 MiB with 50 MiB of
+//! overhead can hold 750 MiB of tables. By default, `maxmemory` stops writes earlier, at 600 MiB.
+
+use crate::meter::RequestLimits;
+use serde::{Deserialize, Serialize};
+
+const LOW_PERCENT: usize = 75;
+const HIGH_PERCENT: usize = 85;
+
+/// The time in ms for which overhead must persist to reduce the capacity. Freed buffers are overhead until
+/// the kernel has them back, and must not make a cache evict.
+const SETTLING_MS: u64 = 1_000;
+
+/// The memory of a process or a node, in bytes. The value 0 means unknown, and imposes no limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Memory(pub usize);
+
+impl Memory {
+    /// Returns 1/n of the memory.
+    pub fn part(self, n: usize) -> usize {
+        if self.0 == 0 { usize::MAX } else { self.0 / n }
+    }
+
+    fn percent(self, percent: usize) -> isize {
+        (self.0 / 100 * percent) as isize
+    }
+
+    /// Returns the bounds on the memory of one request.
+    pub fn request_limits(self) -> RequestLimits {
+        RequestLimits { least: self.part(128), most: self.part(16), ..RequestLimits::NONE }
+    }
+
+    /// Returns the bytes below the low watermark, if `free` bytes are free below the high one.
+    #[inline]
+    pub fn spare(self, free: isize) -> isize {
+        free.saturating_sub(self.percent(HIGH_PERCENT - LOW_PERCENT))
+    }
+
+    /// Returns the bytes that all clients may hold, if they hold `held` bytes now. They keep a minimum, so
+    /// that an operator can connect to a full node. The maximum leaves the tables time to grow.
+    pub fn clients_max(self, held: usize, free: isize) -> usize {
+        held.saturating_add_signed(self.spare(free)).clamp(self.part(16), self.part(4))
+    }
+}
+
+/// The uses of a node's memory, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryUses {
+    /// The keys and values of all replicas.
+    pub tables: u64,
+    /// The connections, with their buffers, transactions and subscriptions.
+    pub clients: u64,
+    /// The buffers of the data connections to other nodes.
+    pub peers: u64,
+    /// The log entries that are kept in memory.
+    pub log: u64,
+    /// The rest of the heap, such as running requests and compiled scripts.
+    pub other: u64,
+    /// The resident memory outside the heap: code, stacks and the allocator's free blocks.
+    pub overhead: u64,
+}
+
+impl MemoryUses {
+    /// Returns each use with its name in `INFO` and in the metrics.
+    pub fn named(self) -> [(&'static str, u64); 6] {
+        let MemoryUses { tables, clients, peers, log, other, overhead } = self;
+        [
+            ("tables", tables),
+            ("clients", clients),
+            ("peers", peers),
+            ("log", log),
+            ("other", other),
+            ("overhead", overhead),
+        ]
+    }
+}
+
+/// The limits that follow from a sample of the resident memory, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeapLimits {
+    /// The size of the heap at the high watermark.
+    pub heap_max: isize,
+    /// The size that the tables may reach.
+    pub capacity: usize,
+}
+
+/// The recent history of a process's overhead.
+#[derive(Debug)]
+pub struct Governor {
+    memory: Memory,
+    /// The lowest overhead in the previous and in the current period of [`SETTLING_MS`].
+    lowest: [usize; 2],
+    period: u64,
+}
+
+impl Governor {
+    /// Creates the governor of a process whose memory is known.
+    pub fn new(memory: Memory) -> Governor {
+        Governor { memory, lowest: [usize::MAX; 2], period: 0 }
+    }
+
+    /// Returns whether the allocator should return its free pages to the kernel. Doing so all the time
+    /// would cost a busy node up to half of its CPU time.
+    pub fn should_release(&self, resident: usize, heap: usize, mono: u64) -> bool {
+        let grown = resident.saturating_sub(heap).saturating_sub(self.lowest[1]);
+        resident > self.memory.part(2)
+            && (grown > self.memory.part(64) || mono / SETTLING_MS != self.period)
+    }
+
+    /// Takes a sample at the monotonic time `mono`, in ms.
+    pub fn sample(&mut self, resident: usize, heap: usize, mono: u64) -> HeapLimits {
+        if std::mem::replace(&mut self.period, mono / SETTLING_MS) != self.period {
+            self.lowest = [self.lowest[1], usize::MAX];
+        }
+        let overhead = resident.saturating_sub(heap);
+        self.lowest[1] = self.lowest[1].min(overhead);
+        let middle = self.memory.percent(LOW_PERCENT.midpoint(HIGH_PERCENT)) as usize;
+        HeapLimits {
+            heap_max: self.memory.percent(HIGH_PERCENT).saturating_sub_unsigned(overhead),
+            capacity: middle.saturating_sub(self.lowest[0].min(self.lowest[1])),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_overhead_reduces_the_capacity() {
+        let mut governor = Governor::new(Memory(1_000));
+        assert_eq!(governor.sample(650, 600, 0), HeapLimits { heap_max: 800, capacity: 750 });
+        assert!(!governor.should_release(750, 700, 10) && governor.should_release(750, 600, 10));
+        assert_eq!(governor.sample(750, 600, 1_000), HeapLimits { heap_max: 700, capacity: 750 });
+        assert_eq!(governor.sample(750, 600, 2_000).capacity, 650);
+        assert_eq!(governor.sample(650, 600, 2_010).capacity, 750);
+    }
+
+    #[test]
+    fn clients_get_the_memory_below_the_low_watermark() {
+        let limits = [900, 200, 100, -500].map(|free| Memory(1_600).clients_max(200, free));
+        assert_eq!(limits, [400, 240, 140, 100]);
+        assert_eq!(Memory(0).clients_max(200, isize::MAX), usize::MAX);
+    }
+}

@@ -1,0 +1,281 @@
+//! Measures the memory of a request at the leader, before anything is logged.
+//!
+//! | Request | Runs | If it needs too much |
+//! | --- | --- | --- |
+//! | A read | On the tables | Its reply is dropped. |
+//! | A heavy write, or a transaction within one partition | On the tables, after a savepoint | It is undone. |
+//! | A part of a transaction across partitions | On copies of its keys | The leader rejects the prepare. |
+//!
+//! A follower therefore applies only entries that have fit. For example, a `MULTI` of 35 large `ZUNIONSTORE`s
+//! stops at the second one, and never reaches the log.
+//!
+//! A savepoint makes a write copy the blocks that it changes. Light writes such as `LPUSH` therefore run
+//! without one until memory is short.
+
+use super::LocalReplica;
+use crate::budget::MemoryBudget;
+use crate::estimates::{is_repeatable, value_bytes};
+use crate::replica::Replica;
+use quorate_base::ids::{Millis, TxnId};
+use quorate_base::meter::{self, Work};
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::refusal::Refusal;
+use quorate_batch::{Batch, Op, Replies};
+use quorate_store::key_state::KeyState;
+use quorate_store::tables::{Savepoint, TableSizes};
+use quorate_txn::prepared_part::PrepareHead;
+use quorate_txn::protocol::{Prepare, Prepared};
+
+/// The most bytes that the operations of a prepare may touch without a dry run.
+const LIGHT_PART_BYTES_MAX: usize = 32 << 10;
+
+/// The growth of a write that runs only after its commit. Until then it counts as if it had run.
+#[derive(Debug)]
+pub(super) struct Promise {
+    /// The number of mutations that were proposed before the write.
+    after: u64,
+    txn: Option<TxnId>,
+    growth: TableSizes,
+}
+
+/// The state of the tables before a request that may be undone alone.
+#[derive(Debug)]
+pub(crate) struct TentativeWrite {
+    savepoint: Savepoint,
+    pub(crate) first_event: Option<usize>,
+    pub(crate) sizes: TableSizes,
+}
+
+impl<M: StateMachine> LocalReplica<M> {
+    /// Returns whether a write may be aborted for lack of memory.
+    pub(super) fn may_abort(&self, op: &Op<'_>) -> bool {
+        M::is_metered(op.head.code)
+            && M::scope(op.head.code) == Scope::Keys
+            && self.replica.tables().eventual().is_none()
+    }
+
+    /// Runs a read, and replaces its reply by an error if it needs too much memory.
+    #[inline(always)]
+    pub(super) fn read_measured(
+        &mut self,
+        op: &Op<'_>,
+        timestamp: Millis,
+        allowance: usize,
+        reply: &mut Vec<u8>,
+    ) {
+        let start = reply.len();
+        let read = meter::run_as(M::is_metered(op.head.code).then_some(Work::Read), || {
+            self.replica.read(op, timestamp, reply)
+        });
+        // The Bucket defers a read that exceeds its allowance, until the client's node has room.
+        let is_exempt = || {
+            !M::is_metered(op.head.code) || allowance < usize::MAX && is_repeatable::<M>(op.head)
+        };
+        if read.is_err() || !meter::can_keep(reply.len() - start) && !is_exempt() {
+            replace_reply::<M>(reply, start, &Refusal::Exhausted);
+        }
+    }
+
+    /// Like [`LocalReplica::write`], but undoes a write that needs too much memory.
+    #[inline(never)]
+    pub(super) fn write_measured(
+        &mut self,
+        op: &Op<'_>,
+        timestamp: Millis,
+        budget: &MemoryBudget,
+        reply: &mut Vec<u8>,
+    ) -> bool {
+        let before = self.replica.tables().undo.changes();
+        let has_effect = self
+            .try_write(op, budget, reply, |replica, reply| replica.run_ahead(op, timestamp, reply))
+            && self.replica.tables().undo.changes() != before;
+        if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
+            pipeline.log(op, timestamp);
+        }
+        has_effect
+    }
+
+    /// Runs a write that is final at once, unless it needs too much memory. The undo log must be empty.
+    #[inline(never)]
+    pub(super) fn write_measured_unlogged(
+        &mut self,
+        op: &Op<'_>,
+        timestamp: Millis,
+        budget: &MemoryBudget,
+        reply: &mut Vec<u8>,
+    ) {
+        self.try_write(op, budget, reply, |replica, reply| replica.run(op, timestamp, reply));
+        let end = self.replica.tables_mut().undo.savepoint();
+        self.replica.tables_mut().commit(end);
+    }
+
+    /// Runs a write. If it has to be undone, replaces its reply by an error and returns false.
+    fn try_write(
+        &mut self,
+        op: &Op<'_>,
+        budget: &MemoryBudget,
+        reply: &mut Vec<u8>,
+        run: impl FnOnce(&mut Replica<M>, &mut Vec<u8>),
+    ) -> bool {
+        let (start, sent) = (reply.len(), M::grows(op.head.code).then(|| op.args.bytes().len()));
+        let builds = |sent| {
+            sent > meter::limits().least || M::max_growth(op) > 0 || M::cost(op, &mut || 1) > 0
+        };
+        let work = if sent.is_some_and(builds) { Work::Write } else { Work::Edit };
+        let result = self.attempt(budget, (work, sent), |replica| {
+            run(replica, reply);
+            reply.len() - start
+        });
+        result.inspect_err(|refusal| replace_reply::<M>(reply, start, refusal)).is_ok()
+    }
+
+    /// Runs the operations of a transaction that has no other participant, and returns their replies.
+    pub(super) fn run_part_measured(
+        &mut self,
+        prepare: &Prepare,
+        ops: &Batch,
+        timestamp: Millis,
+    ) -> Result<Replies, Refusal> {
+        let (budget, mut replies) = (self.budget, Replies::default());
+        // A script's effects may build values although they are exempt from `maxmemory`.
+        let sent = added_bytes::<M>(prepare, ops);
+        let work = if sent.is_none() && prepare.term.is_none() { Work::Edit } else { Work::Write };
+        self.attempt(&budget, (work, sent), |replica| {
+            replies = replica.run_ops_alone(PrepareHead::from(prepare), ops, timestamp);
+            replies.bytes.len()
+        })?;
+        Ok(replies)
+    }
+
+    /// Calls `write`, which returns the size of its reply, and undoes it unless it fits.
+    fn attempt(
+        &mut self,
+        budget: &MemoryBudget,
+        (work, sent): (Work, Option<usize>),
+        write: impl FnOnce(&mut Replica<M>) -> usize,
+    ) -> Result<(), Refusal> {
+        let attempt = self.begin_attempt();
+        let result =
+            match meter::run_as(Some(work), || write(&mut self.replica)).is_ok_and(meter::can_keep)
+            {
+                true => budget
+                    .admit(&self.replica.tables().keyspace.sizes().since(&attempt.sizes), sent),
+                false => Err(Refusal::Exhausted),
+            };
+        self.end_attempt(&attempt, result.is_ok());
+        result
+    }
+
+    /// Takes a savepoint, and records how to undo the writes until [`LocalReplica::end_attempt`].
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> TentativeWrite {
+        let (first_event, tables) = (self.event_count(), self.replica.tables_mut());
+        tables.set_tentative(true);
+        TentativeWrite {
+            savepoint: tables.undo.nested_savepoint(),
+            first_event,
+            sizes: tables.keyspace.sizes(),
+        }
+    }
+
+    /// Undoes the writes and the keyspace events of an attempt, unless it `is_kept`.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, attempt: &TentativeWrite, is_kept: bool) {
+        let tables = self.replica.tables_mut();
+        tables.set_tentative(false);
+        if !is_kept {
+            tables.abandon(attempt.savepoint);
+            if let Some((events, first)) = tables.observers.events_mut().zip(attempt.first_event) {
+                events.hold(first, &mut Vec::new());
+            }
+        }
+        tables.release_nested();
+    }
+
+    /// Checks that the writes of a prepare will fit when they commit. A vote cannot be retracted.
+    pub(crate) fn admit_prepare(
+        &mut self,
+        prepare: &Prepare,
+        timestamp: Millis,
+    ) -> Result<(), Refusal> {
+        let (growth, sent) = match &prepare.work {
+            Prepared::Part(part) if !self.needs_dry_run(&part.batch) => return Ok(()),
+            Prepared::Part(part) => {
+                let since = prepare.checked.unwrap_or(timestamp);
+                let measured =
+                    meter::run(|| self.replica.measure(part.batch.as_batch_ref(), since))?;
+                let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
+                if !meter::can_keep(reply_bytes) {
+                    return Err(Refusal::Exhausted);
+                }
+                (growth, added_bytes::<M>(prepare, &part.batch))
+            }
+            Prepared::KeyStates(states) | Prepared::Whole(_, states) => {
+                (self.growth_of(states, prepare.is_move)?, (!prepare.is_move).then_some(0))
+            }
+        };
+        self.budget.admit(&growth, sent)?;
+        self.promise(Some(prepare.txn), growth);
+        Ok(())
+    }
+
+    fn needs_dry_run(&self, ops: &Batch) -> bool {
+        let tables = self.replica.tables();
+        // `MSET` reads nothing. Any other operation may return or copy what the earlier ones have written.
+        let touched = |op: Op<'_>| match M::is_blind(&op) {
+            true => 0,
+            false => value_bytes::<M>(tables, &op) + ops.bytes(),
+        };
+        tables.eventual().is_none()
+            && ops
+                .heads()
+                .any(|head| M::is_metered(head.code) && M::scope(head.code) == Scope::Keys)
+            && (self.budget.is_tight
+                || ops.iter().any(|op| M::is_heavy(&op))
+                || ops.iter().map(touched).sum::<usize>() > LIGHT_PART_BYTES_MAX)
+    }
+
+    /// Returns the growth from replacing keys by these states.
+    fn growth_of(&self, states: &[KeyState], is_move: bool) -> Result<TableSizes, Refusal> {
+        let (keyspace, mut growth) = (&self.replica.tables().keyspace, TableSizes::default());
+        for KeyState { table, key, held, .. } in states {
+            let bytes = held.as_ref().map_or(0, |held| held.value.bytes());
+            growth.add(*table, bytes as isize - keyspace.value_bytes_of(*table, key) as isize);
+        }
+        let mut written = states.iter().filter(|state| state.held.is_some() && !is_move);
+        written.find_map(|state| self.budget.refusal(state.table)).map_or(Ok(growth), Err)
+    }
+
+    /// Records the growth of the mutation that is proposed next.
+    pub(crate) fn promise(&mut self, txn: Option<TxnId>, growth: TableSizes) {
+        let after = self.kind.pipeline().map_or(0, |pipeline| pipeline.proposed());
+        if growth.total() > 0 {
+            self.promises.push(Promise { after, txn, growth });
+        }
+    }
+
+    /// Returns the growth of the admitted writes that have not run yet.
+    pub(crate) fn promised_growth(&mut self) -> TableSizes {
+        let (log, intents) =
+            (self.kind.pipeline().filter(|log| log.leads()), self.replica.intents());
+        self.promises.retain(|Promise { after, txn, .. }| {
+            log.is_some_and(|log| *after < log.proposed() && !log.has_resolved(after + 1))
+                || txn.and_then(|txn| intents.get(&txn)).is_some_and(|intent| !intent.is_applied())
+        });
+        TableSizes(std::array::from_fn(|at| {
+            self.promises.iter().map(|one| one.growth.0[at].max(0)).sum()
+        }))
+    }
+}
+
+/// Returns the size of a prepare's operations in bytes, if they add data.
+fn added_bytes<M: StateMachine>(prepare: &Prepare, ops: &Batch) -> Option<usize> {
+    (!prepare.is_move && ops.heads().any(|head| M::grows(head.code))).then(|| ops.bytes())
+}
+
+#[cold]
+fn replace_reply<M: StateMachine>(reply: &mut Vec<u8>, start: usize, refusal: &Refusal) {
+    reply.truncate(start);
+    reply.shrink_to_fit();
+    M::refuse(refusal, reply);
+}

@@ -1,0 +1,237 @@
+//! The memory governor: the task that samples the resident memory, and the counters that the node's threads
+//! share. [`quorate_base::governor`] has the policy.
+//!
+//! Each thread enforces the limits itself, because a burst can fill a node between two samples.
+//!
+//! Each Bucket adds the change in its tables to the counters. A reader may see part of an update,
+//! so the bytes that cannot be evicted have their own counters: a cache that grows must not make the
+//! node look full for an instant.
+
+use super::env::NodeEnv;
+use quorate_base::governor::{Governor, Memory, MemoryUses};
+use quorate_base::ids::{TABLES, TableIndex, TableSet};
+use quorate_base::meter;
+
+use quorate_partition::bucket::NodeConditions;
+use quorate_partition::bucket::memory::MemoryUsage;
+use quorate_store::tables::TableUsage;
+use quorate_sys::memory::release_free_memory;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// The number of counters: the evictable and the other bytes of each table, then the garbage, then
+/// all bytes that are neither garbage nor evictable.
+const COUNTERS: usize = 2 * TABLES + 2;
+
+/// The fastest growth of the resident memory that is expected, in bytes per ms. It sets the sampling interval.
+const GROWTH_PER_MS: isize = 4 << 20;
+
+/// The counters that a node's Buckets share.
+#[derive(Debug)]
+pub struct NodeMemory {
+    counters: [AtomicUsize; COUNTERS],
+    /// The number of completed updates.
+    version: AtomicU64,
+    /// The memory of the process.
+    pub process: Memory,
+    /// The node's part of that memory. The nodes of a local cluster share one process.
+    pub node: Memory,
+    /// The bytes that the tables may reach.
+    capacity: AtomicUsize,
+    /// The bytes that the clients of all threads hold.
+    pub clients: AtomicUsize,
+    /// The bytes of the Peers' buffers.
+    pub peers: AtomicUsize,
+    /// The number of clients that were disconnected to free memory.
+    pub evicted_clients: AtomicU64,
+    /// The number of Buckets whose tables have reached a node's capacity.
+    alarms: AtomicUsize,
+    /// The tables that are short of disk space, with one bit for each. They reject the same writes as full ones.
+    disk: AtomicU64,
+}
+
+impl NodeMemory {
+    /// Creates the counters of an empty node.
+    pub fn new(process: Memory, node: Memory) -> NodeMemory {
+        let (version, clients, peers, evicted_clients, alarms, disk) = Default::default();
+        let (counters, capacity) =
+            ([const { AtomicUsize::new(0) }; COUNTERS], AtomicUsize::new(usize::MAX));
+        NodeMemory {
+            counters,
+            version,
+            process,
+            node,
+            capacity,
+            clients,
+            peers,
+            evicted_clients,
+            alarms,
+            disk,
+        }
+    }
+
+    /// Samples the resident memory for as long as the node runs, if the platform reports it.
+    pub(super) async fn govern(self: Arc<NodeMemory>, env: NodeEnv) {
+        // Reading the resident memory takes a while. Of the two sizes of the heap, the lower is the safer one.
+        let measure = || {
+            let before = meter::heap();
+            (env.usage)().map(|usage| (usage.resident as usize, before.min(meter::heap())))
+        };
+        let Some(sharing) = self.process.0.checked_div(self.node.0).filter(|_| measure().is_some())
+        else {
+            return;
+        };
+        let mut governor = Governor::new(self.process);
+        loop {
+            let (mut sample, mono) = (measure(), (env.clock)().mono);
+            if sample.is_some_and(|(resident, heap)| governor.should_release(resident, heap, mono))
+            {
+                release_free_memory();
+                sample = measure();
+            }
+            // Reading the sample fails while the process has no free file descriptor.
+            if let Some((resident, heap)) = sample {
+                let limits = governor.sample(resident, heap, mono);
+                meter::set_heap_max(limits.heap_max);
+                self.capacity.store(limits.capacity / sharing.max(1), Ordering::Relaxed);
+            }
+            let ms = (meter::free() / GROWTH_PER_MS).clamp(5, 1_000);
+            tokio::time::sleep(Duration::from_millis(ms as u64)).await;
+        }
+    }
+
+    /// Returns where the node's memory is, given the bytes that the Buckets have reported.
+    pub fn uses(&self, tables: u64, log: u64, resident: u64) -> MemoryUses {
+        let [clients, peers] =
+            [&self.clients, &self.peers].map(|bytes| bytes.load(Ordering::Relaxed) as u64);
+        let heap = meter::heap() as u64;
+        MemoryUses {
+            tables,
+            clients,
+            peers,
+            log,
+            other: heap.saturating_sub(tables + clients + peers + log),
+            overhead: resident.saturating_sub(heap),
+        }
+    }
+
+    /// Returns whether the memory in use is above the low watermark.
+    #[inline]
+    pub fn is_short(&self) -> bool {
+        self.process.spare(meter::free()) < 0
+    }
+
+    /// Returns whether the clients hold more than half of the memory that they may.
+    pub fn is_crowded(&self) -> bool {
+        let held = self.clients.load(Ordering::Relaxed);
+        held > self.node.clients_max(held, meter::free()) / 2
+    }
+
+    /// Returns the state from which the Buckets derive their budgets.
+    #[inline]
+    pub fn conditions(&self) -> NodeConditions {
+        NodeConditions {
+            capacity: self.capacity.load(Ordering::Relaxed),
+            is_short: self.is_short(),
+            short_of_disk: self.disk_alarm(),
+        }
+    }
+
+    /// Returns whether any Bucket rejects writes because the tables have reached a node's capacity.
+    pub fn is_alarmed(&self) -> bool {
+        self.alarms.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records that a Bucket has raised its alarm, because of this node or a follower.
+    pub fn raise_alarm(&self, cause: quorate_base::ids::NodeId) {
+        if self.alarms.fetch_add(1, Ordering::Relaxed) == 0 {
+            log::warn!(target: "node", "memory alarm: node {cause} has no memory for more data, rejecting writes that add any; delete keys or add memory");
+        }
+    }
+
+    /// Records that a Bucket's alarm has ended.
+    pub fn end_alarm(&self) {
+        if self.alarms.fetch_sub(1, Ordering::Relaxed) == 1 {
+            log::info!(target: "node", "the memory alarm has ended");
+        }
+    }
+
+    /// Returns the tables that are short of disk space.
+    #[inline]
+    pub fn disk_alarm(&self) -> TableSet {
+        match self.disk.load(Ordering::Relaxed) {
+            0 => TableSet::default(),
+            bits => TableIndex::all().filter(|table| bits >> table.index() & 1 == 1).collect(),
+        }
+    }
+
+    /// Replaces the tables that are short of disk space, and returns the earlier ones.
+    pub fn set_disk_alarm(&self, tables: TableSet) -> TableSet {
+        let earlier = self.disk_alarm();
+        self.disk.store(tables.iter().map(|table| 1 << table.index()).sum(), Ordering::Relaxed);
+        earlier
+    }
+
+    /// Replaces a Bucket's contribution `old` by `new`.
+    pub fn update(&self, old: &MemoryUsage, new: &MemoryUsage) {
+        for ((counter, old), new) in self.counters.iter().zip(split(old)).zip(split(new)) {
+            counter.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+        }
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns a number that changes with every update.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Returns the size of the node's tables in bytes.
+    pub fn total(&self) -> usize {
+        self.without(&MemoryUsage::default()).total
+    }
+
+    /// Returns the node's usage without a Bucket's contribution `own`. Keys are not counted.
+    pub fn without(&self, own: &MemoryUsage) -> MemoryUsage {
+        let own = split(own);
+        let load = |at: usize| self.counters[at].load(Ordering::Relaxed).saturating_sub(own[at]);
+        let tables: [TableUsage; TABLES] = std::array::from_fn(|table| {
+            let evictable = load(table);
+            TableUsage { bytes: evictable + load(TABLES + table), evictable, keys: 0 }
+        });
+        let mut usage = MemoryUsage { total: 0, garbage: load(2 * TABLES), tables };
+        usage.total = usage.evictable() + usage.garbage + load(2 * TABLES + 1);
+        usage
+    }
+}
+
+fn split(usage: &MemoryUsage) -> [usize; COUNTERS] {
+    let mut counters = [0; COUNTERS];
+    for (table, usage) in usage.tables.iter().enumerate() {
+        (counters[table], counters[TABLES + table]) =
+            (usage.evictable, usage.bytes - usage.evictable);
+    }
+    counters[2 * TABLES] = usage.garbage;
+    counters[2 * TABLES + 1] = usage.total - usage.garbage - usage.evictable();
+    counters
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_sees_the_latest_usage_of_the_other_buckets() {
+        let usage = |bytes: usize| {
+            let mut usage = MemoryUsage { total: 3 * bytes, garbage: bytes, ..Default::default() };
+            usage.tables[5] = TableUsage { bytes, evictable: bytes / 2, keys: 0 };
+            usage
+        };
+        let node = NodeMemory::new(Memory(0), Memory(0));
+        node.update(&usage(0), &usage(100));
+        node.update(&usage(0), &usage(70));
+        node.update(&usage(70), &usage(40));
+        assert_eq!(node.without(&usage(100)), usage(40));
+    }
+}

@@ -1,0 +1,143 @@
+//! The memory that a thread's clients hold, and the choice of the clients to disconnect.
+//!
+//! A connection is charged for its buffers, its `MULTI` queue, its watches and its subscriptions. If all
+//! clients of the node hold too much, each thread that exceeds an equal part of the limit disconnects the
+//! largest connections of the user who holds the most. All unauthenticated clients count as one user.
+//!
+//! For example, 3,000 connections of one user hold 20 KiB each, and another user is sending a value of 1 MiB.
+//! That request is the largest, but the first user loses connections.
+
+use super::backlog::HeldBytes;
+use super::clients::{ClientEntry, Clients};
+use super::setup::WorkerSetup;
+use quorate_base::meter;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The change in bytes after which a thread updates the node's total and checks the limit.
+const STEP_BYTES: usize = 32 << 10;
+
+/// A thread that disconnects clients frees 1/n more than it must, because the search visits all of them.
+const MARGIN_PART: usize = 8;
+
+/// The account of a worker thread's clients.
+#[derive(Debug)]
+pub struct ClientMemory {
+    setup: Rc<WorkerSetup>,
+    clients: Weak<Clients>,
+    threads: usize,
+    pub(super) held: HeldBytes,
+    /// The value of `held` that the node's total includes.
+    published: Cell<usize>,
+    /// The value of `maxmemory-clients`, or 0.
+    pub(super) configured: Cell<usize>,
+    /// The bytes of the disconnected clients whose Sessions have not ended yet.
+    leaving: Cell<usize>,
+}
+
+impl ClientMemory {
+    /// Creates the account for one of the node's worker `threads`.
+    pub(super) fn new(
+        setup: Rc<WorkerSetup>,
+        clients: &Rc<Clients>,
+        threads: usize,
+    ) -> ClientMemory {
+        let (held, published, configured, leaving) = Default::default();
+        ClientMemory {
+            setup,
+            clients: Rc::downgrade(clients),
+            threads,
+            held,
+            published,
+            configured,
+            leaving,
+        }
+    }
+
+    /// Sets the bytes that a client holds outside its output buffer. This may disconnect any client.
+    #[inline]
+    pub fn charge(&self, entry: &ClientEntry, bytes: usize) {
+        if entry.charge.get() != bytes {
+            let account = if entry.is_evicted.get() { &self.leaving } else { &*self.held };
+            account.set(account.get() - entry.charge.replace(bytes) + bytes);
+            self.check();
+        }
+    }
+
+    /// Enforces the limit if the clients' memory has changed noticeably.
+    #[inline]
+    pub(super) fn check(&self) {
+        if self.held.get().abs_diff(self.published.get()) > STEP_BYTES {
+            self.enforce();
+        }
+    }
+
+    /// Updates the node's total, and disconnects clients if it is too high.
+    #[cold]
+    pub(super) fn enforce(&self) {
+        let (memory, held) = (&self.setup.memory, self.held.get());
+        let change = held.wrapping_sub(self.published.replace(held));
+        let total = memory.clients.fetch_add(change, Relaxed).wrapping_add(change);
+        let free = meter::free().saturating_add_unsigned(self.leaving.get());
+        let configured = Some(self.configured.get()).filter(|bytes| *bytes > 0);
+        let safe = memory.node.clients_max(total, free);
+        let limit = configured.map_or(safe, |bytes| bytes.min(safe));
+        let allowed = limit.saturating_sub(total - held).max(limit / self.threads);
+        if held > allowed {
+            self.evict(allowed - allowed / MARGIN_PART, total > safe);
+        }
+    }
+
+    /// Disconnects clients until they hold at most `target` bytes. `CLIENT NO-EVICT` protects a client unless
+    /// the node `is_in_danger`.
+    fn evict(&self, target: usize, is_in_danger: bool) {
+        let Some(clients) = self.clients.upgrade() else { return };
+        let (now, mut users) = (self.setup.steady(), BTreeMap::<_, (usize, Vec<_>)>::new());
+        for entry in clients.all().into_iter().filter(|entry| !entry.is_evicted.get()) {
+            let output = entry.output.borrow().upgrade();
+            let (unread, weight) = output.map_or((0, 0), |output| output.unread(now));
+            let is_exposed = !entry.info.borrow().no_evict;
+            if is_exposed || is_in_danger {
+                let (sum, candidates) =
+                    users.entry(entry.login.user().map(|user| user.name().clone())).or_default();
+                *sum += entry.charge.get() + unread;
+                candidates.push((
+                    (is_exposed, entry.charge.get() + weight),
+                    entry.charge.get() + unread,
+                    entry,
+                ));
+            }
+        }
+        users.values_mut().for_each(|(_, candidates)| candidates.sort_by_key(|(rank, ..)| *rank));
+        // The total also includes protected clients, and the message that is being delivered.
+        let mut rest: usize = users.values().map(|(sum, _)| sum).sum();
+        while rest.min(self.held.get()) > target
+            && let Some((sum, candidates)) = users.values_mut().max_by_key(|(sum, _)| *sum)
+            && let Some((_, bytes, entry)) = candidates.pop()
+        {
+            (*sum, rest) = (*sum - bytes, rest - bytes);
+            self.disconnect(&entry, bytes);
+        }
+    }
+
+    fn disconnect(&self, entry: &ClientEntry, bytes: usize) {
+        // An attacker can reconnect thousands of times a second, so the log thins out.
+        let count = self.setup.memory.evicted_clients.fetch_add(1, Relaxed) + 1;
+        if count < 100 || count.is_multiple_of(100) {
+            let info = entry.info.borrow();
+            log::warn!(
+                target: "session",
+                "closing client {} at {} of user {}: it holds {bytes} bytes, and the node is short of memory \
+                 for clients; {count} were closed so far",
+                info.id, info.address, info.user.escape_ascii()
+            );
+        }
+        entry.is_evicted.set(true);
+        self.held.update(|held| held - entry.charge.get());
+        self.leaving.update(|leaving| leaving + entry.charge.get());
+        entry.signal.kill();
+        entry.output.borrow().upgrade().inspect(|output| output.discard());
+    }
+}

@@ -1,0 +1,371 @@
+//! Attacks on the memory of small nodes, beside a well-behaved client of another user.
+//!
+//! The commands are generated from the syntax in the command table, so a new command is covered by its row.
+//! A node fails if its peak resident memory exceeds `process_memory`.
+
+use crate::harness::{
+    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying,
+};
+use quorate_commands::spec::{self, ADMIN, CommandGroup, Spec};
+use std::io::Write;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const MEMORY_MIB: u64 = 256;
+const EXHAUSTED: &str = "OOM the request needs more memory";
+
+/// The number of elements in a large collection, and in a large repetition.
+const ELEMENTS: usize = 600_000;
+const REPEATS: usize = 20_000;
+
+/// The commands that may rightly disturb other users, or that would remove the attacker's data.
+const SPARED: &[&str] = &["flushall", "flushdb", "swapdb", "migrate", "del", "unlink"];
+
+/// A cluster under attack.
+struct Target(Cluster);
+
+impl Target {
+    fn start(partitions: u16, more: &str) -> Target {
+        quorate_sys::process::raise_open_files_limit();
+        let mut cluster = Cluster::new(3);
+        let yaml = format!(
+            "{}process_memory: {MEMORY_MIB}MiB\n{more}",
+            cluster.yaml(cluster.name(), partitions)
+        );
+        cluster.write("cluster.yaml", &yaml.replace("replication: { segment: 4MiB }", ""));
+        cluster.start_all();
+        assert_eq!(cluster.connect(1).call("ACL SETUSER good on >pw ~* +@all"), "OK");
+        Target(cluster)
+    }
+
+    /// Runs an attack while another user reads and writes through the attacked nodes.
+    fn beside_another_user(&mut self, attack: impl FnOnce(&mut Target)) {
+        let (is_done, clients) = (AtomicBool::new(false), [1, 2].map(|id| self.good_client(id)));
+        std::thread::scope(|scope| {
+            let stop = StopOnDrop(&is_done);
+            for mut client in clients {
+                scope.spawn(move || {
+                    while !stop.0.load(Ordering::Relaxed) {
+                        let reply = client.call("SET good value");
+                        assert!(
+                            reply == "OK" || reply.contains("used memory > 'maxmemory'"),
+                            "{reply}"
+                        );
+                        assert_eq!(client.call("EXISTS absent"), "0");
+                        std::thread::sleep(Duration::from_millis(20));
+                    }
+                });
+            }
+            attack(self);
+        });
+    }
+
+    #[track_caller]
+    fn assert_fits(&mut self, attack: &str) {
+        let peaks = [1, 2, 3].map(|id| self.0.process(id).peak_memory() >> 20);
+        println!("{peaks:?} MiB after {attack}");
+        assert!(peaks.iter().all(|peak| *peak < MEMORY_MIB), "{peaks:?} MiB after {attack}");
+    }
+
+    /// Adds strings until the tables have this many MiB.
+    fn fill(&self, mib: u64) {
+        let mut client = self.0.connect(1);
+        for number in 0..((mib << 20).saturating_sub(info(&mut client, "used_memory")) >> 18) {
+            client.call(&format!("SETRANGE fill{number} 262000 x"));
+        }
+    }
+
+    /// Sends the same bytes from many connections that never read, and returns the connections.
+    fn flood(&self, node: u16, clients: usize, bytes: &[u8]) -> Vec<TcpStream> {
+        let mut observer = self.good_client(node);
+        let connect = |_| dial(self.0.ports(node).client);
+        let mut all: Vec<_> = (0..clients).map(connect).map(|stream| (stream, bytes)).collect();
+        all.iter().for_each(|(stream, _)| stream.set_nonblocking(true).unwrap());
+        // The node may close a connection or stop reading it, so the flood ends when nothing moves.
+        let mut idle_rounds = 0;
+        while idle_rounds < 5 {
+            idle_rounds += 1;
+            for (stream, rest) in &mut all {
+                if let Ok(written @ 1..) = stream.write(rest) {
+                    (*rest, idle_rounds) = (&rest[written..], 0);
+                }
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let mut before = 0;
+        eventually("the node has read the flood", TIMEOUT * 10, || {
+            std::thread::sleep(Duration::from_millis(100));
+            let received = info(&mut observer, "total_net_input_bytes");
+            (received - std::mem::replace(&mut before, received) < 2_000).then_some(())
+        });
+        all.into_iter().map(|(stream, _)| stream).collect()
+    }
+
+    /// Connects as the well-behaved user. Until its login, the connection belongs to the attacking user.
+    fn good_client(&self, node: u16) -> Client {
+        eventually("the user is logged in", TIMEOUT, || {
+            let mut client = Client::connect(self.0.ports(node).client, Protocol::Resp2).ok()?;
+            (client.call("AUTH good pw") == "OK").then_some(client)
+        })
+    }
+
+    /// Sends requests from one client, and reads until it has the last reply or is disconnected.
+    fn run(&self, node: u16, requests: &[u8]) {
+        let (mut stream, mut buffer) = (dial(self.0.ports(node).client), vec![0; 1 << 20]);
+        stream.set_read_timeout(Some(TIMEOUT * 5)).unwrap();
+        if stream.write_all(&[requests, b"QUIT\r\n"].concat()).is_ok() {
+            while let Ok(1..) = read_retrying(&mut stream, &mut buffer) {}
+        }
+    }
+
+    /// Stores a value of a group's type with this many elements, unless the key still has it.
+    fn store(&self, group: CommandGroup, key: &str, elements: usize) {
+        let (length, add) = match group {
+            CommandGroup::Hash => ("HLEN", "'hset',k,m,m"),
+            CommandGroup::List => ("LLEN", "'rpush',k,m..m..m"),
+            CommandGroup::Set | CommandGroup::Generic => ("SCARD", "'sadd',k,m"),
+            CommandGroup::SortedSet | CommandGroup::Geo => {
+                ("ZCARD", "'zadd',k,3377822707026402+i,m")
+            }
+            CommandGroup::Stream => ("XLEN", "'xadd',k,'*',m,m"),
+            _ => {
+                return drop(
+                    self.0.connect(1).call(&format!("SETRANGE {key} {} x", 10 * elements)),
+                );
+            }
+        };
+        let mut client = self.0.connect(1);
+        if client
+            .call(&format!("{length} {key}"))
+            .parse()
+            .is_ok_and(|held: usize| held > elements / 2)
+        {
+            return;
+        }
+        let script = format!(
+            "local k=KEYS[1] for i=ARGV[1],ARGV[1]+499 do local m=string.format('m%023d',i) redis.call({add}) end"
+        );
+        client.call(&format!("DEL {key}"));
+        for first in (0..elements).step_by(500) {
+            let mut add = || client.query(&["EVAL", &script, "1", key, &first.to_string()]).ok();
+            eventually("the elements are added", TIMEOUT, &mut add);
+        }
+        client.call(&format!("XGROUP CREATE {key} g 0"));
+    }
+}
+
+fn info(client: &mut Client, field: &str) -> u64 {
+    let text: String = redis::from_redis_value(client.query(&["INFO"]).unwrap()).unwrap();
+    text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok()).unwrap()
+}
+
+fn encode(line: &str) -> String {
+    let words = line.split_whitespace().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    format!("*{}\r\n{}", words.clone().count(), words.collect::<String>())
+}
+
+/// Returns a greedy call of a command on `key`. It has the required arguments, the counts, and each
+/// repeatable argument `repeats` times.
+fn greedy_call(spec: &Spec, key: &str, repeats: usize) -> String {
+    let name = spec::full_name(spec).replace('|', " ");
+    let is_stream = spec.doc.group == CommandGroup::Stream;
+    let argument = |word: &str, nth: usize| match word {
+        "key" | "source" | "src" | "key1" | "key2" | "sourcekey" => key.to_owned(),
+        "destination" | "destkey" | "dst" | "newkey" => format!("{key}2"),
+        "numkeys" | "numfields" | "numids" => (repeats + 1).to_string(),
+        "count" if name.contains("rand") => "-1000000".into(),
+        "count" | "seconds" | "milliseconds" | "radius" => "100000000".into(),
+        "unix-time-seconds" | "unix-time-milliseconds" => "9000000000000".into(),
+        "offset" => "400000000".into(),
+        "start" if is_stream => "-".into(),
+        "end" if is_stream => "+".into(),
+        "id" if name == "xreadgroup" => ">".into(),
+        "min" | "max" if name.contains("lex") => if word == "min" { "-" } else { "+" }.into(),
+        "max" if name.contains("score") => "+inf".into(),
+        "start" | "min" | "cursor" | "id" | "min-idle-time" => "0".into(),
+        "stop" | "end" | "max" => "-2".into(),
+        "pattern" => format!("*{}", "*".repeat(nth % 9)),
+        "group" => "g".into(),
+        "member" | "field" | "element" | "channel" | "shardchannel" => format!("m{:023}", nth * 29),
+        _ if word.starts_with(char::is_uppercase) || word == "*" => word.to_owned(),
+        _ => "1".into(),
+    };
+    let spaced = "[]<>"
+        .chars()
+        .fold(spec.doc.syntax.to_owned(), |text, c| text.replace(c, &format!(" {c} ")));
+    // The words of the open groups, outermost first, each with the number of its repetition.
+    let mut groups: Vec<Vec<(&str, usize)>> = vec![Vec::new()];
+    let first_choice =
+        |group: Vec<_>| Vec::from_iter(group.into_iter().take_while(|(word, _)| *word != "|"));
+    for word in spaced.split_whitespace() {
+        let words = match word {
+            "[" | "<" => {
+                groups.push(Vec::new());
+                continue;
+            }
+            ">" => first_choice(groups.pop().unwrap()),
+            "]" => match &first_choice(groups.pop().unwrap())[..] {
+                [once @ .., ("...", _)] => (1..=repeats)
+                    .flat_map(|nth| once.iter().map(move |(word, _)| (*word, nth)))
+                    .collect(),
+                kept @ [("count" | "COUNT" | "ALPHA" | "WITHSCORES", _), ..] => kept.to_vec(),
+                _ => Vec::new(),
+            },
+            _ => vec![(word, 0)],
+        };
+        groups.last_mut().unwrap().extend(words);
+    }
+    let arguments =
+        first_choice(groups.remove(0)).into_iter().map(|(word, nth)| argument(word, nth));
+    format!("{name} {}", arguments.collect::<Vec<_>>().join(" "))
+}
+
+fn in_multi(call: &str, times: usize) -> String {
+    format!("MULTI\r\n{}EXEC\r\n", encode(call).repeat(times))
+}
+
+/// Returns a script that repeats a call, and keeps all replies.
+fn in_script(call: &str) -> String {
+    encode(&format!(
+        "EVAL local--[[]]t={{}};for--[[]]i=1,40--[[]]do--[[]]t[i]=redis.pcall(unpack(ARGV))end;return(t) 0 {call}"
+    ))
+}
+
+/// Runs every command in every form. `QUORATE_ATTACK` selects groups or commands by name.
+fn attack_with_every_command(partitions: u16) {
+    let all = spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()));
+    let selected = std::env::var("QUORATE_ATTACK").ok();
+    let mut all: Vec<&Spec> =
+        all.filter(|spec| spec.flags & ADMIN == 0 && !SPARED.contains(&spec.name)).collect();
+    all.retain(|spec| {
+        selected.as_ref().is_none_or(|names| {
+            names.split(',').any(|name| [spec.name, spec.doc.group.name()].contains(&name))
+        })
+    });
+    all.sort_by_key(|spec| (spec.doc.group.name(), spec.may_write()));
+    for commands in all.chunk_by(|one, other| one.doc.group == other.doc.group) {
+        let mut target = Target::start(partitions, "");
+        let group = commands[0].doc.group;
+        target.store(group, "large", ELEMENTS);
+        target.fill(110);
+        target.beside_another_user(|target| {
+            for (spec, node) in commands.iter().zip([1, 2].into_iter().cycle()) {
+                let (call, repeated) =
+                    (greedy_call(spec, "large", 0), greedy_call(spec, "large", REPEATS));
+                target.store(group, "large", ELEMENTS);
+                target.run(
+                    node,
+                    (encode(&call) + &in_multi(&call, 40) + &in_script(&call) + &encode(&repeated))
+                        .as_bytes(),
+                );
+                target.assert_fits(&call);
+                // These replies are small enough to succeed.
+                let call = greedy_call(spec, "medium", 0);
+                target.store(group, "medium", 5_000);
+                target.flood(node, 1_000, (encode(&call) + &in_multi(&call, 2)).as_bytes());
+                target.assert_fits(&format!("1,000 clients of {call}"));
+                target.run(1, b"DEL large2 medium2\r\n");
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs a release build and many minutes; the extended tier runs it"]
+fn no_command_exceeds_the_memory_of_one_partition() {
+    attack_with_every_command(1);
+}
+
+#[test]
+#[ignore = "needs a release build and many minutes; the extended tier runs it"]
+fn no_command_exceeds_the_memory_of_many_partitions() {
+    attack_with_every_command(12);
+}
+
+#[test]
+fn request_that_needs_too_much_memory_has_no_effect() {
+    let mut target = Target::start(3, "");
+    let (mut client, other) = (target.0.connect(2), target.0.keys_everywhere("k", 1));
+    target.store(CommandGroup::SortedSet, "{a}s", 50_000);
+    target.fill(100);
+    let unions = || (0..35).map(|number| format!("ZUNIONSTORE {{a}}d{number} 1 {{a}}s"));
+    for keys in [&[][..], &other[..]] {
+        let commands = keys.iter().map(|key| format!("INCR {key}")).chain(unions());
+        let commands: Vec<_> = ["MULTI".into()].into_iter().chain(commands).collect();
+        commands.iter().take(20).for_each(|command| drop(client.call(command)));
+        let reply = client.call("EXEC");
+        assert!(reply.starts_with("-EXECABORT") && reply.contains(EXHAUSTED), "{reply}");
+    }
+    let script = "for i=0,34 do redis.pcall('zunionstore','{a}d'..i,1,KEYS[1]) end";
+    let reply = crate::harness::show(&client.query(&["EVAL", script, "1", "{a}s"]));
+    assert!(reply.contains(EXHAUSTED), "{reply}");
+    assert_eq!(client.call(&format!("EXISTS {{a}}d0 {}", other.join(" "))), "0");
+    assert_eq!(client.call("ZUNIONSTORE {a}d0 1 {a}s"), "50000");
+    target.assert_fits("the aborted requests");
+}
+
+#[test]
+fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
+    let mut target = Target::start(1, "insecure: true");
+    target.fill(110);
+    let long = |bytes: usize| "x".repeat(bytes);
+    let names = |count: usize, bytes: usize| {
+        (0..count).map(|at| format!("{at}{} ", long(bytes))).collect::<String>()
+    };
+    target.beside_another_user(|target| {
+        for (attack, clients, bytes) in [
+            (
+                "MULTI",
+                36,
+                format!("MULTI\r\n{}", encode(&format!("SET k {}", long(1_000_000))).repeat(7)),
+            ),
+            ("names", 100, encode(&format!("CLIENT SETNAME {}", long(1_000_000)))),
+            ("WATCH", 100, encode(&format!("WATCH {}", names(30, 60_000)))),
+            ("SUBSCRIBE", 100, encode(&format!("SUBSCRIBE {}", names(2_000, 1_000)))),
+            ("input behind BLPOP", 50, format!("BLPOP q 0\r\n{}", long(4_000_000))),
+            ("replies of writes", 200, "GETEX fill0\r\n".repeat(20)),
+            ("replies without keys", 2, "COMMAND DOCS\r\n".repeat(2_000)),
+        ] {
+            target.flood(2, clients, bytes.as_bytes());
+            target.assert_fits(attack);
+        }
+        assert_eq!(target.0.connect(3).call("ACL SETUSER default >secret"), "OK");
+        let unfinished = format!("*9\r\n{}", format!("$16000\r\n{}\r\n", long(16_000)).repeat(4));
+
+        target.flood(1, 3_400, unfinished.as_bytes());
+        target.assert_fits("AUTH");
+    });
+}
+
+#[test]
+fn eventual_replicas_converge_near_the_memory_limit() {
+    let target = Target::start(
+        1,
+        "limits: { memory: 5mb }\ntables: [{ index: 1, mode: eventual, replicas: 3 }]",
+    );
+    let mut clients = [1, 2, 3].map(|id| target.0.connect(id));
+    clients.iter_mut().for_each(|client| assert_eq!(client.call("SELECT 1"), "OK"));
+    let writes: Vec<_> = (0..1_100).map(|key| format!("SET {key} {}", "x".repeat(4_000))).collect();
+    assert_eq!(clients[0].pipeline(&writes), ["OK"; 1_100]);
+    for client in &mut clients {
+        eventually("the replica has all keys", TIMEOUT, || {
+            (client.call("DBSIZE") == "1100").then_some(())
+        });
+    }
+}
+
+/// The undo log keeps a copy of almost the whole set, which is more than a request may build.
+#[test]
+fn scattered_members_can_be_removed_from_a_large_collection() {
+    let target = Target::start(1, "");
+    let (mut client, member) = (target.0.connect(1), |at: usize| format!(" {at:0100}"));
+    for first in (0..200_000).step_by(2_000) {
+        let members: String = (first..first + 2_000).map(member).collect();
+        assert_eq!(client.call(&format!("SADD s{members}")), "2000");
+    }
+    assert_eq!(
+        client.call(&format!("SREM s{}", (0..30_000).map(member).collect::<String>())),
+        "30000"
+    );
+}
