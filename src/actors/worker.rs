@@ -76,6 +76,10 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::sync::Semaphore;
+
+/// The number of permits in [`WorkerState::node_queries`].
+const NODE_QUERIES_MAX: usize = 2;
 
 /// The state shared by the Sessions and the Bucket of one worker thread.
 #[derive(Debug)]
@@ -96,6 +100,8 @@ pub struct WorkerState {
     logged: RefCell<PartitionMap<bool>>,
     /// The last revision of the cluster map in which each table was closed, or 0.
     pub closed_at: RefCell<[u64; quorate_base::ids::TABLES]>,
+    /// Limits the concurrent commands such as `INFO` and `CLIENT LIST`. Each collects data from all threads.
+    pub node_queries: Semaphore,
     /// The cached time.
     pub clock: WorkerClock,
     /// The cached routes.
@@ -150,6 +156,7 @@ impl WorkerState {
             full_tables: Cell::default(),
             logged: RefCell::new(logged_partitions(&router.map())),
             closed_at: RefCell::default(),
+            node_queries: Semaphore::new(NODE_QUERIES_MAX),
             clock: WorkerClock::new(wall, setup.steady()),
             routes: Routes::new(router.clone(), own),
             node: NodeView::new(router.clone(), &setup),

@@ -261,7 +261,7 @@ fn attack_with_every_command(partitions: u16) {
                 );
                 target.assert_fits(&call);
                 // These replies are small enough to succeed.
-                let call = greedy_call(spec, "medium", 0);
+                let call = greedy_call(spec, "medium", 0).replace("-1000000", "-5000");
                 target.store(group, "medium", 5_000);
                 target.flood(node, 1_000, (encode(&call) + &in_multi(&call, 2)).as_bytes());
                 target.assert_fits(&format!("1,000 clients of {call}"));

@@ -78,6 +78,8 @@ pub struct Workspace {
     rng_state: u64,
     /// Whether the commands have run on the source's own tables.
     is_direct: bool,
+    /// Whether any write of the run may have added much data.
+    is_heavy: bool,
 }
 
 impl Workspace {
@@ -97,6 +99,7 @@ impl Workspace {
             bytes_max,
             rng_state: 0,
             is_direct: false,
+            is_heavy: false,
         }
     }
 
@@ -174,6 +177,7 @@ impl Workspace {
             command.push(head, argv.from(1));
         }
         let op = command.op(0);
+        self.is_heavy = self.is_heavy || spec.access() == Access::Write && Redis::is_heavy(&op);
         let name = || op.args.get((spec.keys.first as usize).saturating_sub(1));
         let key = one.map(|head| KeyRef { table: head.table, hash: head.hash, name: name() });
         // Only copies can tell which keys each command has changed.
@@ -310,6 +314,11 @@ impl Workspace {
         self.overlay.growth()
     }
 
+    /// Returns whether the run may have added much more data than it has allocated, as `COPY` does.
+    pub fn is_heavy(&self) -> bool {
+        self.is_heavy
+    }
+
     /// Returns whether the memory limit applies to the run.
     pub fn adds_data(&self) -> bool {
         self.kind == Some(codes::GROWING_EFFECT)
@@ -342,7 +351,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
-        (self.changed, self.is_direct) = (None, false);
+        (self.changed, self.is_direct, self.is_heavy) = (None, false, false);
         (self.emptied, self.replay) = ([false; TABLES], ReplayTime::default());
     }
 }

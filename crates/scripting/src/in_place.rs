@@ -93,8 +93,8 @@ impl Evaluator {
     /// Commits the run's effects, or undoes the run if they do not fit in the tables.
     fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) -> Result<(), Refusal> {
         let workspace = &mut self.workspace;
-        let admitted =
-            site.admit(workspace.effects(), workspace.adds_data(), || workspace.growth());
+        let sent = workspace.adds_data().then(|| workspace.effects().bytes());
+        let admitted = site.admit(workspace.is_heavy(), sent, || workspace.growth());
         if admitted.is_ok() {
             workspace.drop_copies();
         } else {

@@ -203,6 +203,7 @@ impl Session {
         show: &NodeReplyFormat,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
+        let _turn = self.worker.node_queries.acquire().await;
         let forgets = matches!(query, WorkerRequest::ResetCounters);
         let mut answers = Vec::new();
         for bucket in &self.worker.router.buckets {
@@ -230,6 +231,7 @@ impl Session {
         argv: &ArgvBuf,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
+        let _turn = self.worker.node_queries.acquire().await;
         let metrics = self.worker.metrics.borrow().clone();
         let fresh = match metrics {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,

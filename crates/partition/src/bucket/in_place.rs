@@ -142,29 +142,27 @@ impl<M: StateMachine> InPlace<'_, M> {
         attempt.first_event
     }
 
-    /// Checks that the running script's writes fit. `on_copies` returns their growth if they have not run on the tables.
+    /// Checks that the running script's writes fit. `sent` is the size of its effects if it adds data.
+    /// `on_copies` returns their growth if they have not run on the tables.
     ///
     /// # Errors
     /// Returns the reason if they do not. The caller must then commit no effects.
     #[inline]
     pub fn admit(
         &self,
-        effects: &Batch,
-        adds_data: bool,
+        is_heavy: bool,
+        sent: Option<usize>,
         on_copies: impl FnOnce() -> TableSizes,
     ) -> Result<(), Refusal> {
         let budget = &self.bucket.memory.budget;
-        if !budget.is_tight
-            && !budget.needs_measurement()
-            && !effects.iter().any(|op| M::is_heavy(&op))
-        {
+        if !budget.is_tight && !budget.needs_measurement() && !is_heavy {
             return Ok(());
         }
         let growth = match self.before.as_ref().zip(self.bucket.partition(self.home)) {
             Some((attempt, home)) => home.replica().tables().keyspace.sizes().since(&attempt.sizes),
             None => on_copies(),
         };
-        budget.admit(&growth, adds_data.then(|| effects.bytes()))
+        budget.admit(&growth, sent)
     }
 
     /// Returns whether the batch must stop, because its memory budget is outdated.
