@@ -229,9 +229,14 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
                 _ => {}
             }
             // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
-            // error.
+            // error. It gets no place, so it is still a first-time waiter if a split makes it join again.
             let is_wrong = place == 0 && try_available(call.tables, target).is_none();
-            let Some(place) = call.tables.observers.waiters.wait(waiter, target, now) else {
+            let place = if is_wrong {
+                Some(0)
+            } else {
+                call.tables.observers.waiters.wait(waiter, target, now)
+            };
+            let Some(place) = place else {
                 return Err(format!(
                     "ERR too many blocked clients in partition {}: the limit is {WAITERS_MAX}; \
                      retry later",

@@ -9,7 +9,7 @@
 //! that start together share one message.
 
 use super::outcome::{into_replies, stopping, write_result};
-use super::retry::retry_on_leader;
+use super::retry::{may_plan_again, retry_on_leader};
 use super::scripts::Calls;
 use super::statistics::Recorder;
 use super::transaction::write_exec_result;
@@ -179,6 +179,8 @@ struct TxnReplyInfo {
     args: ArgvBuf,
     table: TableIndex,
     resp3: bool,
+    /// The start of the first attempt, once the command has been planned again.
+    begun: Option<Instant>,
 }
 
 impl TxnReplyInfo {
@@ -278,6 +280,7 @@ impl Executor {
                 args: argv.into(),
                 table: client.table,
                 resp3: client.resp3,
+                begun: None,
             },
         )));
     }
@@ -631,6 +634,7 @@ impl Executor {
             return self.round.defer(number, needed);
         }
         if matches!(ended, TxnResult::Refused(Refusal::Replaced))
+            && may_plan_again(*txn.begun.get_or_insert(at), &self.worker)
             && let Some(work) = txn.plan_again(&self.worker)
         {
             self.pending[number as usize] = Some((work, txn));

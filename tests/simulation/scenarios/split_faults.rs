@@ -386,11 +386,17 @@ fn series_of_splits_does_not_extend_the_wait_for_a_lost_partition() {
         .run(|cluster| {
             cluster.admin("moves pause");
             cluster.kill(4);
-            let (mut client, deadline) = (cluster.connect(1), cluster.now() + seconds(12));
-            client.send("FLUSHALL");
-            while client.reply_within(seconds(1)).is_none() {
-                assert!(cluster.now() < deadline);
-                split(cluster);
+            let moves = (0..200).map(|key| format!("MOVE {key} 1"));
+            let transaction = ["MULTI".to_owned()].into_iter().chain(moves).collect();
+            for (queued, last) in [(Vec::new(), "FLUSHALL"), (transaction, "EXEC")] {
+                let mut client = cluster.connect(1);
+                client.pipeline(&queued);
+                let deadline = cluster.now() + seconds(12);
+                client.send(last);
+                while client.reply_within(seconds(1)).is_none() {
+                    assert!(cluster.now() < deadline);
+                    split(cluster);
+                }
             }
         });
 }

@@ -271,12 +271,16 @@ fn leader_follows_its_clients_and_sentinel_follows_the_leader() {
 }
 
 #[test]
-fn unequal_partitions_share_a_cache_by_their_slots() {
+fn unequal_partitions_share_a_cache_by_their_writes() {
     Setup::elastic().with("tables: [{ index: 0, eviction: allkeys-lru, memory: 1MiB }]").run(
         |cluster| {
             cluster.admin("partitions split 0 --at 2048");
             cluster.advance(seconds(2));
-            fill(cluster, 10_000, 500);
+            let writes: Vec<_> = (0..10_000).map(|key| format!("SETRANGE {key} 500 v")).collect();
+            for some in writes.chunks(100) {
+                cluster.connect(1).pipeline(some);
+                cluster.advance(ms(100));
+            }
             cluster.advance(seconds(2));
             let [small, large] =
                 [1, 2].map(|at| cluster.replicas(1)[at]["items"].as_u64().unwrap());
@@ -296,5 +300,21 @@ fn merge_needs_disk_space_for_all_its_parents() {
         cluster.set_free_space(3, 1 << 30);
         cluster.advance(seconds(2));
         merge(cluster);
+    });
+}
+
+/// A seal between the client's turn and its pop makes it join the queue again.
+#[test]
+fn blocking_pop_reports_a_wrong_type_during_a_split() {
+    Setup::elastic().run(|cluster| {
+        cluster.call(1, "SET k v");
+        let mut clients = [2, 3, 2, 3].map(|id| cluster.connect(id));
+        for change in [split, merge, split, merge] {
+            clients.iter_mut().for_each(|client| client.send_all(&["BLPOP k 1"; 200]));
+            change(cluster);
+            for client in &mut clients {
+                (0..200).for_each(|_| assert!(client.reply().starts_with("-WRONGTYPE")));
+            }
+        }
     });
 }
