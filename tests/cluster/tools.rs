@@ -84,7 +84,8 @@ fn statistics_describe_commands_clients_and_keys() {
     let list = text(&mut client, &["CLIENT", "LIST"]);
     let line = figures(list.lines().find(|line| line.contains(" name=w ")).unwrap());
     let names = ["watch", "multi", "multi-mem", "tot-cmds", "tot-net-in", "tot-net-out"];
-    let expected = [2, 1, 9, 4, requests.len(), replies.len()];
+    let expected =
+        [2, 1, 9 + 3 * quorate_base::size::ARGUMENT_BYTES, 4, requests.len(), replies.len()];
     assert_eq!(names.map(|name| line[name] as usize), expected, "{list}");
     assert!(line["fd"] > 2.0 && line["rbp"] >= 9.0 && line["read-events"] >= 1.0, "{list}");
 
