@@ -365,16 +365,16 @@ impl Handler<SendPacket> for Peer {
 impl Handler<SendPackets> for Peer {
     type Result = ();
 
-    fn handle(&mut self, SendPackets(mut packets): SendPackets, _: &mut Context<Self>) {
+    fn handle(&mut self, SendPackets(packets): SendPackets, _: &mut Context<Self>) {
         let is_away = !self.is_up() || self.is_suspected;
-        for packet in &mut packets {
-            if let Packet::Partition(to, ToPartition::Prepare(_), proof) = packet {
+        for mut packet in packets {
+            if let Packet::Partition(to, ToPartition::Prepare(_), proof) = &mut packet {
                 *proof = self.prove_fresh(*to);
             }
             if is_away {
-                self.relay(packet);
+                self.relay(&packet);
             }
-            self.queue_on(OWN, packet);
+            self.queue_on(OWN, &packet);
         }
     }
 }

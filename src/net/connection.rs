@@ -7,10 +7,11 @@
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
-use quorate_base::rules::{Rule, enabled};
+use quorate_base::rules::{Rule, enabled, limit};
 use quorate_consensus::is_heartbeat;
 use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
 use quorate_wire::{Packet, RaftMessages};
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::task::{Context, Poll};
 use std::{fmt, io};
@@ -20,7 +21,7 @@ use tokio::io::AsyncReadExt;
 /// connection can use.
 pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// The capacity, in bytes, that an empty buffer retains.
+/// The capacity, in bytes, that an empty buffer retains. Further frames go to a new buffer at half this size.
 const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
 /// The maximum number of chunks that a connection writes before it yields to the thread's other
@@ -38,8 +39,13 @@ const READS_PER_TURN: usize = 2;
 #[derive(Debug, Default)]
 pub struct Connection {
     socket: Option<(Reader, Writer)>,
-    /// The encoded frames to send, of which the first `written` bytes have been sent.
+    /// The full buffers of frames, which precede `out`, and their total size. One buffer for a long queue
+    /// would need twice the memory whenever it grows.
+    full: VecDeque<Vec<u8>>,
+    full_bytes: usize,
+    /// The latest encoded frames.
     out: Vec<u8>,
+    /// The bytes of the first buffer that have been sent.
     written: usize,
     /// Large outgoing packets. Their chunks move to `out` in rounds.
     outgoing: Outgoing,
@@ -100,12 +106,17 @@ impl Connection {
     /// Returns the number of bytes that wait to be sent.
     #[inline]
     pub fn queued_bytes(&self) -> usize {
-        self.out.len() - self.written + self.outgoing.queued_bytes()
+        self.framed_bytes() + self.outgoing.queued_bytes()
+    }
+
+    #[inline]
+    fn framed_bytes(&self) -> usize {
+        self.full_bytes + self.out.len() - self.written
     }
 
     /// Returns the memory of the buffers, in bytes.
     pub fn memory(&self) -> usize {
-        self.out.capacity() + self.input.capacity() + self.outgoing.queued_bytes()
+        self.full_bytes + self.out.capacity() + self.input.capacity() + self.outgoing.queued_bytes()
     }
 
     /// Queues a packet. A large packet is sent in chunks. If its order matters, all later packets
@@ -114,6 +125,7 @@ impl Connection {
     /// # Errors
     /// Fails if the packet is too large to encode.
     pub fn push(&mut self, packet: &Packet) -> Result<(), FrameError> {
+        self.close_full_buffer();
         let follows = self.outgoing.has_ordered();
         match packet {
             Packet::Execute { batch, .. } if batch.bytes() > PIECE_BYTES => {
@@ -159,21 +171,22 @@ impl Connection {
         }
     }
 
-    /// Discards the written prefix once it exceeds half of the buffer. Otherwise a buffer that
-    /// never empties would grow without bound.
-    fn discard_written(&mut self) {
-        if self.written > self.out.len() / 2 {
-            self.out.drain(..self.written);
-            self.written = 0;
+    /// Starts a new buffer if `out` is full.
+    #[inline]
+    fn close_full_buffer(&mut self) {
+        if self.out.len() > limit(BUFFER_BYTES_RETAINED / 2, 4 << 10) {
+            self.full_bytes += self.out.len();
+            self.full.push_back(std::mem::take(&mut self.out));
         }
     }
 
     /// Adds chunks to the buffer in proportion to its backlog, and at least one. So neither small
     /// packets nor large ones can starve the others.
     fn start_round(&mut self) -> Result<(), FrameError> {
-        let end = self.out.len() + (self.out.len() - self.written) / BACKLOG_PER_CHUNK_BYTE + 1;
+        self.close_full_buffer();
+        let end = self.out.len() + self.framed_bytes() / BACKLOG_PER_CHUNK_BYTE + 1;
         while self.out.len() < end && self.outgoing.pop(&mut self.out)? {}
-        self.round_bytes = self.out.len() - self.written;
+        self.round_bytes = self.framed_bytes();
         Ok(())
     }
 
@@ -189,12 +202,15 @@ impl Connection {
             let Some((_, writer)) = self.socket.as_ref().filter(|_| self.queued_bytes() > 0) else {
                 return Ok(());
             };
-            while self.written < self.out.len() {
-                match writer.try_write(&self.out[self.written..]) {
+            while self.framed_bytes() > 0 {
+                match writer.try_write(&self.full.front().unwrap_or(&self.out)[self.written..]) {
                     Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
                     Ok(bytes) => {
                         self.written += bytes;
                         self.round_bytes = self.round_bytes.saturating_sub(bytes);
+                        if self.full.pop_front_if(|first| first.len() == self.written).is_some() {
+                            self.full_bytes -= std::mem::take(&mut self.written);
+                        }
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         if writer.poll_ready(task)?.is_ready() {
@@ -203,7 +219,7 @@ impl Connection {
                         if !enabled(Rule::PartialWritesAreContinued) {
                             self.written = 0;
                         }
-                        self.discard_written();
+
                         if self.round_bytes == 0 {
                             self.start_round()?;
                         }
