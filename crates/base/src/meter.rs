@@ -76,7 +76,7 @@ pub enum Work {
     /// A write or script, for which each follower may need as much memory as the leader.
     Write,
     /// A write that builds nothing large, such as `ZREM` of many members. Its memory is mostly the old blocks
-    /// in the undo log, which exist only once, so it may use all free memory.
+    /// in the undo log, which exist only once, so it may use half of the free memory.
     Edit,
 }
 
@@ -105,7 +105,7 @@ impl RequestLimits {
         match work {
             Work::Read => self.grant(free),
             Work::Write => self.grant(free).min(self.followers.max(self.least)),
-            Work::Edit => self.least.max(free.max(0) as usize),
+            Work::Edit => self.least.max(free.max(0) as usize / 2),
         }
     }
 }
@@ -305,7 +305,7 @@ mod tests {
         assert_eq!([-5, 40, 400].map(|free| limits.grant(free)), [2, 10, 16]);
         assert_eq!(
             [Work::Read, Work::Write, Work::Edit].map(|work| limits.of(work, 40)),
-            [10, 2, 40]
+            [10, 2, 20]
         );
     }
 }

@@ -798,7 +798,9 @@ impl<M: StateMachine> Transactions<M> {
         {
             return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
         }
-        if txn.answers.total() + txn.gathered.total() > quorate_base::meter::grant() {
+        // These bytes stay here until the last round, which a busy leader can delay for seconds.
+        let held = txn.answers.total() + txn.gathered.total();
+        if held > txn.request.allowance as usize && !quorate_base::meter::can_keep(held) {
             return self.on_rejected(id, TxnResult::Refused(Refusal::Exhausted), effects);
         }
         txn.round.record(grants, partition, grant);
