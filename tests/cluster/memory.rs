@@ -310,6 +310,9 @@ fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
     let mut target = Target::start(1, "insecure: true");
     target.fill(110);
     let long = |bytes: usize| "x".repeat(bytes);
+    let reply = target.0.connect(2).call(&format!("SET k {}", long(8_000_000)));
+    assert!(reply == "OK" || reply.contains(EXHAUSTED), "a lone write gets a reply: {reply}");
+    target.run(1, b"DEL k\r\n");
     let names = |count: usize, bytes: usize| {
         (0..count).map(|at| format!("{at}{} ", long(bytes))).collect::<String>()
     };
@@ -324,6 +327,14 @@ fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
             ("WATCH", 100, encode(&format!("WATCH {}", names(30, 60_000)))),
             ("SUBSCRIBE", 100, encode(&format!("SUBSCRIBE {}", names(2_000, 1_000)))),
             ("input behind BLPOP", 50, format!("BLPOP q 0\r\n{}", long(4_000_000))),
+            (
+                "tracking",
+                1,
+                format!(
+                    "HELLO 3\r\nCLIENT TRACKING ON\r\nGET {}k\r\n",
+                    names(6_000, 20_000).replace(' ', "\r\nGET ")
+                ),
+            ),
             ("replies of writes", 200, "GETEX fill0\r\n".repeat(20)),
             ("replies without keys", 2, "COMMAND DOCS\r\n".repeat(2_000)),
         ] {

@@ -70,6 +70,8 @@ pub struct TrackedKeys {
     keys: HashMap<Box<[u8]>, ClientIds, NameHasher>,
     /// The total length of the client lists.
     items: usize,
+    /// The total length of the keys.
+    name_bytes: usize,
 }
 
 impl TrackedKeys {
@@ -77,7 +79,7 @@ impl TrackedKeys {
     /// [`SubscriptionTable`](super::SubscriptionTable).
     pub fn new(seed: u64) -> TrackedKeys {
         let hasher = NameHasher::with_seed(seed, SharedSeed::global_fixed());
-        TrackedKeys { keys: HashMap::with_hasher(hasher), items: 0 }
+        TrackedKeys { keys: HashMap::with_hasher(hasher), items: 0, name_bytes: 0 }
     }
 
     /// Records that a client reads a key. If the table exceeds `max` keys (0 means no limit),
@@ -85,6 +87,7 @@ impl TrackedKeys {
     /// invalidation.
     pub fn track(&mut self, key: &[u8], client: u64, max: usize) -> Option<(Box<[u8]>, ClientIds)> {
         let clients = self.keys.entry_ref(key).or_default();
+        self.name_bytes += if clients.is_empty() { key.len() } else { 0 };
         if !clients.contains(&client) {
             clients.push(client);
             self.items += 1;
@@ -104,6 +107,7 @@ impl TrackedKeys {
         let excess = if max == 0 { 0 } else { self.keys.len().saturating_sub(max) };
         let evicted: Vec<_> = self.keys.extract_if(|_, _| true).take(excess.min(step)).collect();
         self.items -= evicted.iter().map(|(_, clients)| clients.len()).sum::<usize>();
+        self.name_bytes -= evicted.iter().map(|(key, _)| key.len()).sum::<usize>();
         evicted
     }
 
@@ -111,18 +115,26 @@ impl TrackedKeys {
     pub fn take(&mut self, key: &[u8]) -> ClientIds {
         let clients = self.keys.remove(key).unwrap_or_default();
         self.items -= clients.len();
+        self.name_bytes -= if clients.is_empty() { 0 } else { key.len() };
         clients
     }
 
     /// Removes all keys.
     pub fn clear(&mut self) {
         self.keys.clear();
-        self.items = 0;
+        (self.items, self.name_bytes) = (0, 0);
     }
 
     /// Returns the number of pairs of a key and a client that may have cached it.
     pub fn items(&self) -> usize {
         self.items
+    }
+
+    /// Returns the memory of the table in bytes, if it is half full.
+    pub fn bytes(&self) -> usize {
+        self.name_bytes
+            + 2 * (self.keys.len() * size_of::<(Box<[u8]>, ClientIds)>()
+                + self.items * size_of::<u64>())
     }
 
     /// Returns the number of tracked keys.

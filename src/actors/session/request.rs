@@ -154,7 +154,11 @@ impl Session {
         let copies = if matches!(next, Next::Block(..)) { 4 } else { 1 };
         let working = copies * (bytes + arguments * ARGUMENT_BYTES);
         if working + self.executor.round.immediate().len() > UNCHARGED_BYTES_MAX {
-            let _ = self.charge(working);
+            // A large request must count only once, or a lone write to a full node would close its client.
+            if bytes > GATHER_BYTES_MAX / 4 {
+                self.input.free_above(self.executor.allowance.retained);
+            }
+            let _ = self.charge(working.saturating_sub(self.executor.round.memory()));
         }
         next
     }

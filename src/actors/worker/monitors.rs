@@ -63,6 +63,11 @@ impl Monitors {
         let begin = format!("+{secs}.{millis:03}000 [{table} {source}]");
         let mut line = begin.into_bytes();
         for arg in args {
+            // An escaped byte takes four, and every monitor gets a copy of the line.
+            if line.len() + 4 * arg.len() > quorate_base::meter::limits().least {
+                line.extend_from_slice(b" ...");
+                break;
+            }
             line.extend_from_slice(b" \"");
             for &byte in arg {
                 match byte {

@@ -230,6 +230,11 @@ impl Tracking<'_> {
     /// Tracks a key that a client reads and may cache. If the table of tracked keys is full, evicts
     /// another key and invalidates it for its clients.
     pub fn note_read(&self, client: u64, key: &[u8]) {
+        // Evicting afterwards could remove the key that the client is about to read.
+        if self.trackers.keys.borrow().bytes() > quorate_base::meter::limits().least {
+            let keys = self.trackers.keys.borrow().len();
+            self.shrink_to(keys.div_ceil(2));
+        }
         let max = self.trackers.keys_max.get();
         let forgotten = self.trackers.keys.borrow_mut().track(key, client, max);
         if let Some((key, clients)) = forgotten {
@@ -239,7 +244,10 @@ impl Tracking<'_> {
 
     /// Evicts and invalidates some of the keys in excess of `tracking-table-max-keys`.
     pub(super) fn shrink(&self) {
-        let max = self.trackers.keys_max.get();
+        self.shrink_to(self.trackers.keys_max.get());
+    }
+
+    fn shrink_to(&self, max: usize) {
         let evicted = self.trackers.keys.borrow_mut().shrink(max, EVICTED_KEYS_MAX);
         for (key, clients) in evicted {
             clients.iter().for_each(|client| self.invalidate_read(*client, &key));
