@@ -314,6 +314,11 @@ impl Machine {
         }
     }
 
+    /// Returns whether the process is still starting or joining.
+    pub fn is_joining(&self) -> bool {
+        self.is_joining.get()
+    }
+
     /// Records that the node may close its connections from now on, and may exit if `is_removal`.
     pub fn expect_retirement(&self, is_removal: bool) {
         self.may_be_drained.set(true);

@@ -231,7 +231,11 @@ impl<'a> Operator<'a> {
                 edits.push(MapEdit::Finalize(NEXT));
             }
             let placement = map["placement"].as_object().into_iter().flat_map(|all| all.values());
+            // A node that has lost its disk may still be waiting for a member that was removed.
+            let is_joining =
+                self.context.final_machines().iter().any(|machine| machine.is_joining());
             if edits.is_empty()
+                && !is_joining
                 && map["table_change"].is_null()
                 && !placement.into_iter().any(|one| one["moving"].is_object())
             {
