@@ -134,15 +134,12 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   inline: 64KiB         # size of an inline (plain text) command
 #   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command. Default: a
 #                         # 32nd of the memory, at least `value` plus 1MiB, and at most 1GiB
-#   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
 #   pipeline: 4096        # commands from one connection that are processed as a batch
 #   transaction: 128MiB   # size of the commands in a multi-partition transaction. Default: as
 #                         # for `query_buffer`, but at most 128MiB
 #   memory: 60%           # memory for a node's tables, as a size or a share of `process_memory`;
 #                         # 0 is unlimited, and a node below 1GiB defaults to 50%
 #   connections: 10000    # clients per node, also limited by open files (ulimit -n)
-#   peer_queue: 1GiB      # data queued for a peer before it is considered down; at least four
-#                         # times `value` and twice `transaction`
 #   backup: 1GiB          # memory per node for data that changes during a backup; a backup that
 #                         # needs more fails with an error
 #   idle: 0               # idle time before a connection is closed; 0 disables the timeout

@@ -152,7 +152,6 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         work,
         done_below: 2,
         is_direct: false,
-        is_group: false,
         is_move: false,
     };
     let lock_key = LockKey::Key(TableIndex::default(), key.into());

@@ -78,8 +78,6 @@ pub struct PeerLink {
     /// The time since the actor started, including time in which the machine was suspended or
     /// paused. The other node's timeouts keep running then, and it may abandon its requests.
     elapsed: Elapsed,
-    /// The maximum number of bytes queued on one connection. Beyond it, the link is closed.
-    queue_max: usize,
     router: Option<Arc<Router>>,
     /// The link's two connections, and candidates that are still in the handshake.
     connections: BTreeMap<StreamId, Connection>,
@@ -110,7 +108,6 @@ impl PeerLink {
         addresses: Vec<Address>,
         link: Link,
         peers: Vec<PeerAddress>,
-        queue_max: usize,
         clock: fn() -> Now,
         failpoint: Failpoint,
     ) -> PeerLink {
@@ -128,7 +125,6 @@ impl PeerLink {
             number: 0,
             clock,
             elapsed: Elapsed::since(clock()),
-            queue_max,
             router: None,
             connections: BTreeMap::new(),
             next_stream: 0,
@@ -281,12 +277,8 @@ impl PeerLink {
     /// Queues a packet. The caller must apply the link's effects afterwards.
     fn queue_on(&mut self, stream: StreamId, packet: &Packet) {
         let Some(connection) = self.connections.get_mut(&stream) else { return };
-        let (waiting, max) = (connection.queued_bytes(), self.queue_max);
-        if waiting > max {
-            let reason = format!(
-                "send queue is full: {waiting} bytes are queued, and limits.peer_queue is {max}"
-            );
-            return self.close(stream, &Closed::Failed(reason));
+        if let Err(reason) = connection.check_queue(1) {
+            return self.close(stream, &reason);
         }
         if let Err(error) = connection.push(packet) {
             log::error!(target: "peer", "cannot send to node {}: {error}", self.other);

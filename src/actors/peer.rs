@@ -39,17 +39,13 @@ use quorate_wire::{Packet, Relayed};
 use requests::fail;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::task;
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// The position in [`Peer::connections`] of the connection on which this worker sends.
 const OWN: usize = 0;
-
-/// The bytes that a worker may queue within one turn before the other workers learn of them. Without
-/// this bound, each worker could fill the whole queue by itself.
-const UNPUBLISHED_BYTES_MAX: usize = 256 << 10;
 
 /// The settings of a node's Peers.
 #[derive(Clone, Copy, Debug)]
@@ -58,9 +54,7 @@ pub struct PeerSetup {
     pub workers: usize,
     /// The interval between two keepalives.
     pub keepalive: Duration,
-    /// The maximum number of bytes queued for a node that does not read, summed over all workers.
-    /// Beyond it, the link is closed.
-    pub queue_max: usize,
+
     /// The node's clocks.
     pub clock: fn() -> Now,
     /// The point at which a test crashes the node.
@@ -90,9 +84,7 @@ pub struct Peer {
     /// The time until which these requests may be executed. Each one that waits on this node
     /// watches it.
     lease: ServingLease,
-    /// The bytes that all workers have queued for the node, and this worker's share of that sum.
-    backlog: Arc<AtomicUsize>,
-    own_backlog: usize,
+
     /// The bytes that this Peer has added to the node's memory counters.
     memory: usize,
     /// The id of the last request.
@@ -137,8 +129,7 @@ impl Peer {
             epoch: 0,
             peer_epoch: 0,
             lease: watch::channel(Now::default()).1,
-            backlog: Arc::default(),
-            own_backlog: 0,
+
             memory: 0,
             requests: 0,
             pending: BTreeMap::new(),
@@ -151,8 +142,8 @@ impl Peer {
         !self.connections.is_empty()
     }
 
-    fn on_up(&mut self, NewLink { number, connections, lease, backlog }: NewLink) {
-        (self.link, self.lease, self.backlog, self.own_backlog) = (number, lease, backlog, 0);
+    fn on_up(&mut self, NewLink { number, connections, lease }: NewLink) {
+        (self.link, self.lease) = (number, lease);
         (self.epoch, self.peer_epoch) = (0, 0);
         let PeerSetup { workers, keepalive, clock, .. } = self.setup;
         for index in (self.worker as u16..connections).step_by(workers) {
@@ -221,36 +212,18 @@ impl Peer {
     /// Queues a packet on the connection at position `at`. Returns false if it is too large to
     /// encode. A packet for a disconnected node is dropped and counts as sent.
     fn queue_on(&mut self, at: usize, packet: &Packet) -> bool {
-        // Measure before adding the packet, so that a single packet of any size is allowed.
-        let others = self.backlog.load(Ordering::Relaxed) - self.own_backlog;
-        let (waiting, max) = (others + self.queued_bytes(), self.setup.queue_max);
         let Some(connection) = self.connections.get_mut(at) else { return true };
+        // Checking first allows a single packet of any size.
+        let checked = connection.io.check_queue(self.setup.workers);
         if let Err(error) = connection.io.push(packet) {
             log::error!(target: "peer", "cannot send to node {}: {error}", self.other);
             return false;
         }
         self.setup.failpoint.mark(|| Point::sent(packet));
-        if waiting > max {
-            self.close(Closed::Failed(format!(
-                "send queue is full: {waiting} bytes are queued, and limits.peer_queue is {max}"
-            )));
-        } else if self.queued_bytes() > self.own_backlog + UNPUBLISHED_BYTES_MAX {
-            self.publish_backlog();
+        if let Err(reason) = checked {
+            self.close(reason);
         }
         true
-    }
-
-    fn queued_bytes(&self) -> usize {
-        self.connections.iter().map(|connection| connection.io.queued_bytes()).sum()
-    }
-
-    /// Updates this worker's share of the sum that all workers compare with the limit.
-    fn publish_backlog(&mut self) {
-        let queued = self.queued_bytes();
-        if queued != self.own_backlog {
-            let before = std::mem::replace(&mut self.own_backlog, queued);
-            self.backlog.fetch_add(queued.wrapping_sub(before), Ordering::Relaxed);
-        }
     }
 
     /// Sends a packet for the unreachable or suspected node through all other nodes, if it is of a
@@ -277,8 +250,7 @@ impl Peer {
         }
         self.connections.iter_mut().try_for_each(|connection| connection.io.write(task))?;
         self.setup.failpoint.strike();
-        // The shared sum is written only while the sockets do not keep up.
-        self.publish_backlog();
+
         Ok(())
     }
 }

@@ -223,6 +223,11 @@ impl Router {
         Vec::into_iter(others)
     }
 
+    /// Returns the number of nodes, including this one.
+    pub fn node_count(&self) -> usize {
+        1 + self.other_nodes().count()
+    }
+
     /// Returns the node's configuration at startup, with the nodes and replica counts of the map.
     pub fn config(&self) -> Arc<Config> {
         self.map.load().1.clone()

@@ -80,6 +80,10 @@ const CONNECTION_BYTES: usize = 6 << 10;
 /// The additional memory of a TLS connection, which buffers records and handshake messages.
 const TLS_BYTES: usize = 32 << 10;
 
+/// The unsent bytes that a socket accepts. The kernel would otherwise keep up to 4 MiB for a client that does not read,
+/// where the governor cannot see them.
+const SOCKET_UNSENT_BYTES: u32 = 64 << 10;
+
 /// Serves a client until it disconnects.
 pub async fn serve(
     stream: TcpStream,
@@ -100,6 +104,7 @@ pub async fn serve(
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
     (client.usage.descriptor, client.usage.thread) =
         (stream.as_raw_fd(), worker.routes.own() as u32);
+    quorate_sys::process::limit_unsent_bytes(stream.as_raw_fd(), SOCKET_UNSENT_BYTES);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
     let _host = (!is_sentinel).then(|| worker.node.report_host(&client));
@@ -324,12 +329,15 @@ impl Session {
             + working
             + buffers
             + 2 * names
-            + queue.as_ref().map_or(0, Queue::bytes)
-            + watching.memory();
+            + queue.as_ref().map_or(0, Queue::bytes);
+        if !watching.is_empty() {
+            // The clients of all nodes can watch keys of the same leader.
+            bytes += watching.memory() * self.worker.router.node_count();
+        }
         if client.topics.any() || client.tracking.is_on {
             // Every worker thread of the cluster has a copy of each subscription.
             let router = &self.worker.router;
-            let copies = 2 + router.buckets.len() * (1 + router.other_nodes().count());
+            let copies = 2 + router.buckets.len() * router.node_count();
             let prefixes: usize =
                 client.tracking.prefixes.iter().map(|prefix| prefix.len() + ARGUMENT_BYTES).sum();
             bytes += copies * (self.entry.topics.borrow().bytes() + prefixes);

@@ -7,6 +7,7 @@
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
+use quorate_base::meter;
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_consensus::is_heartbeat;
 use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
@@ -23,6 +24,9 @@ pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// The capacity, in bytes, that an empty buffer retains. Further frames go to a new buffer at half this size.
 const BUFFER_BYTES_RETAINED: usize = 1 << 20;
+
+/// The most bytes that may wait on a connection, however much memory is free.
+const QUEUE_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 
 /// The maximum number of chunks that a connection writes before it yields to the thread's other
 /// tasks.
@@ -114,6 +118,22 @@ impl Connection {
         self.full_bytes + self.out.len() - self.written
     }
 
+    /// Checks the send queue before a packet is added. `threads` is the number of threads with such a connection.
+    ///
+    /// # Errors
+    /// Fails if the connection must close, because the node needs the queue's memory.
+    #[inline]
+    pub fn check_queue(&self, threads: usize) -> Result<(), Closed> {
+        let bytes = self.queued_bytes();
+        if bytes > QUEUE_BYTES_MAX || bytes * threads > meter::limits().most && meter::is_critical()
+        {
+            return Err(Closed::Failed(format!(
+                "send queue is full: the peer has not read {bytes} bytes"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the memory of the buffers, in bytes.
     pub fn memory(&self) -> usize {
         self.full_bytes + self.out.capacity() + self.input.capacity() + self.outgoing.queued_bytes()
@@ -176,7 +196,10 @@ impl Connection {
     fn close_full_buffer(&mut self) {
         if self.out.len() > limit(BUFFER_BYTES_RETAINED / 2, 4 << 10) {
             self.full_bytes += self.out.len();
-            self.full.push_back(std::mem::take(&mut self.out));
+            // A copy has no spare capacity.
+            self.full.push_back(self.out.clone());
+            self.out.clear();
+            self.out.shrink_to(BUFFER_BYTES_RETAINED);
         }
     }
 
@@ -391,6 +414,22 @@ mod tests {
             if missing == 0 { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
+    }
+
+    #[test]
+    fn long_queue_closes_the_connection_only_if_memory_is_critical() {
+        let (mut connection, limits) =
+            (Connection::default(), quorate_base::governor::Memory(16 << 20).request_limits());
+        let closes = |connection: &Connection| {
+            [limits.critical, isize::MAX].map(|critical| {
+                meter::set_limits(meter::RequestLimits { critical, ..limits });
+                connection.check_queue(1).is_err()
+            })
+        };
+        connection.push(&reply(600_000)).unwrap();
+        assert_eq!(closes(&connection), [false, false]);
+        connection.push(&reply(600_000)).unwrap();
+        assert_eq!(closes(&connection), [false, true]);
     }
 
     #[test]

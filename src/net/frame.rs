@@ -6,7 +6,7 @@
 
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
+use std::{fmt, io};
 
 /// The maximum size of a frame, in bytes. It fits the largest value with its key and envelope.
 pub const FRAME_BYTES_MAX: usize = 1 << 30;
@@ -24,6 +24,9 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 /// connection together.
 pub const PIECES_BYTES_MAX: usize = 3 << 30;
 
+/// The most unordered packets that are sent in turns. The receiver must buffer all of them.
+const INTERLEAVED_MAX: usize = 8;
+
 /// The send queue for chunked packets. Chunking lets other traffic overtake them.
 ///
 /// Batches and replies are sent round-robin, one chunk each, so a long packet does not delay a
@@ -39,11 +42,38 @@ pub struct Outgoing {
     queued_bytes: usize,
 }
 
-#[derive(Debug)]
+/// The unsent chunks of a packet. A single buffer would double as it grows, so a queue of replies could need twice
+/// the memory that the governor has admitted.
+#[derive(Debug, Default)]
 struct ChunkedPacket {
     number: u64,
-    bytes: Vec<u8>,
-    sent: usize,
+    chunks: VecDeque<Vec<u8>>,
+}
+
+impl ChunkedPacket {
+    fn append(&mut self, mut bytes: &[u8]) {
+        if let Some(last) = self.chunks.back_mut() {
+            let fitting;
+            (fitting, bytes) = bytes.split_at(bytes.len().min(CHUNK_BYTES - last.len()));
+            last.extend_from_slice(fitting);
+        }
+        self.chunks.extend(bytes.chunks(CHUNK_BYTES).map(<[u8]>::to_vec));
+    }
+
+    fn bytes(&self) -> usize {
+        self.chunks.iter().map(Vec::len).sum()
+    }
+}
+
+impl io::Write for ChunkedPacket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.append(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Outgoing {
@@ -72,9 +102,10 @@ impl Outgoing {
     /// Moves the last frame of `out`, which starts at offset `start`, to the ordered queue, so that
     /// it is sent in chunks. Used when an encoded packet turns out to be larger than one chunk.
     pub fn move_in_order(&mut self, out: &mut Vec<u8>, start: usize) {
-        let bytes = out.split_off(start + LENGTH_BYTES);
+        let mut chunked = ChunkedPacket::default();
+        chunked.append(&out[start + LENGTH_BYTES..]);
         out.truncate(start);
-        let chunked = self.encoded(bytes);
+        let chunked = self.encoded(chunked);
         self.ordered.push_back(chunked);
     }
 
@@ -85,19 +116,20 @@ impl Outgoing {
     }
 
     fn chunked(&mut self, packet: &Packet, max: usize) -> Result<ChunkedPacket, FrameError> {
-        let mut bytes = Vec::new();
-        quorate_wire::encode(packet, &mut bytes).map_err(FrameError::Malformed)?;
-        if bytes.len() > max {
-            return Err(FrameError::TooLong(bytes.len()));
+        let mut chunked = ChunkedPacket::default();
+        quorate_wire::encode(packet, &mut chunked).map_err(FrameError::Malformed)?;
+        if chunked.bytes() > max {
+            return Err(FrameError::TooLong(chunked.bytes()));
         }
-        Ok(self.encoded(bytes))
+        Ok(self.encoded(chunked))
     }
 
-    fn encoded(&mut self, bytes: Vec<u8>) -> ChunkedPacket {
-        self.queued_bytes += bytes.len();
-        let number = self.next;
+    fn encoded(&mut self, mut chunked: ChunkedPacket) -> ChunkedPacket {
+        // The allocator would ignore a request to shrink the last chunk by less than half.
+        chunked.chunks.back_mut().into_iter().for_each(|last| *last = last.clone());
+        self.queued_bytes += chunked.bytes();
         self.next += 1;
-        ChunkedPacket { number, bytes, sent: 0 }
+        ChunkedPacket { number: self.next - 1, ..chunked }
     }
 
     /// Appends the next chunk to `out` as a frame. Returns false if nothing is queued.
@@ -109,17 +141,18 @@ impl Outgoing {
             && (self.packets.is_empty() || self.ordered_bytes < CHUNK_BYTES);
         let queue = if in_order { &mut self.ordered } else { &mut self.packets };
         let Some(mut chunked) = queue.pop_front() else { return Ok(false) };
-        let end = chunked.bytes.len().min(chunked.sent + CHUNK_BYTES);
-        let bytes = serde_bytes::ByteBuf::from(&chunked.bytes[chunked.sent..end]);
-        let last = end == chunked.bytes.len();
+        let bytes = serde_bytes::ByteBuf::from(chunked.chunks.pop_front().unwrap_or_default());
+        let last = chunked.chunks.is_empty();
         self.queued_bytes -= bytes.len();
         self.ordered_bytes = if in_order { self.ordered_bytes + bytes.len() } else { 0 };
         push(&Packet::Chunk { number: chunked.number, bytes, last }, out)?;
-        chunked.sent = end;
+
         match (last, in_order) {
             (true, _) => {}
             (false, true) => self.ordered.push_front(chunked),
-            (false, false) => self.packets.push_back(chunked),
+            (false, false) => {
+                self.packets.insert(self.packets.len().min(INTERLEAVED_MAX - 1), chunked)
+            }
         }
         Ok(true)
     }

@@ -257,6 +257,11 @@ impl Process {
         self.status_bytes("VmHWM:")
     }
 
+    /// Returns the id of the process.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Returns a size from `/proc/PID/status`, in bytes.
     fn status_bytes(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()));

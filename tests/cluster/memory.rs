@@ -1,14 +1,16 @@
 //! Attacks on the memory of small nodes, beside a well-behaved client of another user.
 //!
 //! The commands are generated from the syntax in the command table, so a new command is covered by its row.
-//! A node fails if its peak resident memory exceeds `process_memory`.
+//! A node fails if its peak resident memory exceeds `process_memory`. In the extended tier it also runs in a
+//! cgroup of that size, if the machine allows it.
 
 use crate::harness::{
     Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying,
 };
-use quorate_commands::spec::{self, ADMIN, CommandGroup, Spec};
+use quorate_commands::spec::{self, CommandGroup, Spec};
 use std::io::Write;
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -20,10 +22,41 @@ const ELEMENTS: usize = 600_000;
 const REPEATS: usize = 20_000;
 
 /// The commands that may rightly disturb other users, or that would remove the attacker's data.
-const SPARED: &[&str] = &["flushall", "flushdb", "swapdb", "migrate", "del", "unlink"];
+const SPARED: &str =
+    "flushall flushdb swapdb migrate del unlink shutdown debug client|pause acl|load pfselftest";
 
-/// A cluster under attack.
-struct Target(Cluster);
+/// A control group of [`MEMORY_MIB`], below the group of the test.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// Moves a process into a new group. Returns `None` if the machine does not allow that.
+    fn confine(process: u32) -> Option<Cgroup> {
+        let own = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+        let versions = [(":memory:", "memory", "memory.limit_in_bytes"), ("0::", "", "memory.max")];
+        versions.into_iter().find_map(|(controller, mount, limit)| {
+            let (_, parent) = own.lines().find_map(|line| line.split_once(controller))?;
+            let group = Cgroup(format!("/sys/fs/cgroup/{mount}{parent}/quorate-{process}").into());
+            std::fs::create_dir(&group.0).ok()?;
+            let set = |file, value: u64| {
+                std::fs::File::options()
+                    .write(true)
+                    .open(group.0.join(file))?
+                    .write_all(value.to_string().as_bytes())
+            };
+            set(limit, MEMORY_MIB << 20).and_then(|()| set("cgroup.procs", process.into())).ok()?;
+            Some(group)
+        })
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}
+
+/// A cluster under attack, and the groups of its nodes.
+struct Target(Cluster, Vec<Cgroup>);
 
 impl Target {
     fn start(partitions: u16, more: &str) -> Target {
@@ -36,7 +69,15 @@ impl Target {
         cluster.write("cluster.yaml", &yaml.replace("replication: { segment: 4MiB }", ""));
         cluster.start_all();
         assert_eq!(cluster.connect(1).call("ACL SETUSER good on >pw ~* +@all"), "OK");
-        Target(cluster)
+        Target(cluster, Vec::new())
+    }
+
+    fn in_cgroups(mut self) -> Target {
+        self.1.extend(
+            [1, 2, 3].into_iter().filter_map(|id| Cgroup::confine(self.0.process(id).id())),
+        );
+        println!("{} nodes are in cgroups", self.1.len());
+        self
     }
 
     /// Runs an attack while another user reads and writes through the attacked nodes.
@@ -78,8 +119,12 @@ impl Target {
 
     /// Sends the same bytes from many connections that never read, and returns the connections.
     fn flood(&self, node: u16, clients: usize, bytes: &[u8]) -> Vec<TcpStream> {
+        self.flood_port(node, self.0.ports(node).client, clients, bytes)
+    }
+
+    fn flood_port(&self, node: u16, port: u16, clients: usize, bytes: &[u8]) -> Vec<TcpStream> {
         let mut observer = self.good_client(node);
-        let connect = |_| dial(self.0.ports(node).client);
+        let connect = |_| dial(port);
         let mut all: Vec<_> = (0..clients).map(connect).map(|stream| (stream, bytes)).collect();
         all.iter().for_each(|(stream, _)| stream.set_nonblocking(true).unwrap());
         // The node may close a connection or stop reading it, so the flood ends when nothing moves.
@@ -237,7 +282,7 @@ fn attack_with_every_command(partitions: u16) {
     let all = spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()));
     let selected = std::env::var("QUORATE_ATTACK").ok();
     let mut all: Vec<&Spec> =
-        all.filter(|spec| spec.flags & ADMIN == 0 && !SPARED.contains(&spec.name)).collect();
+        all.filter(|spec| !SPARED.split(' ').any(|name| name == spec::full_name(spec))).collect();
     all.retain(|spec| {
         selected.as_ref().is_none_or(|names| {
             names.split(',').any(|name| [spec.name, spec.doc.group.name()].contains(&name))
@@ -245,7 +290,7 @@ fn attack_with_every_command(partitions: u16) {
     });
     all.sort_by_key(|spec| (spec.doc.group.name(), spec.may_write()));
     for commands in all.chunk_by(|one, other| one.doc.group == other.doc.group) {
-        let mut target = Target::start(partitions, "");
+        let mut target = Target::start(partitions, "").in_cgroups();
         let group = commands[0].doc.group;
         target.store(group, "large", ELEMENTS);
         target.fill(110);
@@ -281,6 +326,69 @@ fn no_command_exceeds_the_memory_of_one_partition() {
 #[ignore = "needs a release build and many minutes; the extended tier runs it"]
 fn no_command_exceeds_the_memory_of_many_partitions() {
     attack_with_every_command(12);
+}
+
+/// `EXPIRE` sends a few bytes, but makes a snapshot save the whole value.
+#[test]
+#[ignore = "needs a release build; the extended tier runs it"]
+fn stopped_follower_snapshots_repair_and_replay_fit() {
+    let mut target = Target::start(1, "").in_cgroups();
+    target.store(CommandGroup::SortedSet, "large", ELEMENTS);
+    target.fill(120);
+    let (large, expire) =
+        ("x".repeat(1_000_000), |key| format!("EXPIRE fill{key} 9000\r\nPERSIST fill{key}\r\n"));
+    let mut subscriber = target.0.connect(3);
+    subscriber.call("SUBSCRIBE news");
+    target.0.pause(3);
+    target.beside_another_user(|target| {
+        target.flood(1, 200, encode(&format!("PUBLISH news {large}")).as_bytes());
+        target.run(1, encode(&format!("SET k {large}")).repeat(300).as_bytes());
+        target.assert_fits("writes beside a stopped follower");
+        target.0.resume(3);
+        for node in [1, 2] {
+            target.run(
+                node,
+                format!("BGSAVE\r\n{}", (0..400).map(expire).collect::<String>()).as_bytes(),
+            );
+        }
+        target.0.wait_log(3, &["installed snapshot"]);
+        target.assert_fits("snapshots and a repair");
+    });
+    target.0.ids().for_each(|id| target.0.kill(id));
+    target.0.start_all();
+    target.assert_fits("a restart");
+}
+
+#[test]
+fn unfinished_requests_on_the_other_ports_fit() {
+    let mut target = Target::start(1, "");
+    target.fill(110);
+    let (ports, long) = (target.0.ports(1), "x".repeat(2_000_000));
+    target.beside_another_user(|target| {
+        for (attack, port, bytes) in [
+            (
+                "headers",
+                ports.http,
+                format!("GET / HTTP/1.1\r\nX: {}", &long[..120_000]).into_bytes(),
+            ),
+            (
+                "bodies",
+                ports.http,
+                format!(
+                    "PUT /tables/0/keys/k HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 3000000\r\n\r\n{long}"
+                )
+                .into_bytes(),
+            ),
+            (
+                "handshakes",
+                ports.peer,
+                [&65_000_u32.to_le_bytes(), &long.as_bytes()[..64_000]].concat(),
+            ),
+        ] {
+            target.flood_port(1, port, 3_000, &bytes);
+            target.assert_fits(attack);
+        }
+    });
 }
 
 #[test]
@@ -326,6 +434,7 @@ fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
             ("names", 100, encode(&format!("CLIENT SETNAME {}", long(1_000_000)))),
             ("WATCH", 100, encode(&format!("WATCH {}", names(30, 60_000)))),
             ("SUBSCRIBE", 100, encode(&format!("SUBSCRIBE {}", names(2_000, 1_000)))),
+            ("blocked keys", 300, encode(&format!("BLPOP {}0", names(10_000, 1)))),
             ("input behind BLPOP", 50, format!("BLPOP q 0\r\n{}", long(4_000_000))),
             (
                 "tracking",

@@ -607,18 +607,6 @@ fn idle_and_non_reading_clients_are_closed() {
 }
 
 #[test]
-fn replies_that_are_too_long_close_the_connection() {
-    let cluster = Cluster::start_with("limits: { output_buffer: 4KiB }\n");
-    let keys = cluster.keys_everywhere("long", 2);
-    let mut client = cluster.connect(1);
-    client.mset_all(&keys, &"x".repeat(1000)).unwrap();
-    assert_eq!(client.mget(&keys[..3]).unwrap().len(), 3);
-    assert!(client.mget(&keys).is_err());
-    cluster.wait_log(1, &["closing client", "its replies take 6", "over the limit of 4096"]);
-    assert_eq!(cluster.connect(1).call("PING"), "PONG");
-}
-
-#[test]
 fn writes_are_refused_while_memory_is_at_its_limit() {
     const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
     let cluster = Cluster::start_in_memory_with("limits: { memory: 4MiB }\n");

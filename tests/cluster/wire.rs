@@ -79,7 +79,7 @@ fn quit_answers_and_closes() {
 fn client_that_does_not_read_uses_bounded_memory() {
     const FOR: Duration = Duration::from_secs(2);
     const MEMORY_MAX: u64 = 400 << 20;
-    let mut cluster = Cluster::start_with("limits: { output_buffer: 64MiB }\n");
+    let mut cluster = Cluster::start_with("settings: { maxmemory-clients: 64mb }\n");
     let key = cluster.key_on(2, "burden");
     let mut bystander = cluster.connect(1);
     assert_eq!(bystander.call(&format!("SET {key} {}", "x".repeat(100_000))), "OK");
@@ -168,7 +168,7 @@ fn a_client_that_writes_everything_before_it_reads_is_served() {
 /// Unread replies are buffered only up to a limit, however many requests the client sends.
 #[test]
 fn a_client_that_never_reads_is_closed_at_its_limit() {
-    let cluster = Cluster::start_in_memory_with("limits: { output_buffer: 12MiB }\n");
+    let cluster = Cluster::start_in_memory_with("settings: { maxmemory-clients: 12mb }\n");
     let key = cluster.key_on(1, "deaf");
     let mut client = cluster.connect(1);
     client.call(&format!("SET {key} {}", "x".repeat(100_000)));
@@ -178,6 +178,6 @@ fn a_client_that_never_reads_is_closed_at_its_limit() {
     let written = (0..200).map(|_| unresponsive.write_all(gets.as_bytes())).find(Result::is_err);
     let error = written.expect("the connection is eventually closed").unwrap_err();
     assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
-    cluster.wait_log(1, &["closing client", "over the limit of 12582912"]);
+    cluster.wait_log(1, &["closing client", "short of memory for clients"]);
     assert_eq!(client.call("PING"), "PONG");
 }

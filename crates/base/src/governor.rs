@@ -1,25 +1,34 @@
 //! The memory governor's policy: how a node divides its memory among tables, clients and requests.
 //!
 //! The memory in use is the heap, which [`meter`](crate::meter) counts as it changes, plus the *overhead*:
-//! code, stacks and fragmentation. Two watermarks apply to that sum.
+//! code, stacks and fragmentation. Three watermarks apply to that sum.
 //!
 //! | Memory in use | Action |
 //! | --- | --- |
 //! | Any | A request may take a quarter of the memory that is free below the high watermark. |
 //! | Above the low watermark, 75% | The largest clients are disconnected, and leaders measure every write. |
 //! | Above the high watermark, 85% | Only small requests succeed. |
+//! | Above the critical watermark, 90% | Snapshots and backups that hold old values start again. Links with a long queue close. |
 //!
 //! The rest is for work that a node cannot refuse, such as applying a committed entry.
 //!
 //! Clients and requests give way to the tables. The tables' *capacity* therefore ignores them: it is the
-//! memory halfway between the watermarks, less the overhead. For example, a node of 1,000 MiB with 50 MiB of
+//! memory halfway between 75% and 85%, less the overhead. For example, a node of 1,000 MiB with 50 MiB of
 //! overhead can hold 750 MiB of tables. By default, `maxmemory` stops writes earlier, at 600 MiB.
 
 use crate::meter::RequestLimits;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const LOW_PERCENT: usize = 75;
 const HIGH_PERCENT: usize = 85;
+const CRITICAL_PERCENT: usize = 90;
+
+/// The bytes that all clients may hold on a machine whose memory is unknown.
+const UNKNOWN_CLIENTS_BYTES: usize = 2 << 30;
+
+/// The last 1/n of any shared slots is reserved for the users who hold few of them.
+const RESERVE_PART: usize = 8;
 
 /// The time in ms for which overhead must persist to reduce the capacity. Freed buffers are overhead until
 /// the kernel has them back, and must not make a cache evict.
@@ -41,7 +50,12 @@ impl Memory {
 
     /// Returns the bounds on the memory of one request.
     pub fn request_limits(self) -> RequestLimits {
-        RequestLimits { least: self.part(128), most: self.part(16), ..RequestLimits::NONE }
+        RequestLimits {
+            least: self.part(128),
+            most: self.part(16),
+            critical: -self.percent(CRITICAL_PERCENT - HIGH_PERCENT),
+            ..RequestLimits::NONE
+        }
     }
 
     /// Returns the bytes below the low watermark, if `free` bytes are free below the high one.
@@ -53,8 +67,52 @@ impl Memory {
     /// Returns the bytes that all clients may hold, if they hold `held` bytes now. They keep a minimum, so
     /// that an operator can connect to a full node. The maximum leaves the tables time to grow.
     pub fn clients_max(self, held: usize, free: isize) -> usize {
+        if self.0 == 0 {
+            return UNKNOWN_CLIENTS_BYTES;
+        }
         held.saturating_add_signed(self.spare(free)).clamp(self.part(16), self.part(4))
     }
+}
+
+/// A supply that all users share, such as a node's connections or a cluster's patterns.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedSlots {
+    /// The slots in use, including those that are being requested.
+    pub used: usize,
+    /// The number of slots.
+    pub max: usize,
+    /// The number of threads that hand out the slots. Each knows only its own clients.
+    pub threads: usize,
+}
+
+impl SharedSlots {
+    /// Returns whether a user may have the slots that it has `held` on this thread, including the new ones.
+    ///
+    /// For example, any user may take the first 8,750 of 10,000 connections. Beyond those, a user needs to have at
+    /// most 625, so one user cannot use up the reserve.
+    pub fn admit(self, held: impl FnOnce() -> usize) -> bool {
+        let reserve = self.max / RESERVE_PART;
+        self.used <= self.max - reserve
+            || self.used <= self.max && held() <= reserve.div_ceil(2 * self.threads)
+    }
+}
+
+/// Returns connections in the order in which to close them: always the one with the highest rank, of the user who
+/// holds the most bytes. Each candidate is a user, a rank, a size and the connection.
+pub fn victims<U: Ord, R: Ord, C>(
+    mut candidates: Vec<(U, R, usize, C)>,
+) -> impl Iterator<Item = (usize, C)> {
+    candidates.sort_by(|one, other| one.1.cmp(&other.1));
+    let mut users = BTreeMap::<U, (usize, Vec<(usize, C)>)>::new();
+    for (user, _, bytes, connection) in candidates {
+        let (sum, connections) = users.entry(user).or_default();
+        *sum += bytes;
+        connections.push((bytes, connection));
+    }
+    std::iter::from_fn(move || {
+        let (sum, connections) = users.values_mut().max_by_key(|(sum, _)| *sum)?;
+        connections.pop().inspect(|(bytes, _)| *sum -= bytes)
+    })
 }
 
 /// The uses of a node's memory, in bytes.
@@ -141,6 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn user_with_many_small_connections_loses_them_first() {
+        let all = [("ann", 3), ("bob", 6), ("ann", 5), ("ann", 4)]
+            .map(|(user, bytes)| (user, bytes, bytes, ()));
+        assert!(victims(all.into()).map(|(bytes, ())| bytes).eq([5, 4, 6, 3]));
+    }
+
+    #[test]
     fn only_lasting_overhead_reduces_the_capacity() {
         let mut governor = Governor::new(Memory(1_000));
         assert_eq!(governor.sample(650, 600, 0), HeapLimits { heap_max: 800, capacity: 750 });
@@ -154,6 +219,6 @@ mod tests {
     fn clients_get_the_memory_below_the_low_watermark() {
         let limits = [900, 200, 100, -500].map(|free| Memory(1_600).clients_max(200, free));
         assert_eq!(limits, [400, 240, 140, 100]);
-        assert_eq!(Memory(0).clients_max(200, isize::MAX), usize::MAX);
+        assert_eq!(Memory(0).clients_max(200, isize::MAX), UNKNOWN_CLIENTS_BYTES);
     }
 }

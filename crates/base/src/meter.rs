@@ -89,12 +89,18 @@ pub struct RequestLimits {
     pub most: usize,
     /// The lowest grant of any follower.
     pub followers: usize,
+    /// The [`free`] memory at and below which the node [is critical](is_critical).
+    pub critical: isize,
 }
 
 impl RequestLimits {
     /// The limits on a machine whose memory is unknown.
-    pub const NONE: RequestLimits =
-        RequestLimits { least: usize::MAX, most: usize::MAX, followers: usize::MAX };
+    pub const NONE: RequestLimits = RequestLimits {
+        least: usize::MAX,
+        most: usize::MAX,
+        followers: usize::MAX,
+        critical: isize::MIN,
+    };
 
     /// Returns the charge that a request may reach if `free` bytes were free without it.
     pub fn grant(self, free: isize) -> usize {
@@ -177,6 +183,12 @@ pub fn set_heap_max(bytes: isize) {
 #[inline]
 pub fn free() -> isize {
     HEAP_MAX.load(Relaxed).saturating_sub(HEAP.load(Relaxed))
+}
+
+/// Returns whether the node is about to run out of memory, although it refuses all large requests. It must then
+/// give up work of its own, such as a snapshot.
+pub fn is_critical() -> bool {
+    free() <= limits().critical
 }
 
 /// Returns the bytes that this thread has ever allocated, modulo 2^64. The tables cannot have grown by more
@@ -301,7 +313,7 @@ mod tests {
 
     #[test]
     fn grant_follows_the_free_memory_within_its_bounds() {
-        let limits = RequestLimits { least: 2, most: 16, followers: 0 };
+        let limits = RequestLimits { least: 2, most: 16, followers: 0, ..RequestLimits::NONE };
         assert_eq!([-5, 40, 400].map(|free| limits.grant(free)), [2, 10, 16]);
         assert_eq!(
             [Work::Read, Work::Write, Work::Edit].map(|work| limits.of(work, 40)),

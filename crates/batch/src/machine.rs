@@ -6,11 +6,10 @@
 //! operations at the same timestamps must end up with the same tables.
 
 use crate::refusal::Refusal;
-use crate::{Batch, Op, OpCode, OpHead, Replies};
+use crate::{Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
-use std::collections::BTreeMap;
 
 /// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,13 +91,6 @@ pub trait StateMachine: 'static {
     /// key comes with its table, because a few commands name keys in another table.
     fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
 
-    /// Returns whether the operation may return or store the same element more times than it has
-    /// arguments, as `SRANDMEMBER` does with a negative count. Such an operation cannot join a
-    /// group commit.
-    fn repeats(_: OpCode) -> bool {
-        false
-    }
-
     /// Returns whether the operation sets an expiry or returns a TTL. All such operations of a
     /// transaction must run at the same timestamp.
     fn uses_clock(_: &Op<'_>) -> bool {
@@ -138,10 +130,9 @@ pub trait StateMachine: 'static {
         None
     }
 
-    /// Estimates the size of the reply in bytes, ignoring a small constant overhead. `values`
-    /// returns the total size of the keys' values, and is not called if the reply is always short.
-    fn reply_bytes(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
-        0
+    /// Returns whether the reply may contain the values of the operation's keys.
+    fn returns_values(_: &Op<'_>) -> bool {
+        false
     }
 
     /// Estimates the bytes that the operation processes in addition to its arguments and reply.
@@ -234,9 +225,8 @@ pub struct Answered<'a> {
     pub reply: &'a [u8],
 }
 
-/// The maximum number of value bytes that a transaction's operations may process and create,
-/// excluding the most expensive operation. Each participating node does all of this work without
-/// yielding.
+/// The most bytes that a transaction's operations may process, create and return, excluding the largest
+/// item. It limits time, because each participant does this work without yielding.
 pub const TXN_COST_MAX: usize = 128 << 20;
 
 /// The maximum total number of elements in the collections that a partition sends to another node
@@ -244,8 +234,7 @@ pub const TXN_COST_MAX: usize = 128 << 20;
 /// repeats that work.
 pub const TXN_ELEMENTS_MAX: usize = 1 << 24;
 
-/// The accumulated cost of operations that run together, in value bytes processed and created. It
-/// is checked against `TXN_COST_MAX`.
+/// The bytes that a transaction has processed, created and returned so far.
 #[derive(Clone, Debug, Default)]
 pub struct TxnCost {
     total: usize,
@@ -270,137 +259,74 @@ impl TxnCost {
             false => Ok(()),
         }
     }
+
+    /// Finishes the reply at the end of `replies`, and adds its size.
+    ///
+    /// # Errors
+    /// As for [`TxnCost::add`].
+    pub fn end_reply(&mut self, replies: &mut Replies) -> Result<(), CostLimit> {
+        replies.end();
+        self.add(replies.get(replies.len() - 1).len())
+    }
+
+    /// Adds a participant's replies and the sizes of its `values`. A Coordinator keeps them until the last round,
+    /// which a busy leader can delay for seconds.
+    ///
+    /// # Errors
+    /// Fails at the limit, or if the total exceeds both the client's `allowance` and the room in the node's memory.
+    pub fn keep(
+        &mut self,
+        replies: &Replies,
+        values: impl IntoIterator<Item = usize>,
+        allowance: u32,
+    ) -> Result<(), Refusal> {
+        let mut sizes = (0..replies.len()).map(|index| replies.get(index).len()).chain(values);
+        sizes.try_for_each(|bytes| self.add(bytes)).map_err(|_| Refusal::CostLimit)?;
+        let fits = self.total <= allowance as usize || quorate_base::meter::can_keep(self.total);
+        fits.then_some(()).ok_or(Refusal::Exhausted)
+    }
+
+    /// Runs an operation after [`Tables::begin`], and adds its work and its reply.
+    ///
+    /// # Errors
+    /// Fails at the limit, or if the request has run out of memory. The caller must undo the transaction.
+    pub fn run<M: StateMachine>(
+        &mut self,
+        op: &Op<'_>,
+        tables: &mut Tables,
+        replies: &mut Replies,
+    ) -> Result<(), CostLimit> {
+        if !quorate_base::meter::has_room() {
+            return Err(CostLimit);
+        }
+        let held = &mut || value_bytes::<M>(tables, op);
+        let grown = if M::max_growth(op) > 0 { M::growth(op, held) } else { 0 };
+        self.add(M::cost(op, held).saturating_add(grown))?;
+        M::run(op, tables, tables.now(), &mut replies.bytes);
+        self.end_reply(replies)
+    }
 }
 
-/// The error for a transaction whose cost exceeds [`TXN_COST_MAX`], or whose replies exceed
-/// [`TXN_REPLY_BYTES_MAX`] or `LARGEST_REPLY_BYTES_MAX`.
+/// The error for a transaction whose cost exceeds [`TXN_COST_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CostLimit;
 
-/// Returns the number of value bytes that the operation processes and creates. `value` returns the
-/// size of a key's value.
-pub fn cost_of<M: StateMachine>(op: &Op<'_>, value: impl Fn(TableIndex, &[u8]) -> usize) -> usize {
-    let mut held = || {
-        let mut bytes = 0;
-        M::keys(op, &mut |table, key| bytes += value(table, key));
-        bytes
-    };
-    let grown = if M::max_growth(op) > 0 { M::growth(op, &mut held) } else { 0 };
-    M::cost(op, &mut held).saturating_add(grown)
+/// Returns the total size in bytes of the values of an operation's keys.
+pub fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+    let mut bytes = 0;
+    M::keys(op, &mut |table, key| bytes += tables.keyspace.value_bytes_of(table, key));
+    bytes
 }
 
-/// Checks the estimated cost of running the batch in order. `value` returns the current size of a
-/// key's value.
-///
-/// A value that an earlier operation may have written is assumed to be as large as the largest
-/// input of that operation.
-///
-/// # Errors
-/// Fails if the estimate exceeds the cost limit.
-pub fn check_estimated_cost<M: StateMachine>(
-    batch: &Batch,
-    value: impl Fn(TableIndex, &[u8]) -> usize,
-) -> Result<(), CostLimit> {
-    let is_costly = |op: Op<'_>| M::max_growth(&op) > 0 || M::cost(&op, &mut || 1) > 0;
-    if !batch.iter().any(is_costly) {
-        return Ok(());
-    }
-    let mut cost = TxnCost::default();
-    let mut made: BTreeMap<(TableIndex, Vec<u8>), usize> = BTreeMap::new();
-    for op in batch.iter() {
-        let held = |table: TableIndex, key: &[u8]| {
-            let made = made.get(&(table, key.to_vec())).copied().unwrap_or(0);
-            made.max(value(table, key))
-        };
-        let bytes = cost_of::<M>(&op, held);
-        cost.add(bytes)?;
-        if M::access(op.head.code) == Access::Write {
-            let mut longest = op.args.iter().map(<[u8]>::len).sum::<usize>();
-            M::keys(&op, &mut |table, key| longest = longest.max(held(table, key)));
-            if M::max_growth(&op) > 0 {
-                longest = longest.max(M::growth(&op, &mut || 0));
-            }
-            let mut written = Vec::new();
-            M::keys(&op, &mut |table, key| written.push((table, key.to_vec())));
-            made.extend(written.into_iter().map(|key| (key, longest)));
-        }
-    }
-    Ok(())
+/// Returns whether an operation only reads keys, so that a large reply may be dropped and requested again.
+pub fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
+    M::access(head.code) == Access::Read
+        && M::scope(head.code) == Scope::Keys
+        && !M::must_run_once(head.code)
 }
 
-/// The maximum total size in bytes of a transaction's replies, excluding the largest. Each
-/// participant builds its replies without yielding and sends them together, and one node collects
-/// them all.
-pub const TXN_REPLY_BYTES_MAX: usize = 128 << 20;
-
-/// The maximum size in bytes of a transaction's largest reply. It allows for a maximum-size value
-/// and fits in one frame.
+/// The maximum size of a reply in bytes. It allows for the largest value, and fits in one frame.
 pub const LARGEST_REPLY_BYTES_MAX: usize = (1 << 29) + (1 << 20);
-
-/// Returns whether the replies may exceed a transaction's size limit. `value` returns the size of a
-/// key's value.
-///
-/// The estimate may be too high, so on `true` the caller measures the real replies before accepting
-/// them.
-pub fn may_exceed_reply_limit<'a, M: StateMachine>(
-    mut ops: impl Iterator<Item = Op<'a>>,
-    value: impl Fn(TableIndex, &[u8]) -> usize,
-) -> bool {
-    let mut total: usize = 0;
-    ops.any(|op| {
-        let bytes = M::reply_bytes(&op, &mut || {
-            let mut bytes = 0;
-            M::keys(&op, &mut |table, key| bytes += value(table, key));
-            bytes
-        });
-        total = total.saturating_add(bytes);
-        total > TXN_REPLY_BYTES_MAX
-    })
-}
-
-/// The running size of a transaction's replies, checked against the limits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TxnReplyBytes {
-    total: usize,
-    longest: usize,
-}
-
-impl TxnReplyBytes {
-    /// Finishes the reply at the end of `replies` and adds its size.
-    ///
-    /// # Errors
-    /// Fails if the replies now exceed a limit. The transaction must not be executed.
-    pub fn end(&mut self, replies: &mut Replies) -> Result<(), CostLimit> {
-        let begun = replies.start(replies.len());
-        replies.end();
-        self.add(replies.bytes.len() - begun)
-    }
-
-    /// Adds the sizes of the replies from another part of the transaction.
-    ///
-    /// # Errors
-    /// As for [`TxnReplyBytes::end`].
-    pub fn join(&mut self, replies: &Replies) -> Result<(), CostLimit> {
-        (0..replies.len()).try_for_each(|index| self.add(replies.get(index).len()))
-    }
-
-    /// Adds one reply of `bytes` bytes.
-    ///
-    /// # Errors
-    /// As for [`TxnReplyBytes::end`].
-    pub fn add(&mut self, bytes: usize) -> Result<(), CostLimit> {
-        self.total = self.total.saturating_add(bytes);
-        self.longest = self.longest.max(bytes);
-        let fits = self.longest <= LARGEST_REPLY_BYTES_MAX
-            && self.total - self.longest <= TXN_REPLY_BYTES_MAX;
-        if fits && quorate_base::meter::has_room() { Ok(()) } else { Err(CostLimit) }
-    }
-
-    /// Returns the total size in bytes.
-    pub fn total(&self) -> usize {
-        self.total
-    }
-}
 
 /// Returns the replies to `ops` if none of them depends on the stored data.
 pub fn constant_replies<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> Option<Replies> {

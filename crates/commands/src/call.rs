@@ -12,10 +12,6 @@ use quorate_store::value::WrongType;
 /// The maximum value size in bytes, matching Redis's `proto-max-bulk-len`.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 
-/// The maximum key length in bytes, limited by the length field of an item's header. Redis has no
-/// separate limit for keys.
-pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
-
 /// A handler that runs in the partition that holds the data.
 pub type DataFn = fn(&mut Call<'_>) -> CommandResult;
 

@@ -7,6 +7,7 @@ use super::call::Call;
 use super::command::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
 use super::error::CommandResult;
 use super::{codes, scripts};
+use quorate_base::governor::SharedSlots;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};
 use quorate_lua::Sha;
@@ -20,7 +21,7 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", "") },
 ];
 
-/// The maximum number of stored scripts.
+/// The maximum number of loaded scripts.
 const SCRIPTS_MAX: usize = 1 << 16;
 
 /// The bytes that a stored script needs in addition to its source.
@@ -37,6 +38,9 @@ const DIGEST_BYTES: usize = size_of::<Sha>();
 const EVALUATED: &[u8] = b"evaluated";
 const SCRIPTS_BYTES: &[u8] = b"bytes";
 const FLUSHES: &[u8] = b"flushes";
+
+/// The key of the space that all loaded scripts take. With the digest of a name appended, it is that user's part.
+const LOADED: &[u8] = b"loaded";
 /// The keys of all libraries in `FUNCTION DUMP` format, and of that payload's digest.
 const LIBRARIES: &[u8] = b"libraries";
 const VERSION: &[u8] = b"version";
@@ -58,9 +62,9 @@ pub enum CatalogQuery<'a> {
     /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
     /// otherwise 0.
     Exists(&'a [u8]),
-    /// Stores a script until the next flush. The reply has content only if all scripts fit in
-    /// the given number of bytes.
-    Load(Sha, &'a [u8], usize),
+    /// Stores a script until the next flush, for the user with this name. The reply has content only if all scripts
+    /// fit in the given number of bytes, and the user has left room for others.
+    Load(Sha, &'a [u8], usize, &'a [u8]),
     /// Caches a script from `EVAL`. Unlike a loaded script, it may be evicted later. The reply has
     /// content only if all scripts fit in
     /// the given number of bytes.
@@ -115,7 +119,7 @@ impl CatalogQuery<'_> {
             CatalogQuery::Exists(digests) => {
                 (codes::READ_CATALOG, b"exists", NO_LIBRARIES, digests)
             }
-            CatalogQuery::Load(sha, source, _) => (codes::CHANGE_CATALOG, b"load", sha, source),
+            CatalogQuery::Load(sha, source, ..) => (codes::CHANGE_CATALOG, b"load", sha, source),
             CatalogQuery::Cache(sha, source, _) => {
                 (codes::CHANGE_CATALOG, b"remember", sha, source)
             }
@@ -134,14 +138,13 @@ impl CatalogQuery<'_> {
         };
         let mut batch = Batch::new();
         // The limit is logged, because replicas with different memory must evict the same scripts.
-        let limit = match self {
-            CatalogQuery::Load(.., bytes) | CatalogQuery::Cache(.., bytes) => {
-                Some((bytes as u64).to_le_bytes())
-            }
-            _ => None,
+        let (limit, user, len) = match self {
+            CatalogQuery::Load(.., bytes, user) => (bytes, user, 5),
+            CatalogQuery::Cache(.., bytes) => (bytes, &b""[..], 4),
+            _ => (0, &b""[..], 3),
         };
-        let args =
-            [verb, &digest.0, content].into_iter().chain(limit.as_ref().map(|limit| &limit[..]));
+        let limit = (limit as u64).to_le_bytes();
+        let args = [verb, &digest.0, content, &limit, user].into_iter().take(len);
         batch.push(OpHead::without_keys(code, partition), args);
         batch
     }
@@ -185,7 +188,9 @@ fn change(call: &mut Call<'_>) -> CommandResult {
     let mut is_done = digest.len() == DIGEST_BYTES;
     let bytes_max = call.args.get(3).try_into().map_or(0, u64::from_le_bytes) as usize;
     match call.args.get(0) {
-        b"load" if is_done => is_done = catalog.store_script(digest, content, true, bytes_max),
+        b"load" if is_done => {
+            is_done = catalog.load_script(digest, content, call.args.get(4), bytes_max)
+        }
         b"remember" if is_done => is_done = catalog.store_script(digest, content, false, bytes_max),
         b"flush" => catalog.flush(),
         b"swap" if catalog.version().0 == digest => {
@@ -227,6 +232,26 @@ fn write_reply(call: &mut Call<'_>, content: Option<&[u8]>) {
 struct Catalog<'a>(&'a mut Tables);
 
 impl Catalog<'_> {
+    /// Stores a script until the next flush, unless the user already has its part of the space.
+    fn load_script(&mut self, digest: &[u8], source: &[u8], user: &[u8], max: usize) -> bool {
+        if self.has(digest) && !self.get(EVALUATED).chunks(DIGEST_BYTES).any(|one| one == digest) {
+            return true;
+        }
+        let (own, space) = (
+            [LOADED, &Sha::of(user).0].concat(),
+            (source.len() + SCRIPT_OVERHEAD_BYTES).max(max / SCRIPTS_MAX),
+        );
+        let [used, held] =
+            [LOADED, &own].map(|key| (self.number(key) as usize).saturating_add(space));
+        let is_loaded = SharedSlots { used, max, threads: 1 }.admit(|| held)
+            && self.store_script(digest, source, true, max);
+        if is_loaded {
+            self.put(LOADED, &(used as u64).to_le_bytes());
+            self.put(&own, &(held as u64).to_le_bytes());
+        }
+        is_loaded
+    }
+
     /// Stores a script, evicting the oldest `EVAL` scripts if necessary. If `is_loaded` is set, the
     /// script itself is never evicted. Returns `false` if the script does not fit.
     fn store_script(
@@ -243,7 +268,6 @@ impl Catalog<'_> {
         while !self.has(digest) {
             let count = self.0.keyspace.len(TableIndex::CATALOG);
             let fits = bytes + source.len() + count * SCRIPT_OVERHEAD_BYTES <= bytes_max
-                && count < SCRIPTS_MAX
                 && (is_loaded || evaluated.len() < EVALUATED_MAX);
             if fits {
                 self.put(digest, source);
@@ -265,7 +289,10 @@ impl Catalog<'_> {
     fn flush(&mut self) {
         let mut keys = vec![EVALUATED.to_vec(), SCRIPTS_BYTES.to_vec()];
         self.0.keyspace.for_each(TableIndex::CATALOG, &mut |item| {
-            keys.extend((item.key().len() == DIGEST_BYTES).then(|| item.key().to_vec()));
+            keys.extend(
+                (item.key().len() == DIGEST_BYTES || item.key().starts_with(LOADED))
+                    .then(|| item.key().to_vec()),
+            );
         });
         keys.iter().for_each(|key| self.remove(key));
         self.put(FLUSHES, &self.number(FLUSHES).wrapping_add(1).to_le_bytes());
@@ -316,7 +343,7 @@ mod tests {
         let sha = |number: usize| Sha::of(&number.to_le_bytes());
         for number in 0..EVALUATED_MAX + 2 {
             execute(&mut tables, CatalogQuery::Cache(sha(number), b"return 1", 1 << 20));
-            execute(&mut tables, CatalogQuery::Load(sha(0), b"return 1", 1 << 20));
+            execute(&mut tables, CatalogQuery::Load(sha(0), b"return 1", 1 << 20, b"ann"));
         }
         let digests = [0, 1, 2].map(|number| sha(number).0).concat();
         assert_eq!(

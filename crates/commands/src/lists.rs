@@ -63,44 +63,6 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("7.0.0", "O(N+M), where N is the number of keys and M the number of elements popped", "Pops elements from the first non-empty list.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
 ];
 
-/// The assumed size of an element in bytes, for estimating reply sizes.
-const ELEMENT_BYTES: usize = 1 << 10;
-
-/// Estimates the reply size of a list operation in bytes. `values` returns the total size of its
-/// lists.
-pub(super) fn estimate_reply_bytes(
-    name: &str,
-    args: Args<'_>,
-    values: &mut dyn FnMut() -> usize,
-) -> usize {
-    let number = |at: usize| (at < args.len()).then(|| parse_int(args.get(at))).flatten();
-    let elements = match name {
-        "lrange" => match (number(1), number(2)) {
-            (Some(start), Some(stop)) if (start < 0) == (stop < 0) => {
-                stop.saturating_sub(start).saturating_add(1)
-            }
-            _ => return values(),
-        },
-        "lmpop" | "blmpop" => match args.len() > 3 {
-            // `COUNT` is the last argument if present. Otherwise that argument is not a number, and
-            // the count is 1.
-            true => number(args.len() - 1).unwrap_or(1),
-            false => 1,
-        },
-        _ => number(1).unwrap_or(1),
-    };
-    estimate_element_bytes(elements, values)
-}
-
-/// Estimates the size of `elements` elements in bytes. For more than one element, the estimate is
-/// capped at the collections' total size, which `values` returns.
-pub(super) fn estimate_element_bytes(elements: i64, values: &mut dyn FnMut() -> usize) -> usize {
-    match usize::try_from(elements).unwrap_or(0).saturating_mul(ELEMENT_BYTES) {
-        few @ ..=ELEMENT_BYTES => few,
-        many => many.min(values()),
-    }
-}
-
 impl Reply<'_> {
     /// Writes a collection element as a bulk string.
     #[inline]

@@ -147,6 +147,12 @@ impl<'a> Reply<'a> {
     /// Writes a bulk string, unless the reply already exceeds its size limit.
     #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
+        self.bulk_inlined(value);
+    }
+
+    /// Like [`Reply::bulk`]. Saving the call makes `GET` about 1% cheaper.
+    #[inline(always)]
+    pub(crate) fn bulk_inlined(&mut self, value: &[u8]) {
         if self.out.len() > self.end || !self.make_room(value.len() + HEADER_BYTES_MAX + 2) {
             self.is_truncated = true;
             return;

@@ -564,7 +564,7 @@ impl Settings {
 /// Applies changes to the current `client-output-buffer-limit` value `now`, and returns the new
 /// value.
 ///
-/// Only the `pubsub` class can change. Normal clients are limited by `limits.output_buffer`, and
+/// Only the `pubsub` class can change. Normal clients are limited by `maxmemory-clients`, and
 /// there are no Redis-style replicas.
 fn update_output_limits(value: &[u8], now: &str) -> Result<String, InvalidSetting> {
     let args: Vec<&[u8]> =
@@ -590,8 +590,7 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, InvalidSettin
             let number = number.filter(|number| *number >= 0).ok_or_else(wrong)?.to_string();
             if class != "pubsub" && limits[place] != number {
                 return Err(InvalidSetting(format!(
-                    "the limit for {class} clients cannot change: set `limits.output_buffer` in \
-                     cluster.yaml"
+                    "the limit for {class} clients cannot change: set `maxmemory-clients` instead"
                 )));
             }
             limits[place] = number;

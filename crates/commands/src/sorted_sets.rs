@@ -16,7 +16,7 @@ use super::command::{
 };
 use super::error::{CommandError, CommandResult, SYNTAX, wrong_arity_text};
 use super::iteration::{ElementScan, write_scan_reply};
-use super::lists::estimate_element_bytes;
+
 use super::reply::Reply;
 use super::{codes, double};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
@@ -117,40 +117,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "zintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(codes::ZINTERCARD, zintercard, Split::Gather, counted::<0>),
         doc: doc("7.0.0", ALL, "Counts the members in the intersection of sorted sets.", "numkeys key [key ...] [LIMIT limit]") },
 ];
-
-/// Estimates the reply size of a sorted set operation in bytes. `values` returns the total size of
-/// its sorted sets.
-pub(super) fn estimate_reply_bytes(
-    name: &str,
-    args: Args<'_>,
-    values: &mut dyn FnMut() -> usize,
-) -> usize {
-    let number = |at: usize| (at < args.len()).then(|| parse_int(args.get(at))).flatten();
-    let is_limit = |at: &usize| args.get(*at).eq_ignore_ascii_case(b"limit");
-    let members = match name {
-        "zpopmin" | "zpopmax" => number(1).unwrap_or(1),
-        "bzpopmin" | "bzpopmax" => 1,
-        "zrandmember" => number(1).unwrap_or(1).saturating_abs(),
-        // `COUNT` is the last argument if present. Otherwise that argument is not a number, and the
-        // count is 1.
-        "zmpop" | "bzmpop" => {
-            number(args.len().saturating_sub(1)).filter(|_| args.len() > 3).unwrap_or(1)
-        }
-        _ => match (number(1), number(2), (3..args.len()).find(is_limit)) {
-            (_, _, Some(limit)) if number(limit + 2).is_some_and(|count| count >= 0) => {
-                number(limit + 2).unwrap_or(0)
-            }
-            // Only a range by rank determines the number of members. A range by score does not.
-            (Some(start), Some(stop), None)
-                if args.len() < 5 && (start < 0) == (stop < 0) && name.ends_with("range") =>
-            {
-                stop.saturating_sub(start).saturating_add(1)
-            }
-            _ => return values(),
-        },
-    };
-    estimate_element_bytes(members, values)
-}
 
 pub(super) const NOT_A_FLOAT: CommandError = CommandError::new(&"ERR value is not a valid float");
 

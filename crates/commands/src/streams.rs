@@ -105,35 +105,6 @@ const XINFO: &[Spec] = &[
         doc: doc("5.0.0", "O(1)", "Describes a stream.", "key [FULL [COUNT count]]") },
 ];
 
-/// The assumed size of an entry in bytes, for estimating reply sizes.
-const ENTRY_BYTES: usize = 1 << 10;
-
-/// Estimates the reply size of a stream operation in bytes. `values` returns the total size of its
-/// streams.
-pub(super) fn estimate_reply_bytes(
-    name: &str,
-    args: Args<'_>,
-    values: &mut dyn FnMut() -> usize,
-) -> usize {
-    let entries = match name {
-        "xclaim" => args.len(),
-        "stream" if args.len() == 2 => 2,
-        _ => {
-            let named = |at: &usize| args.get(*at).eq_ignore_ascii_case(b"count");
-            let count = (0..args.len()).find(named).and_then(|at| parse_int(args.get(at + 1)));
-            match count.and_then(|count| usize::try_from(count).ok()) {
-                Some(count @ 1..) => count,
-                _ if name == "xautoclaim" => 100,
-                _ => return values(),
-            }
-        }
-    };
-    match entries.saturating_mul(ENTRY_BYTES) {
-        few @ ..=ENTRY_BYTES => few,
-        many => many.min(values()),
-    }
-}
-
 const INVALID_ID: CommandError =
     CommandError::new(&"ERR Invalid stream ID specified as stream command argument");
 const INVALID_START: CommandError = CommandError::new(&"ERR invalid start ID for the interval");

@@ -88,7 +88,7 @@ const TOO_LONG: CommandError =
 fn get(call: &mut Call<'_>) -> CommandResult {
     match call.tables.get(call.table, call.hash, call.args.get(0)) {
         None => call.reply.nil(),
-        Some(item) => call.reply.bulk(item.value().string()?),
+        Some(item) => call.reply.bulk_inlined(item.value().string()?),
     }
     Ok(())
 }

@@ -64,7 +64,7 @@ impl Cluster {
         let mut reply = Reply::new(&mut out, self.client.resp3);
         let Some(spec) = resolve(argv, true, &mut reply) else { return (out, "refused".into()) };
         let place = RoutingContext {
-            key_bytes_max: super::call::KEY_BYTES_MAX,
+            key_bytes_max: (1 << 24) - 1,
             slot_map: &self.slot_map,
             hasher: self.hasher,
             table: self.client.table,
@@ -734,7 +734,7 @@ fn union_of_large_sets_leaves_inputs_unchanged() {
 fn merge_rejects_malformed_replies() {
     let mut cluster = Cluster::new(8);
     let place = RoutingContext {
-        key_bytes_max: super::call::KEY_BYTES_MAX,
+        key_bytes_max: (1 << 24) - 1,
         slot_map: &cluster.slot_map,
         hasher: cluster.hasher,
         table: cluster.client.table,
@@ -772,26 +772,6 @@ fn merge_rejects_malformed_replies() {
         assert_eq!(out, b"-UNKNOWN outcome\r\n");
     }
     assert_eq!(reply_of(&mut cluster, "dbsize"), ":0\r\n");
-}
-
-#[test]
-fn reply_estimate_is_small_for_few_elements_of_large_collection() {
-    let bytes = |args: &[&[u8]]| {
-        let Some(spec::Spec { run: spec::Run::Data(data), .. }) = spec::lookup(args[0]) else {
-            panic!("a data command");
-        };
-        let (partition, table) = (PartitionId(0), Default::default());
-        let head = OpHead { code: data.code, partition, table, resp3: true, hash: 0 };
-        let mut batch = Batch::new();
-        batch.push(head, args[1..].iter().copied());
-        Redis::reply_bytes(&batch.op(0), &mut || 1 << 30)
-    };
-    for name in [&b"spop"[..], b"srandmember", b"hrandfield", b"zrandmember", b"zpopmin", b"lpop"] {
-        let few = [bytes(&[name, b"k"]), bytes(&[name, b"k", b"3"])];
-        assert!(few.iter().all(|bytes| (1..10_000).contains(bytes)), "{few:?}");
-        assert_eq!(bytes(&[name, b"k", b"10000000"]), 1 << 30);
-    }
-    assert_eq!(bytes(&[b"smembers", b"k"]), 1 << 30);
 }
 
 #[test]
@@ -917,7 +897,7 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
             }
         }
         let place = RoutingContext {
-            key_bytes_max: super::call::KEY_BYTES_MAX,
+            key_bytes_max: (1 << 24) - 1,
             slot_map: &cluster.slot_map,
             hasher: cluster.hasher,
             table: cluster.client.table,

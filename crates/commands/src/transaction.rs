@@ -27,7 +27,7 @@
 //! are held.
 
 use super::argv::{Argv, ArgvBuf, table_index};
-use super::call::KEY_BYTES_MAX;
+
 use super::command::client::Client;
 use super::command::{Data, Merge, Run, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
@@ -49,10 +49,8 @@ use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRe
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
-/// single key.
+/// The most keys that a client may watch. `EXEC` checks all of them without yielding.
 const CLIENT_WATCHED_MAX: usize = 1 << 14;
-const CLIENT_WATCHED_BYTES_MAX: usize = KEY_BYTES_MAX;
 
 /// The memory of one watch in bytes, without its key.
 const WATCH_BYTES: usize = 192;
@@ -103,11 +101,8 @@ impl WatchedKeys {
         let keys: BTreeSet<&[u8]> = argv.from(1).collect();
         let is_new = |key: &&[u8]| !self.keys.contains_key(&(table, key.to_vec()));
         let new: Vec<&[u8]> = keys.into_iter().filter(is_new).collect();
-        let bytes = self.bytes + new.iter().map(|key| key.len()).sum::<usize>();
-        if self.keys.len() + new.len() > CLIENT_WATCHED_MAX || bytes > CLIENT_WATCHED_BYTES_MAX {
-            return Err(format!(
-                "ERR a client can watch at most {CLIENT_WATCHED_MAX} keys, of {CLIENT_WATCHED_BYTES_MAX} bytes in total"
-            ).into());
+        if self.keys.len() + new.len() > CLIENT_WATCHED_MAX {
+            return Err(format!("ERR a client can watch at most {CLIENT_WATCHED_MAX} keys").into());
         }
         Ok(std::iter::once(argv.name()).chain(new).collect())
     }

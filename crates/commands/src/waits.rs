@@ -19,7 +19,7 @@ use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream, idle};
 use quorate_store::tables::{KeyRef, Tables};
-use quorate_store::waiters::{ALL, WAITERS_MAX, WaitTarget, Waiter};
+use quorate_store::waiters::{ALL, WaitTarget, Waiter};
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
@@ -237,12 +237,7 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
                 call.tables.observers.waiters.wait(waiter, target, now)
             };
             let Some(place) = place else {
-                return Err(format!(
-                    "ERR too many blocked clients in partition {}: the limit is {WAITERS_MAX}; \
-                     retry later",
-                    call.partition
-                )
-                .into());
+                return Err(crate::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into());
             };
             call.tables.serve_waiters(available);
             let status = if call.tables.observers.waiters.take_notification(waiter) || is_wrong {

@@ -8,7 +8,6 @@ use super::command::{
     Run, SKIP_SLOWLOG, STALE, Spec, Split,
 };
 use super::error::CommandResult;
-use quorate_store::watches::WATCHED_MAX;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     Doc { group: CommandGroup::Transactions, since, complexity: "O(1)", summary, syntax }
@@ -42,10 +41,7 @@ fn versions(call: &mut Call<'_>) -> CommandResult {
             for (hash, version) in versions {
                 call.tables.observers.watches.unwatch(call.table, hash, version);
             }
-            return Err(format!(
-                "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
-                call.partition
-            ).into());
+            return Err(crate::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into());
         };
         versions.push((hash, version));
     }

@@ -18,9 +18,7 @@ pub struct Limits {
     /// The maximum size of a client's unprocessed input, and therefore of one command. Default: a
     /// 32nd of the available memory, at least 1 MiB more than `value`, and at most 1 GiB.
     pub query_buffer: usize,
-    /// The maximum size of the replies to one command, or to the commands served together with it.
-    /// Default: 1 GiB.
-    pub output_buffer: usize,
+
     /// The maximum number of commands from one connection that are served together. Further
     /// commands are not read until then. Default: 4,096.
     pub pipeline: usize,
@@ -39,9 +37,7 @@ pub struct Limits {
     pub http_connections: usize,
     /// The idle timeout of a connection. Default: 0, which means no timeout.
     pub idle: Duration,
-    /// The maximum number of bytes queued for a peer that is not reading, not counting one message.
-    /// Beyond it, the peer is considered lost. Default: 1 GiB.
-    pub peer_queue: usize,
+
     /// The maximum memory that a backup may use on a node to preserve data that has changed since
     /// the backup's point in time. Beyond it, the backup fails. Default: an eighth of the available
     /// memory, and at most 1 GiB.
@@ -102,14 +98,12 @@ impl Default for Limits {
             arguments: 1 << 20,
             inline: 64 << 10,
             query_buffer: 1 << 30,
-            output_buffer: 1 << 30,
             pipeline: 4096,
             transaction: 128 << 20,
             memory: 0,
             connections: 10_000,
             connections_max: 1_000_000,
             http_connections: 256,
-            peer_queue: 1 << 30,
             backup: 1 << 30,
             idle: Duration::ZERO,
             output_timeout: Duration::from_secs(300),

@@ -643,12 +643,10 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
         "arguments",
         "inline",
         "query_buffer",
-        "output_buffer",
         "pipeline",
         "transaction",
         "memory",
         "connections",
-        "peer_queue",
         "backup",
         "idle",
         "output_timeout",
@@ -675,9 +673,6 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
     if let Some(field) = section.get("query_buffer") {
         limits.query_buffer = field.bytes(1 << 10..=1 << 30)?;
     }
-    if let Some(field) = section.get("output_buffer") {
-        limits.output_buffer = field.bytes(1 << 10..=1 << 32)?;
-    }
     if let Some(field) = section.get("pipeline") {
         limits.pipeline = field.number(1..=1 << 20)?;
     }
@@ -696,23 +691,6 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
     }
     if let Some(field) = section.get("connections") {
         limits.connections = field.number(1..=1_000_000)?;
-    }
-    // The queue must hold concurrent requests from several clients, and far more than the
-    // unacknowledged entries in flight to followers. Otherwise a healthy peer could be mistaken for
-    // a hung one.
-    let minimum = (4 * limits.value).max(2 * limits.transaction);
-    match section.get("peer_queue") {
-        Some(field) => {
-            limits.peer_queue = field.bytes(16 << 20..=1 << 40)?;
-            if limits.peer_queue < minimum {
-                return Err(field.error(format!(
-                    "{} bytes is less than 4 times limits.value ({}) or twice limits.transaction \
-                     ({}); set it to at least {minimum} bytes",
-                    limits.peer_queue, limits.value, limits.transaction
-                )));
-            }
-        }
-        None => limits.peer_queue = limits.peer_queue.max(minimum),
     }
     if let Some(field) = section.get("backup") {
         // The minimum leaves ample space for the backup chunks of all partitions.

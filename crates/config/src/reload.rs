@@ -99,10 +99,8 @@ impl Config {
         compare!("replication.retain", NeedsRestart, replication.retain);
         compare!("limits.key", NeedsRestart, limits.key);
         compare!("limits.value", NeedsRestart, limits.value);
-        compare!("limits.output_buffer", NeedsRestart, limits.output_buffer);
         compare!("limits.pipeline", NeedsRestart, limits.pipeline);
         compare!("limits.transaction", NeedsRestart, limits.transaction);
-        compare!("limits.peer_queue", NeedsRestart, limits.peer_queue);
         compare!("limits.backup", NeedsRestart, limits.backup);
         compare!("limits.lock_wait", NeedsRestart, limits.lock_wait);
         compare!("acl_file", NeedsRestart, security.acl_file);

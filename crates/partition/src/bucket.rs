@@ -59,11 +59,10 @@ use crate::commit::decline;
 use crate::partition::ReadyOutput;
 use crate::replica::{Inheritance, Replica};
 use crate::snapshots::{FromSnapshotStore, ToSnapshotStore, vacated_bytes_min};
-use crate::{Liveness, Partition, PartitionEffect, estimates};
+use crate::{Liveness, Partition, PartitionEffect};
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::topology::Topology;
 use quorate_consensus::{Envelope, Fetch, Persist, ReplicaId};
@@ -244,16 +243,12 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Handles a commit protocol message for one of the partitions. A lock request or prepare is
-    /// rejected first if it exceeds the cost limit or the memory budget, or would wait in vain for
+    /// rejected first if it adds data to a full table, or would wait in vain for
     /// its locks.
     pub fn handle(&mut self, to: PartitionId, message: ToPartition, now: Now, out: &mut Outbox) {
         let ticket = self.parking.next_ticket();
         if let Some(partition) = self.partitions.get_mut(to) {
             if let Some(locks) = partition.locks() {
-                let tables = partition.replica().tables();
-                if let Some(txn) = estimates::exceeds_cost_limit::<M>(tables, &message) {
-                    return out.effects.push(PartitionEffect::rejection(txn, Refusal::CostLimit));
-                }
                 if let Some(answer) = locks.fail_fast_reply::<M>(&message) {
                     return out.effects.push(answer);
                 }

@@ -369,7 +369,6 @@ fn prepare_from(
         work,
         done_below,
         is_direct,
-        is_group: false,
         is_move: false,
     };
     Ok((prepare, lock_requests))

@@ -53,7 +53,7 @@
 //! | `partition` | [`Partition`], which composes the parts below and runs the ready cycle |
 //! | `commit` | The leader's side of two-phase commit, and recovery of in-doubt transactions |
 //! | [`snapshots`], `sweep`, `backups` | Creating and installing snapshots; expiry; backup timeouts |
-//! | `local`, `estimates` | Executing and proposing mutations; estimates of their cost |
+//! | `local` | Executing, measuring and proposing mutations |
 //! | `locks` | The leader's lock holders and queued requests |
 //! | `proposals` | The proposal pipeline, with the replies and events that wait for a commit |
 //! | [`snapshot`], [`replica`], [`record`] | The deterministic state machine and its formats |
@@ -67,7 +67,6 @@ pub mod budget;
 mod clock;
 mod commit;
 mod effect;
-mod estimates;
 mod liveness;
 mod local;
 mod locks;

@@ -33,7 +33,7 @@ pub(crate) use self::metering::TentativeWrite;
 use self::metering::Promise;
 use crate::budget::MemoryBudget;
 use crate::clock::HybridClock;
-use crate::estimates::{oversized, value_bytes};
+
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
 use crate::proposals::{Completion, ProposalPipeline};
@@ -42,7 +42,7 @@ use crate::replica::{Applied, Mutation, Replica};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Scope, StateMachine, is_repeatable, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
 use quorate_store::tables::Access;
@@ -135,7 +135,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let is_in_order = match &self.kind {
             Kind::InMemory => {
                 match reads {
-                    true => self.read_measured(op, timestamp, allowance, reply),
+                    true => self.replica.read_measured(op, timestamp, allowance, reply),
                     false if is_measured => {
                         self.write_measured_unlogged(op, timestamp, budget, reply)
                     }
@@ -170,7 +170,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let is_logged = match reads {
             true => {
                 self.replica.clear_expired();
-                self.read_measured(op, timestamp, allowance, reply);
+                self.replica.read_measured(op, timestamp, allowance, reply);
                 self.remove_expired(locks, timestamp)
             }
             false if is_measured => self.write_measured(op, timestamp, budget, reply),
@@ -201,23 +201,22 @@ impl<M: StateMachine> LocalReplica<M> {
         if may_read {
             let start = reply.len();
             self.replica.clear_expired();
-            self.read_measured(op, timestamp, allowance, reply);
+            self.replica.read_measured(op, timestamp, allowance, reply);
             if self.replica.expired().is_none() {
                 return ExecuteStatus::Done;
             }
             // The expiry must be logged before any client observes it.
             reply.truncate(start);
         }
-        // An operation in the log cannot be aborted.
-        let reply_bytes = M::reply_bytes(op, &mut || value_bytes::<M>(self.replica.tables(), op));
+        // The replies of an entry are built together, which is too late to defer a read or to abort a write.
+        let reply_bytes =
+            if M::returns_values(op) { value_bytes::<M>(self.replica.tables(), op) } else { 0 };
+        if reply_bytes > allowance && is_repeatable::<M>(op.head) {
+            return ExecuteStatus::Oversized(reply_bytes);
+        }
         if M::is_metered(op.head.code) && reply_bytes > quorate_base::meter::grant() {
             M::refuse(&Refusal::Exhausted, reply);
             return ExecuteStatus::Done;
-        }
-        if M::access(op.head.code) == Access::Read
-            && let Some(status) = oversized(&mut self.replica, op, timestamp, allowance)
-        {
-            return status;
         }
         if let Some(pipeline) = self.kind.pipeline_mut() {
             pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
@@ -270,7 +269,7 @@ impl<M: StateMachine> LocalReplica<M> {
                 Some(self.run_part_measured(&prepare, &part.batch, timestamp)?)
             }
             Prepared::KeyStates(_) | Prepared::Whole(..) => {
-                self.admit_prepare(&prepare, timestamp).map(|()| None)?
+                self.admit_prepare(&prepare, timestamp).map(|_| None)?
             }
         };
         let Some(pipeline) = self.kind.pipeline_mut() else { return Ok(()) };
@@ -278,11 +277,12 @@ impl<M: StateMachine> LocalReplica<M> {
             pipeline.sync();
         }
         pipeline.log_transaction(&prepare, timestamp);
-        let replies = replies
-            .unwrap_or_else(|| self.tentatively(|replica| replica.run_alone(*prepare, timestamp)));
+        if replies.is_none() {
+            self.tentatively(|replica| replica.run_alone(*prepare, timestamp));
+        }
         self.hold_events(first_event);
         if let Some(pipeline) = self.kind.pipeline_mut() {
-            pipeline.hold(Completion::Executed(txn, Box::new(replies)));
+            pipeline.hold(Completion::Executed(txn, Box::new(replies.unwrap_or_default())));
         }
         Ok(())
     }

@@ -41,9 +41,9 @@ use locked::LockedHashes;
 use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
-use quorate_batch::machine::{
-    CostLimit, Scope, StateMachine, TxnReplyBytes, may_exceed_reply_limit, too_long,
-};
+use quorate_base::meter::{self, Work};
+use quorate_batch::machine::is_repeatable;
+use quorate_batch::machine::{CostLimit, Scope, StateMachine, TxnCost, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
@@ -137,6 +137,14 @@ impl ApplyResults {
 /// The number of operations whose items are prefetched together. It is large enough for cache
 /// misses to overlap, and small enough for the items to stay cached until they are used.
 const PREFETCHED_OPS: usize = 128;
+
+/// Replaces the reply that begins at offset `start` by an error, and frees its memory.
+#[cold]
+pub(crate) fn replace_reply<M: StateMachine>(reply: &mut Vec<u8>, start: usize, refusal: &Refusal) {
+    reply.truncate(start);
+    reply.shrink_to_fit();
+    M::refuse(refusal, reply);
+}
 
 /// The number of buffered reply bytes above which further reads are skipped. The clients' Sessions
 /// retry those reads.
@@ -316,32 +324,44 @@ impl<M: StateMachine> Replica<M> {
         self.tables.sweep(table, cursor, cells)
     }
 
-    /// Runs the read-only operations of a transaction part and returns their replies.
+    /// Runs the operations of a transaction part on the tables, and returns their replies.
     ///
     /// # Errors
-    /// Fails if the replies exceed a transaction's size limits.
-    pub(crate) fn read_all(
+    /// Fails at a transaction's cost limit. The caller must then undo any writes.
+    pub(crate) fn try_part(
         &mut self,
-        batch: &Batch,
+        ops: &Batch,
         timestamp: Millis,
+        access: impl Fn(quorate_batch::OpCode) -> Access,
     ) -> Result<Replies, CostLimit> {
-        let mut replies = Replies::default();
-        let tables = &self.tables;
-        let value = |table, key: &[u8]| tables.keyspace.value_bytes_of(table, key);
-        if may_exceed_reply_limit::<M>(batch.iter(), value) {
-            let mut answered = TxnReplyBytes::default();
-            for op in batch.iter() {
-                self.read(&op, timestamp, &mut replies.bytes);
-                answered.add(replies.bytes.len())?;
-                replies.clear();
-            }
-        }
-        let mut answered = TxnReplyBytes::default();
-        for op in batch.iter() {
-            self.read(&op, timestamp, &mut replies.bytes);
-            answered.end(&mut replies)?;
+        let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
+        for op in ops.iter() {
+            self.tables.begin(timestamp, access(op.head.code));
+            cost.run::<M>(&op, &mut self.tables, &mut replies)?;
         }
         Ok(replies)
+    }
+
+    /// Runs a read, and replaces its reply by an error if it needs too much memory.
+    #[inline(always)]
+    pub(crate) fn read_measured(
+        &mut self,
+        op: &Op<'_>,
+        timestamp: Millis,
+        allowance: usize,
+        reply: &mut Vec<u8>,
+    ) {
+        let start = reply.len();
+        let read = meter::run_as(M::is_metered(op.head.code).then_some(Work::Read), || {
+            self.read(op, timestamp, reply)
+        });
+        // The Bucket defers a read that exceeds its allowance, until the client's node has room.
+        let is_exempt = || {
+            !M::is_metered(op.head.code) || allowance < usize::MAX && is_repeatable::<M>(op.head)
+        };
+        if read.is_err() || !meter::can_keep(reply.len() - start) && !is_exempt() {
+            replace_reply::<M>(reply, start, &Refusal::Exhausted);
+        }
     }
 
     /// Returns snapshots of the requested keys as of `timestamp`.
@@ -627,7 +647,7 @@ impl<M: StateMachine> Replica<M> {
                 }
                 let start = replies.bytes.len();
                 let reads = || M::access(op.head.code) == Access::Read;
-                if waiting + start > READS_BYTES_MAX && reads() {
+                if waiting + start > READS_BYTES_MAX.min(meter::grant()) && reads() {
                     replies.deferred.push(replies.len() as u32);
                     replies.end();
                     continue;
@@ -649,7 +669,7 @@ impl<M: StateMachine> Replica<M> {
     fn run_one(&mut self, op: &Op<'_>, timestamp: Millis, leads: bool, reply: &mut Vec<u8>) {
         match M::access(op.head.code) {
             Access::Read if !leads => {}
-            Access::Read => self.read(op, timestamp, reply),
+            Access::Read => self.read_measured(op, timestamp, usize::MAX, reply),
             Access::Write if self.locked_by_another(op) => M::refuse(&Refusal::Locked, reply),
             Access::Write => self.run(op, timestamp, reply),
         }

@@ -31,8 +31,8 @@ const BACKLOG_BYTES_MAX: usize = 2 << 20;
 
 /// Returns the size in bytes from which a replica is freed before a snapshot that replaces it is loaded. A
 /// smaller one stays, so that the node survives a snapshot that it cannot read.
-pub fn vacated_bytes_min() -> usize {
-    quorate_base::rules::limit(64 << 20, 1 << 10)
+pub(crate) fn vacated_bytes_min() -> usize {
+    quorate_base::rules::limit(64 << 20, 1 << 10).min(quorate_base::meter::grant())
 }
 
 /// The maximum number of chunks that are copied but not yet written.
@@ -294,6 +294,13 @@ impl<M: StateMachine> Snapshots<M> {
     ) -> Option<u64> {
         match event {
             FromSnapshotStore::Begin => self.begin(local, requests),
+            FromSnapshotStore::Written
+                if local.replica.tables().keyspace.is_copy_lost(CopyPurpose::Snapshot) =>
+            {
+                log::warn!(target: "snapshot", "partition {}: no memory for the values that changed during the snapshot, retrying", local.id);
+                requests.extend(self.abandon_copy(local));
+                self.not_before = now.mono + POSTPONE_MS;
+            }
             FromSnapshotStore::Written => {
                 if let Some(making) = &mut self.in_progress {
                     making.unwritten = making.unwritten.saturating_sub(1);

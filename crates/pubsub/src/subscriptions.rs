@@ -4,6 +4,7 @@ use super::{
     CHANNEL_BYTES_MAX, CLIENT_BYTES_MAX, CLIENT_PATTERNS_MAX, PATTERNS_MAX, TOPIC_BYTES, TopicKind,
     pattern_cost,
 };
+use quorate_base::governor::SharedSlots;
 use std::collections::BTreeSet;
 
 /// See [`Subscriptions::stay_few`].
@@ -63,8 +64,8 @@ impl Subscriptions {
         self.counts
     }
 
-    /// Checks that the client may add these topics. `all_patterns` is the total cost of all
-    /// patterns in the cluster.
+    /// Checks that the client may add these topics. `all_patterns` is the cost of the patterns on all `threads` of the
+    /// cluster, and `of_user` returns that of the user's patterns on this thread.
     ///
     /// # Errors
     /// Returns the error reply for the client if a limit would be exceeded.
@@ -72,7 +73,8 @@ impl Subscriptions {
         &self,
         kind: TopicKind,
         names: impl Iterator<Item = &'n [u8]>,
-        all_patterns: usize,
+        (all_patterns, threads): (usize, usize),
+        of_user: impl FnOnce() -> usize,
     ) -> Result<(), String> {
         let (mut bytes, mut patterns) = (self.bytes, 0);
         for name in names {
@@ -98,7 +100,8 @@ impl Subscriptions {
                 "ERR too many patterns for this client: use fewer or shorter patterns".into()
             );
         }
-        if all_patterns + patterns > PATTERNS_MAX {
+        let slots = SharedSlots { used: all_patterns + patterns, max: PATTERNS_MAX, threads };
+        if !slots.admit(|| of_user() + patterns) {
             return Err(
                 "ERR too many patterns in the cluster: use fewer or shorter patterns".into()
             );
@@ -115,6 +118,11 @@ impl Subscriptions {
     /// Returns the memory of one copy of the topics, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the cost of matching a message against the patterns.
+    pub fn patterns_cost(&self) -> usize {
+        self.patterns
     }
 
     /// Adds a topic. Returns false if it was already present.
@@ -176,15 +184,17 @@ mod tests {
             (0..most + 2).map(|number| format!("*{number:0>62}").into_bytes()).collect();
         let (half, other) = all.split_at(most / 2 + 1);
         let names = || half.iter().map(Vec::as_slice);
-        assert!(own.admit(Pattern, names(), 0).is_ok());
-        assert!(own.admit(Pattern, names(), PATTERNS_MAX - CLIENT_PATTERNS_MAX / 4).is_err());
+        assert!(own.admit(Pattern, names(), (0, 1), || 0).is_ok());
+        assert!(
+            own.admit(Pattern, names(), (PATTERNS_MAX - CLIENT_PATTERNS_MAX / 4, 1), || 0).is_err()
+        );
         names().for_each(|name| assert!(own.add(Pattern, name)));
         // Existing subscriptions add no cost.
-        assert!(own.admit(Pattern, names(), 0).is_ok());
+        assert!(own.admit(Pattern, names(), (0, 1), || 0).is_ok());
         let others = || other.iter().map(Vec::as_slice);
-        assert!(own.admit(Pattern, others(), 0).is_err());
-        assert!(own.admit(Channel, others(), 0).is_ok());
+        assert!(own.admit(Pattern, others(), (0, 1), || 0).is_err());
+        assert!(own.admit(Channel, others(), (0, 1), || 0).is_ok());
         let long = vec![0; CHANNEL_BYTES_MAX + 1];
-        assert!(own.admit(Channel, std::iter::once(&long[..]), 0).is_err());
+        assert!(own.admit(Channel, std::iter::once(&long[..]), (0, 1), || 0).is_err());
     }
 }

@@ -10,7 +10,7 @@ use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
 use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext, size_limit_error};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
-use quorate_batch::machine::{TxnCost, TxnReplyBytes};
+use quorate_batch::machine::TxnCost;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_commands::scripts::CALL;
@@ -72,12 +72,12 @@ pub struct Job {
 #[derive(Clone, Debug, Default)]
 struct DoneCalls {
     answers: Replies,
-    answered: TxnReplyBytes,
+    /// The size of the replies, and the growth of the tables.
+    cost: TxnCost,
     writes: BTreeMap<PartitionId, Batch>,
     written: usize,
     /// The tables that calls wrote to, other than the table in which each was called.
     other_tables: TableSet,
-    grown: TxnCost,
     replay: ReplayTime,
     undeclared: Vec<UndeclaredKeys>,
     ttls: ScriptTtls,
@@ -238,9 +238,7 @@ impl Job {
             evaluator.workspace.clear();
             match ran {
                 _ if !fits => return JobStep::Abort(Refusal::CostLimit),
-                _ if self.done.answered.total() + self.done.grown.total()
-                    > quorate_base::meter::grant() =>
-                {
+                _ if self.done.cost.total() > quorate_base::meter::grant() => {
                     return JobStep::Abort(Refusal::Exhausted);
                 }
                 Ok(_) if !exceeds_growth_limit && !context.is_late(is_guessing) => {}
@@ -280,9 +278,9 @@ impl Job {
         let keys = opened.filter(|(table, name)| *table == op.head.table && is_undeclared(name));
         done.undeclared.extend(UndeclaredKeys::of(op, keys.map(|(_, name)| name)));
         done.replay.join(evaluator.workspace.replay());
-        done.answered.end(&mut done.answers).is_ok()
+        done.cost.end_reply(&mut done.answers).is_ok()
             && done.written <= evaluator.limits.written
-            && done.grown.add(grown).is_ok()
+            && done.cost.add(grown).is_ok()
             && done.replay.excluding_longest() <= replay_max
     }
 

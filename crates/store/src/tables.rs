@@ -697,11 +697,10 @@ impl Tables {
 
 /// `WATCH` and blocked clients.
 impl Tables {
-    /// Adds a watcher to the key and returns the key's version, or `None` if too many keys are
-    /// watched.
+    /// Adds a watcher to the key and returns the key's version, or `None` if the node has no memory for it.
     pub fn watch(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<u64> {
         let watches = &mut self.observers.watches;
-        if watches.is_full() && watches.version(table, hash).is_none() {
+        if quorate_base::meter::is_critical() && watches.version(table, hash).is_none() {
             return None;
         }
         let time = self.expiry.time(self.now);

@@ -58,9 +58,6 @@ const ORDERED_YIELDS_MAX: usize = 2;
 /// latency and short compared with an election.
 pub(crate) const GRACE_PERIOD_MS: u64 = 200;
 
-/// The maximum number of waiters per partition. A client counts once for each of its keys.
-pub const WAITERS_MAX: usize = 1 << 18;
-
 /// The element count that `serve` treats as enough for every client in a queue, as for stream
 /// readers. All of them are then notified at once.
 pub const ALL: usize = usize::MAX;
@@ -279,10 +276,10 @@ impl Waiters {
         self.bytes + self.count * WAITER_BYTES
     }
 
-    /// Queues a client, at its existing place if it has one. Returns the place, or `None` if there
-    /// are too many waiters.
+    /// Queues a client, at its existing place if it has one. Returns the place, or `None` if the node
+    /// has no memory for it.
     pub fn wait(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) -> Option<u64> {
-        if self.count >= WAITERS_MAX {
+        if quorate_base::meter::is_critical() {
             return None;
         }
         // New places must come after those of earlier leaders. A new leader's first timestamps may

@@ -9,17 +9,14 @@
 //! affects both.
 //!
 //! Watchers are reference-counted, and a key is dropped when its last watcher leaves. An unwatch
-//! message can be lost when a link or node fails, so entries also time out. A full registry rejects
-//! new keys instead of evicting existing watchers.
+//! message can be lost when a link or node fails, so entries also time out. The watchers are
+//! charged for the memory, so the registry has no limit of its own.
 
 use quorate_base::ids::{Incarnation, Millis, TableIndex};
 use std::collections::BTreeMap;
 
 /// The time in milliseconds for which a key stays watched after the latest watch request.
 pub(crate) const WATCH_MAX_MS: u64 = 10 * 60 * 1000;
-
-/// The maximum number of watched keys per partition.
-pub const WATCHED_MAX: usize = 1 << 16;
 
 /// The estimated memory per watched key in bytes, including its share of the map's nodes.
 const WATCHED_BYTES: usize = 80;
@@ -59,11 +56,6 @@ impl Watches {
     /// Returns the number of watched keys.
     pub fn len(&self) -> usize {
         self.keys.len()
-    }
-
-    /// Returns whether the registry has reached its limit and must reject new keys.
-    pub fn is_full(&self) -> bool {
-        self.keys.len() >= WATCHED_MAX
     }
 
     /// Returns the estimated memory usage in bytes.

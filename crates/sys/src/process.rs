@@ -35,6 +35,22 @@ pub fn send_queue_bytes(socket: RawFd) -> Option<i32> {
     (unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) } == 0).then_some(bytes)
 }
 
+/// Makes a TCP socket accept no more data while it has this many unsent bytes. See `TCP_NOTSENT_LOWAT` in tcp(7).
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub fn limit_unsent_bytes(socket: RawFd, bytes: u32) {
+    // SAFETY: the kernel only reads the four bytes. Any other kind of descriptor rejects the option.
+    #[cfg(target_os = "linux")]
+    unsafe {
+        libc::setsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_NOTSENT_LOWAT,
+            (&raw const bytes).cast(),
+            4,
+        )
+    };
+}
+
 /// Returns the bytes that an unprivileged process may still write to the file system of `path`, and
 /// the size of that file system.
 #[allow(clippy::useless_conversion, reason = "the widths of the fields depend on the platform")]

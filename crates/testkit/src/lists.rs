@@ -141,8 +141,8 @@ impl StateMachine for Lists {
             follows(OpHead { code: APPEND, ..op.head }, &args);
         }
     }
-    fn reply_bytes(_: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-        values()
+    fn returns_values(_: &Op<'_>) -> bool {
+        true
     }
     fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
         match refusal {

@@ -44,7 +44,7 @@ use quorate_base::ids::{
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
-use quorate_batch::machine::{StateMachine, TxnCost, TxnReplyBytes};
+use quorate_batch::machine::{StateMachine, TxnCost};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::WaitLimits;
 use quorate_cluster::slots::SlotMap;
@@ -214,10 +214,8 @@ struct Txn {
     /// The time on the failover clock at which the current wait first lacked a leader.
     leaderless_since: Option<u64>,
     failures: u32,
-    /// The total size of this attempt's replies, checked against the reply limits. `gathered` does
-    /// the same for the values that the attempt has fetched.
-    answers: TxnReplyBytes,
-    gathered: TxnCost,
+    /// The size of the replies and values that this attempt has received.
+    received: TxnCost,
     /// The start time, on the monotonic clock.
     begun: u64,
     /// The time on the timeout clock at which the transaction is rejected or, if it is voting, its
@@ -445,7 +443,7 @@ impl<M: StateMachine> Transactions<M> {
         let waited = self.timeout_clock.advance(now.mono);
         let deadline = waited.saturating_add(self.wait_ms);
         let phase = Phase::Pausing { until: 0, leaderless: primary };
-        let (answers, gathered) = (TxnReplyBytes::default(), TxnCost::default());
+
         let txn = Txn {
             id,
             age,
@@ -460,8 +458,7 @@ impl<M: StateMachine> Transactions<M> {
             leader_wait_ms: self.wait_ms,
             leaderless_since: None,
             failures: 0,
-            answers,
-            gathered,
+            received: TxnCost::default(),
             begun: now.mono,
             deadline,
             phase,
@@ -652,7 +649,7 @@ impl<M: StateMachine> Transactions<M> {
         let Some(txn) = self.active.get_mut(&sequence) else { return };
         txn.id.attempt += 1;
         if txn.request.mode == Mode::Write && !txn.uses_clock {
-            (txn.answers, txn.round) = (TxnReplyBytes::default(), Round::new(now));
+            (txn.received, txn.round) = (TxnCost::default(), Round::new(now));
             return self.prepare(sequence, &Grants::new(), None, effects);
         }
         txn.phase = Phase::Locking { waiting: Awaiting::new(), grants: Grants::new() };
@@ -674,7 +671,7 @@ impl<M: StateMachine> Transactions<M> {
         txn.round = round;
         txn.round.is_extension = more.is_some();
         if more.is_none() {
-            (txn.answers, txn.gathered) = Default::default();
+            txn.received = TxnCost::default();
         }
         for (partition, part) in more.unwrap_or(&txn.request.parts) {
             let held_in = grants.get(partition).map(|grant| grant.term);
@@ -752,7 +749,7 @@ impl<M: StateMachine> Transactions<M> {
                 work,
                 done_below,
                 is_direct,
-                is_group: txn.is_group_commit(),
+
                 is_move,
             });
             match votes(&id) || voters > 0 && !enabled(Rule::VotersPrepareLast) {
@@ -791,17 +788,12 @@ impl<M: StateMachine> Transactions<M> {
         // not count.
         let shares_blocks = txn.request.mode == Mode::Interactive(ReadKind::Shared);
         let values = grant.snapshots.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
-        let mut copied =
+        let copied =
             values.filter(|value| !shares_blocks || matches!(value, ValueBuf::Encoded(..)));
-        if txn.answers.join(&grant.replies).is_err()
-            || copied.any(|value| txn.gathered.add(value.bytes()).is_err())
+        if let Err(refusal) =
+            txn.received.keep(&grant.replies, copied.map(ValueBuf::bytes), txn.request.allowance)
         {
-            return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
-        }
-        // These bytes stay here until the last round, which a busy leader can delay for seconds.
-        let held = txn.answers.total() + txn.gathered.total();
-        if held > txn.request.allowance as usize && !quorate_base::meter::can_keep(held) {
-            return self.on_rejected(id, TxnResult::Refused(Refusal::Exhausted), effects);
+            return self.on_rejected(id, TxnResult::Refused(refusal), effects);
         }
         txn.round.record(grants, partition, grant);
         if !waiting.is_empty() {
@@ -879,8 +871,8 @@ impl<M: StateMachine> Transactions<M> {
             return;
         }
         if txn.request.mode == Mode::Write {
-            if txn.answers.join(&vote).is_err() {
-                return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
+            if let Err(refusal) = txn.received.keep(&vote, [], txn.request.allowance) {
+                return self.on_rejected(id, TxnResult::Refused(refusal), effects);
             }
             replies.push((partition, vote));
         }

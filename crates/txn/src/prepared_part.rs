@@ -31,14 +31,13 @@ const WHOLE: u8 = u8::MAX;
 const LOCK_HEADER_BYTES: usize = 6;
 
 /// The flag bit for [`PrepareHead::synced`]. The next bits are, in order: [`PrepareHead::replies`],
-/// whether a timestamp follows, [`PrepareHead::is_direct`], [`PrepareHead::is_group_commit`] and
+/// whether a timestamp follows, [`PrepareHead::is_direct`] and
 /// [`PrepareHead::is_move`].
 const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
 const DIRECT: u8 = 8;
-const GROUP_COMMIT: u8 = 16;
-const MOVE: u8 = 32;
+const MOVE: u8 = 16;
 
 /// The fixed-size header of a prepare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +67,6 @@ pub struct PrepareHead {
     pub checked: Option<Millis>,
     /// Whether the voters' leaders exchange their votes directly. See [`Prepare::is_direct`].
     pub is_direct: bool,
-    /// Whether the part combines the operations of several transactions. See [`Prepare::is_group`].
-    pub is_group_commit: bool,
     /// See [`Prepare::is_move`].
     pub is_move: bool,
 }
@@ -89,7 +86,6 @@ impl From<&Prepare> for PrepareHead {
             voters,
             checked,
             is_direct: prepare.is_direct,
-            is_group_commit: prepare.is_group,
             is_move: prepare.is_move,
         }
     }
@@ -147,7 +143,6 @@ impl<'a> PreparedPart<'a> {
             synced: flags & SYNCED != 0,
             replies: flags & REPLIES != 0,
             is_direct: flags & DIRECT != 0,
-            is_group_commit: flags & GROUP_COMMIT != 0,
             is_move: flags & MOVE != 0,
             voters: u16::from_le_bytes(*voters),
             checked: checked.first_chunk().map(|timestamp| Millis(u64::from_le_bytes(*timestamp))),
@@ -173,7 +168,6 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, lock_requests: &
         flag(head.synced, SYNCED)
             | flag(head.replies, REPLIES)
             | flag(head.is_direct, DIRECT)
-            | flag(head.is_group_commit, GROUP_COMMIT)
             | flag(head.is_move, MOVE)
             | flag(head.checked.is_some(), CHECKED),
     );

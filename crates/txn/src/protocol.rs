@@ -462,10 +462,7 @@ pub struct Prepare {
     /// directly. Replies that depend on the keys are then sent to the Coordinator when the part is
     /// applied.
     pub is_direct: bool,
-    /// Whether this is a group commit, which combines the operations of several transactions. Only
-    /// possible with [`Prepared::Part`].
-    #[serde(skip)]
-    pub is_group: bool,
+
     /// Whether the Coordinator computed the writes from commands that add no data. A full table accepts them,
     /// such as the push of an `LMOVE` from another partition.
     pub is_move: bool,

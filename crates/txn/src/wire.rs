@@ -104,7 +104,6 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         work: Prepared::Part(part),
         done_below: head.done_below,
         is_direct: head.is_direct,
-        is_group: head.is_group_commit,
         is_move: head.is_move,
     })
 }
@@ -130,7 +129,6 @@ mod tests {
             checked: Some(Millis(77)),
             synced: true,
             term,
-            is_group: matches!(work, Prepared::Part(_)),
             is_move: true,
             work,
             done_below: 2,

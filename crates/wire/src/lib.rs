@@ -566,7 +566,7 @@ impl Transfer {
 ///
 /// # Errors
 /// Returns a description if part of the packet cannot be encoded.
-pub fn encode(packet: &Packet, out: &mut Vec<u8>) -> Result<(), String> {
+pub fn encode(packet: &Packet, out: &mut impl std::io::Write) -> Result<(), String> {
     rmp_serde::encode::write(out, packet).map_err(|error| error.to_string())
 }
 

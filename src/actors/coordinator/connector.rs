@@ -67,10 +67,8 @@ impl Connector {
     fn start(&self, node: &Node, hello: &Hello, router: &Router) {
         let (other, NodeEnv { clock, failpoint, .. }) = (node.id, self.env);
         let election_ms = self.config.replication.election_timeout.as_millis() as u64;
-        let queue_max = self.config.limits.peer_queue;
         let keepalive = Duration::from_millis(ping_interval_ms(election_ms));
-        let setup =
-            PeerSetup { workers: self.workers.len(), keepalive, queue_max, clock, failpoint };
+        let setup = PeerSetup { workers: self.workers.len(), keepalive, clock, failpoint };
         let start_peer = |(worker, thread): (usize, &Thread)| {
             let peer: Addr<Peer> = thread.start(move || Peer::new(other, worker, setup));
             peer.do_send(peer::Wire(router.for_worker(worker)));
@@ -81,7 +79,7 @@ impl Connector {
             Hello { seen: self.seen.get(&other).copied().unwrap_or_default(), ..hello.clone() };
         let link = Link::new(hello, other, election_ms).with_past_incarnations(self.past.clone());
         let (addresses, own_peers) = (self.addresses(node), peers.clone());
-        let create = move || PeerLink::new(addresses, link, own_peers, queue_max, clock, failpoint);
+        let create = move || PeerLink::new(addresses, link, own_peers, clock, failpoint);
         let link = self.control.start(create);
         // The link must be in the router before it dials, because other actors respond through it.
         router.add_remote(other, link.clone().into(), peers);

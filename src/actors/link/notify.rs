@@ -37,7 +37,6 @@ impl PeerLink {
             number: self.number,
             connections: self.link.data_connections(),
             lease: self.lease.subscribe(),
-            backlog: Arc::default(),
         };
         self.peers().for_each(|peer| peer.do_send(LinkEvent::Up(link.clone())));
         router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::NodeUp(hello.clone())));

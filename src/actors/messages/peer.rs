@@ -5,8 +5,6 @@ use crate::net::connection::Established;
 use actix::Message;
 use quorate_cluster::link::Epoch;
 use quorate_wire::Packet;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 address! {
     /// The address of a Peer.
@@ -56,8 +54,6 @@ pub struct NewLink {
     pub connections: u16,
     /// The lease of the node's requests in epoch 0.
     pub lease: ServingLease,
-    /// The bytes that wait to be sent, summed over all workers.
-    pub backlog: Arc<AtomicUsize>,
 }
 
 /// Closes the connections of a lost link. After its reply, the Peer delivers no packet of that link.

@@ -143,8 +143,14 @@ impl Session {
             Plan::PubSub(call) => Box::pin(self.serve_call(call, argv, out)).await?,
             Plan::Script(command) => {
                 let is_repeatable = client.is_cluster_mode;
-                Box::pin(catalog::serve(&self.worker, command, argv, is_repeatable, &mut reply))
-                    .await;
+                Box::pin(catalog::serve(
+                    &self.worker,
+                    command,
+                    argv,
+                    (self.state.client.user_name(), is_repeatable),
+                    &mut reply,
+                ))
+                .await;
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Rejected(error) => reply.error(&error),
@@ -177,7 +183,14 @@ impl Session {
             }
             // A cluster-mode client sends a transaction to one node, so no change is repeated.
             Plan::Script(command) => {
-                Box::pin(catalog::serve(&worker, command, argv, false, &mut reply)).await
+                Box::pin(catalog::serve(
+                    &worker,
+                    command,
+                    argv,
+                    (self.state.client.user_name(), false),
+                    &mut reply,
+                ))
+                .await
             }
             plan => self.execute(plan, argv, out).await?,
         }

@@ -209,11 +209,11 @@ pub(super) async fn serve(
     worker: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
-    is_repeatable: bool,
+    (user, is_repeatable): (&[u8], bool),
     reply: &mut Reply<'_>,
 ) {
     if command.check_options(argv, reply)
-        && let Err(error) = execute(worker, command, argv, is_repeatable, reply).await
+        && let Err(error) = execute(worker, command, argv, (user, is_repeatable), reply).await
     {
         reply.error_bytes(&error);
     }
@@ -223,7 +223,7 @@ async fn execute(
     worker: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
-    is_repeatable: bool,
+    (user, is_repeatable): (&[u8], bool),
     reply: &mut Reply<'_>,
 ) -> Result<(), Refused> {
     let budget = &mut RetryBudget::default();
@@ -234,7 +234,12 @@ async fn execute(
             let answer = query_catalog(
                 worker,
                 budget,
-                CatalogQuery::Load(program.sha, argv.get(2), worker.setup.scripts_bytes_max()),
+                CatalogQuery::Load(
+                    program.sha,
+                    argv.get(2),
+                    worker.setup.scripts_bytes_max(),
+                    user,
+                ),
             )
             .await?;
             answer
@@ -300,6 +305,11 @@ async fn swap(
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
+        // Every thread has a copy, and every change logs all libraries.
+        let bytes_max = worker.setup.scripts_bytes_max();
+        if !added.is_empty() && payload.len() > bytes_max {
+            return Err(format!("ERR the libraries exceed this node's limit of {bytes_max} bytes: delete some, or add memory").into());
+        }
         let swapped = query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?;
         if swapped.content.is_some() {
             // This is needed even if nothing has changed: a cache may hold a library that another

@@ -64,7 +64,6 @@ impl Session {
         self.run_scan(&mut scan).await?;
         let pages = scan.take_pages();
         scan.finish(&mut Reply::new(out, self.state.client.resp3));
-        self.check_output_limit(out.len() + pages.iter().map(Vec::len).sum::<usize>())?;
         Ok(if self.mute { Vec::new() } else { pages })
     }
 

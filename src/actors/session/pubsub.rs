@@ -166,7 +166,18 @@ impl Session {
             }
             PubSubCall::Subscribe(kind) => {
                 let patterns = self.worker.pubsub.with_subscriptions(|all| all.patterns_cost());
-                if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
+                let threads = self.worker.router.buckets.len() * self.worker.router.node_count();
+                let of_user = || {
+                    self.worker
+                        .clients
+                        .sum_of_user(&self.entry, |one| one.topics.borrow().patterns_cost())
+                };
+                if let Err(error) = self.entry.topics.borrow().admit(
+                    kind,
+                    argv.from(1),
+                    (patterns, threads),
+                    of_user,
+                ) {
                     reply.error(&error);
                     return Ok(());
                 }

@@ -19,10 +19,6 @@ const WRITE_DELAY_MAX: Duration = Duration::from_millis(5);
 /// further requests are then executed despite the backlog, to avoid a deadlock.
 const STALL: Duration = Duration::from_millis(50);
 
-/// How long a client has to read enough replies after its output has reached
-/// `limits.output_buffer`. It is disconnected otherwise.
-const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The longest time that a closing Session waits for its client to close the connection too.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
@@ -77,7 +73,7 @@ impl Session {
         // This is `write_collected` inlined, which saves a future per round.
         if !self.out.is_empty() {
             let out = std::mem::take(&mut self.out);
-            self.send(&out).await?;
+            self.send(&out)?;
             self.out = out;
             self.out.clear();
             if self.has_backlog() {
@@ -133,7 +129,7 @@ impl Session {
     /// Writes the replies that have been collected in `out`.
     pub(super) async fn write_collected(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
-        self.send(&out).await?;
+        self.send(&out)?;
         self.out = out;
         self.out.clear();
         match self.has_backlog() {
@@ -169,26 +165,9 @@ impl Session {
         Ok(())
     }
 
-    /// Returns an error if a reply of `bytes` would take the unsent output over
-    /// `limits.output_buffer`.
-    pub(super) fn check_output_limit(&self, bytes: usize) -> io::Result<()> {
-        let max = self.worker.setup.limits.output_buffer;
-        let bytes = bytes + self.output.unsent();
-        if bytes > max {
-            let (id, address) = (self.state.client.id, &self.state.client.address);
-            log::warn!(
-                target: "session",
-                "closing client {id} at {address}: its replies take {bytes} bytes, over the \
-                 limit of {max}"
-            );
-            return Err(io::Error::other("replies exceed the output limit"));
-        }
-        Ok(())
-    }
-
     /// Sends replies, and waits if the client is behind with reading.
     pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.send(bytes).await?;
+        self.send(bytes)?;
         match self.has_backlog() {
             true => self.wait_for_reader().await,
             false => Ok(()),
@@ -202,13 +181,7 @@ impl Session {
     }
 
     /// Passes replies to the output buffer.
-    async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let max = self.worker.setup.limits.output_buffer;
-        if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
-            // Give a slow reader time to make space. Only a client that does not is closed.
-            self.wait_for_room(max - bytes.len()).await?;
-        }
-        self.check_output_limit(bytes.len())?;
+    fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.worker.statistics.counters.borrow_mut().bytes_out += bytes.len() as u64;
         let usage = &mut self.state.client.usage;
         usage.reply_peak = usage.reply_peak.max(bytes.len());
@@ -232,14 +205,6 @@ impl Session {
             }
             self.stalled = Some(taken).filter(|taken| *taken == self.output.taken());
         }
-    }
-
-    /// Waits until at most `left` bytes are unsent, for at most `OUTPUT_FULL_TIMEOUT`. A timeout
-    /// also returns `Ok`, so the caller must check the output limit.
-    async fn wait_for_room(&mut self, left: usize) -> io::Result<()> {
-        self.update_info();
-        // After a timeout, the caller's check of the output limit closes the client.
-        timeout(OUTPUT_FULL_TIMEOUT, self.drain_to(left, false)).await.unwrap_or(Ok(()))
     }
 
     /// Waits until all replies have been written. No routed request may be outstanding.

@@ -151,7 +151,9 @@ impl Session {
         self.state.passes_pause = false;
         self.input.consume();
         // Commands that wait keep copies of their arguments. A client that is killed here still finishes the round.
-        let copies = if matches!(next, Next::Block(..)) { 4 } else { 1 };
+        // The clients of all nodes can block at the same leader.
+        let copies =
+            if matches!(next, Next::Block(..)) { 4 * self.worker.router.node_count() } else { 1 };
         let working = copies * (bytes + arguments * ARGUMENT_BYTES);
         if working + self.executor.round.immediate().len() > UNCHARGED_BYTES_MAX {
             // A large request must count only once, or a lone write to a full node would close its client.

@@ -584,7 +584,14 @@ impl Session {
                 }
                 // Load the script now, because a later call may need it.
                 Run::Script(load @ ScriptCommand::Load) => {
-                    catalog::serve(&worker, load, argv, false, &mut reply).await
+                    catalog::serve(
+                        &worker,
+                        load,
+                        argv,
+                        (self.state.client.user_name(), false),
+                        &mut reply,
+                    )
+                    .await
                 }
                 Run::Data(_) => {
                     homes.insert(match plan::plan(spec, argv, &place) {
@@ -636,7 +643,6 @@ impl Session {
                         From::Call(index) => out.extend(reply_of(answers.get(index))),
                         From::Later(spec, args) => self.serve_later(spec, args.argv(), out).await?,
                     }
-                    self.check_output_limit(out.len())?;
                     self.charge(2 * out.capacity())?;
                 }
             }

@@ -68,7 +68,6 @@ impl Session {
                 if let Step::Deferred(spec, argv_buf) = step {
                     self.serve_later(spec, argv_buf.argv(), out).await?;
                     // Check after each step, because a single reply may list every key.
-                    self.check_output_limit(out.len())?;
                     self.charge(2 * out.capacity())?;
                 }
             }

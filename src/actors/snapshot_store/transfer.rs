@@ -33,7 +33,7 @@ use quorate_base::ids::{NodeId, PartitionId};
 use quorate_commands::Redis;
 use quorate_consensus::{OutgoingSnapshot, ReplicaId, SnapshotMeta};
 use quorate_partition::snapshot::Restorer;
-use quorate_partition::snapshots::{FromSnapshotStore, ReceivedSnapshot, vacated_bytes_min};
+use quorate_partition::snapshots::{FromSnapshotStore, ReceivedSnapshot};
 use quorate_wal::{Snapshot, SnapshotReader, SnapshotReceiver};
 use quorate_wire::{Packet, Transfer};
 use serde_bytes::ByteBuf;
@@ -465,11 +465,12 @@ impl SnapshotStore {
         }
     }
 
-    /// Starts loading a received snapshot. The replica that a large one replaces is freed first.
+    /// Starts loading a received snapshot. The Bucket first frees the old replica, if that is large.
     fn begin_restore(&mut self, snapshot: Snapshot, ctx: &mut Context<Self>) {
         let partition = snapshot.partition;
-        let router = self.router.as_ref().filter(|_| snapshot.bytes >= vacated_bytes_min() as u64);
-        let Some((router, receiving)) = router.zip(self.transfers.receiving.get(&partition)) else {
+        let Some((router, receiving)) =
+            self.router.as_ref().zip(self.transfers.receiving.get(&partition))
+        else {
             return ctx.notify(Restore(partition));
         };
         let earlier = router.buckets[router.bucket_of(partition)]

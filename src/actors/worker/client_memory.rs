@@ -10,9 +10,9 @@
 use super::backlog::HeldBytes;
 use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
+use quorate_base::governor::victims;
 use quorate_base::meter;
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -94,30 +94,23 @@ impl ClientMemory {
     /// the node `is_in_danger`.
     fn evict(&self, target: usize, is_in_danger: bool) {
         let Some(clients) = self.clients.upgrade() else { return };
-        let (now, mut users) = (self.setup.steady(), BTreeMap::<_, (usize, Vec<_>)>::new());
+        let (now, mut candidates, mut rest) = (self.setup.steady(), Vec::new(), 0);
         for entry in clients.all().into_iter().filter(|entry| !entry.is_evicted.get()) {
-            let output = entry.output.borrow().upgrade();
+            let (output, charge) = (entry.output.borrow().upgrade(), entry.charge.get());
             let (unread, weight) = output.map_or((0, 0), |output| output.unread(now));
             let is_exposed = !entry.info.borrow().no_evict;
             if is_exposed || is_in_danger {
-                let (sum, candidates) =
-                    users.entry(entry.login.user().map(|user| user.name().clone())).or_default();
-                *sum += entry.charge.get() + unread;
-                candidates.push((
-                    (is_exposed, entry.charge.get() + weight),
-                    entry.charge.get() + unread,
-                    entry,
-                ));
+                rest += charge + unread;
+                let user = entry.login.user().map(|user| user.name().clone());
+                candidates.push((user, (is_exposed, charge + weight), charge + unread, entry));
             }
         }
-        users.values_mut().for_each(|(_, candidates)| candidates.sort_by_key(|(rank, ..)| *rank));
-        // The total also includes protected clients, and the message that is being delivered.
-        let mut rest: usize = users.values().map(|(sum, _)| sum).sum();
-        while rest.min(self.held.get()) > target
-            && let Some((sum, candidates)) = users.values_mut().max_by_key(|(sum, _)| *sum)
-            && let Some((_, bytes, entry)) = candidates.pop()
-        {
-            (*sum, rest) = (*sum - bytes, rest - bytes);
+        for (bytes, entry) in victims(candidates) {
+            // The total also includes protected clients, and the message that is being delivered.
+            if rest.min(self.held.get()) <= target {
+                break;
+            }
+            rest -= bytes;
             self.disconnect(&entry, bytes);
         }
     }

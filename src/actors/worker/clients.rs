@@ -5,6 +5,7 @@ use super::clock::TICK;
 use super::login::Login;
 use super::output::OutputBuffer;
 use super::waker::BlockedWaker;
+use quorate_acl::user::User;
 use quorate_base::ids::{Millis, TableSet};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::client::{Client, ClientInfo};
@@ -96,6 +97,19 @@ impl Clients {
     /// Returns the number of clients.
     pub(super) fn count(&self) -> usize {
         self.entries.borrow().len()
+    }
+
+    /// Returns the sum of an `amount` over the clients that have the same user as `entry`.
+    pub fn sum_of_user(
+        &self,
+        entry: &ClientEntry,
+        amount: impl Fn(&ClientEntry) -> usize,
+    ) -> usize {
+        let own = entry.login.user();
+        let is_own = |other: &&Rc<ClientEntry>| {
+            other.login.user.borrow().as_deref().map(User::name) == own.as_deref().map(User::name)
+        };
+        self.entries.borrow().values().filter(is_own).map(|entry| amount(entry)).sum()
     }
 
     /// Returns the `CLIENT LIST` data of the clients that have not been killed.

@@ -1,8 +1,8 @@
 //! A worker thread's copy of the users, and the authentication state of its clients.
 //!
-//! Unauthenticated clients have a short timeout and may use half of the free connection slots.
-//! Beyond that, the oldest one is closed. They therefore cannot lock out a client that has valid
-//! credentials.
+//! Two kinds of client are *expendable*: unauthenticated ones, and those that a user has opened beyond its part of a
+//! nearly full node. They may use half of the free connection slots. Beyond that, the oldest one is closed, so
+//! they cannot lock out another user.
 
 use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
@@ -15,6 +15,7 @@ use quorate_acl::password::PasswordHash;
 use quorate_acl::throttle::{LoginSource, LoginThrottle};
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
+use quorate_base::governor::SharedSlots;
 use quorate_base::ids::{Millis, Now};
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::link::LogRateLimiter;
@@ -56,9 +57,9 @@ pub struct Logins {
     grace_until: Cell<u64>,
     has_provisional: Cell<bool>,
     changed: Notify,
-    /// For each unauthenticated client id, the monotonic time in ms since which it has been
-    /// unauthenticated, for the login timeout.
-    unauthenticated: RefCell<BTreeMap<u64, u64>>,
+    /// The ids of the expendable clients. An unauthenticated one has the monotonic time in ms at which its
+    /// login timeout began.
+    expendable: RefCell<BTreeMap<u64, Option<u64>>>,
     throttle: RefCell<LoginThrottle>,
     denials: RefCell<DenialLog>,
     /// The value of `acllog-max-len`.
@@ -108,7 +109,7 @@ impl Logins {
             grace_until: Cell::default(),
             has_provisional: Cell::default(),
             changed: Notify::new(),
-            unauthenticated: RefCell::default(),
+            expendable: RefCell::default(),
             throttle: RefCell::default(),
             denials: RefCell::default(),
             denials_max: Cell::default(),
@@ -133,7 +134,7 @@ impl Logins {
 
     /// Removes a client that has disconnected.
     pub(super) fn forget(&self, client: u64) {
-        self.unauthenticated.borrow_mut().remove(&client);
+        self.expendable.borrow_mut().remove(&client);
     }
 
     /// Returns the current users.
@@ -267,34 +268,43 @@ impl Logins {
     }
 
     /// Sets a client's user, and the password that it used, if any. Without a user, the client is
-    /// unauthenticated. Closes the oldest unauthenticated client if there are too many.
+    /// unauthenticated. Closes the oldest expendable client if there are too many.
     pub fn log_in(
         &self,
         entry: &ClientEntry,
         user: Option<Arc<User>>,
         password: Option<PasswordHash>,
     ) {
-        let (id, mut unauthenticated) = (entry.info.borrow().id, self.unauthenticated.borrow_mut());
+        let (id, mut expendable) = (entry.info.borrow().id, self.expendable.borrow_mut());
         let is_provisional = user.is_some() && !self.are_users_confirmed();
         self.has_provisional.set(self.has_provisional.get() || is_provisional);
         entry.login.provisional.set(is_provisional.then_some(password));
         entry.login.has_changed.set(true);
-        match user {
-            Some(_) => drop(unauthenticated.remove(&id)),
-            None => drop(unauthenticated.entry(id).or_insert((self.clock)().mono)),
-        }
+        let is_authenticated = user.is_some();
         entry.login.user.replace(user);
-        // Unauthenticated clients may use half of the slots that authenticated clients leave free.
-        let free = self
-            .setup
-            .clients_max
-            .load(Ordering::Relaxed)
-            .saturating_sub(self.setup.connected.load(Ordering::Relaxed));
-        if unauthenticated.len() > (free / self.router.buckets.len()).max(1)
-            && let Some((oldest, _)) = unauthenticated.pop_first()
+        let [used, max] = [&self.setup.connected, &self.setup.clients_max]
+            .map(|count| count.load(Ordering::Relaxed));
+        let slots = SharedSlots { used: used.min(max), max, threads: self.router.buckets.len() };
+        let is_sole_user =
+            || self.users.borrow().all().values().filter(|user| user.is_on()).nth(1).is_none();
+        if !is_authenticated {
+            expendable.entry(id).or_default().get_or_insert((self.clock)().mono);
+        } else if is_sole_user() || slots.admit(|| self.clients.sum_of_user(entry, |_| 1)) {
+            expendable.remove(&id);
+        } else {
+            expendable.insert(id, None);
+        }
+        if expendable.len() > ((max - slots.used) / slots.threads).max(1)
+            && let Some((oldest, since)) = expendable.pop_first()
         {
             self.close(oldest);
-            self.refuse("too many unauthenticated clients: closing the oldest".into());
+            self.refuse(
+                match since {
+                    Some(_) => "too many unauthenticated clients: closing the oldest",
+                    None => "one user has most of maxclients: closing one of its clients",
+                }
+                .into(),
+            );
         }
     }
 
@@ -344,10 +354,10 @@ impl Logins {
     pub(super) fn expire(&self) {
         let (now, max_wait) = ((self.clock)().mono, self.limits.get().login.as_millis() as u64);
         self.throttle.borrow_mut().expire(now);
-        let unauthenticated = self.unauthenticated.borrow();
-        unauthenticated
+        self.expendable
+            .borrow()
             .iter()
-            .filter(|(_, since)| now >= **since + max_wait)
+            .filter(|(_, since)| since.is_some_and(|since| now >= since + max_wait))
             .for_each(|(id, _)| self.close(*id));
     }
 }

@@ -346,15 +346,8 @@ impl OutputBuffer {
 
     #[inline]
     fn check_limit(&self, bytes: usize) {
-        let limit = match self.messages.is_subscriber.get() {
-            true => self.shared.subscriber_limit.get(),
-            // The client receives only invalidations besides its replies, so the normal limit
-            // applies.
-            false => {
-                OutputLimit { hard: self.shared.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
-            }
-        };
-        if bytes > limit.least() {
+        let limit = self.shared.subscriber_limit.get();
+        if bytes > limit.least() && self.messages.is_subscriber.get() {
             self.enforce_limit(bytes, limit);
         }
     }

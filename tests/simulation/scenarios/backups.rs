@@ -177,7 +177,7 @@ fn total_money(cluster: &Cluster) -> i64 {
 /// The backup has more data than fits in one reply.
 #[test]
 fn backup_under_writes_is_consistent() {
-    setup().with("limits: { output_buffer: 1MiB }").run(|cluster| {
+    setup().run(|cluster| {
         write_filler(cluster, 200, 10_000);
         let accounts: String = (0..30).map(|n| format!(" account:{n} 100")).collect();
         assert_eq!(cluster.call(2, &format!("MSET{accounts}")), "OK");

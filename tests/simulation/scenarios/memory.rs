@@ -120,3 +120,64 @@ fn user_who_holds_the_most_loses_connections() {
         assert!((10..30).contains(&evicted), "{evicted} clients were closed");
     });
 }
+
+#[test]
+fn one_user_cannot_take_all_connections() {
+    Setup::new().nodes(1).run(|cluster| {
+        let mut first = cluster.connect(1);
+        assert_eq!(
+            first.pipeline(&["ACL SETUSER good on >pw ~* +@all", "CONFIG SET maxclients 64"]),
+            ["OK"; 2]
+        );
+        let mut greedy = Vec::new();
+        let mut flood = || {
+            (0..100).for_each(|_| {
+                greedy.push(cluster.connect(1));
+                cluster.advance(Duration::from_millis(10));
+            })
+        };
+        flood();
+        let mut good = cluster.connect(1);
+        assert_eq!(good.call("AUTH good pw"), "OK");
+        flood();
+        assert_eq!([good.call("PING"), first.call("PING")], ["PONG"; 2]);
+    });
+}
+
+#[test]
+fn one_user_cannot_take_all_patterns_watches_or_space_for_scripts() {
+    Setup::new().nodes(1).partitions(1).with("process_memory: 256MiB").run(|cluster| {
+        let mut good = cluster.connect(1);
+        assert_eq!(
+            good.pipeline(&["ACL SETUSER good on >pw ~* &* +@all", "AUTH good pw"]),
+            ["OK"; 2]
+        );
+
+        let (mut loader, load) =
+            (cluster.connect(1), |number| format!("SCRIPT LOAD --{number}{}", "x".repeat(100_000)));
+        let refused =
+            (0..50).find(|number| loader.call(&load(*number)).contains("too many scripts"));
+        assert!(refused > Some(30), "{refused:?}");
+        assert!(!good.call(&load(50)).starts_with('-'));
+        assert_eq!(good.call("SCRIPT FLUSH"), "OK");
+        assert!(!loader.call(&load(51)).starts_with('-'));
+
+        let mut watchers = [0, 1, 2, 3].map(|number| (number, cluster.connect(1)));
+        for (number, watcher) in &mut watchers {
+            let keys: String = (0..16_384).map(|key| format!(" {number}:{key}")).collect();
+            assert_eq!(watcher.call(&format!("WATCH{keys}")), "OK");
+        }
+        assert_eq!(good.call("WATCH k"), "OK");
+
+        let (mut subscribers, subscribe) =
+            (Vec::new(), |number| format!("PSUBSCRIBE *{number:01000}"));
+        let refused = (0..2_000).find(|number| {
+            subscribers.extend((number % 50 == 0).then(|| cluster.connect(1)));
+            subscribers[number / 50]
+                .call(&subscribe(*number))
+                .contains("too many patterns in the cluster")
+        });
+        assert!(refused.is_some());
+        assert!(good.call(&subscribe(2_000)).contains("psubscribe"));
+    });
+}

@@ -9,10 +9,7 @@ use crate::error::refusal_text;
 use crate::events::{self, default_event};
 use crate::keys::expiry_argument;
 use crate::reply::Reply;
-use crate::{
-    bits, codes, dump, eventual, fence, hyperloglog, lists, rename, sort, sorted_sets, streams,
-    strings, waits,
-};
+use crate::{bits, codes, dump, eventual, fence, hyperloglog, rename, sort, strings, waits};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::{Answered, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
@@ -106,11 +103,6 @@ impl StateMachine for Redis {
         }
     }
 
-    fn repeats(code: OpCode) -> bool {
-        let names = ["srandmember", "hrandfield", "zrandmember", "sort", "sort_ro"];
-        by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
-    }
-
     fn must_run_once(code: OpCode) -> bool {
         use crate::codes::{HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER};
         [HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER].contains(&code)
@@ -151,13 +143,8 @@ impl StateMachine for Redis {
     }
 
     #[inline]
-    fn reply_bytes(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-        match by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & RETURNS_VALUES != 0 => {
-                estimate_reply_bytes(spec, op.args, values)
-            }
-            _ => 0,
-        }
+    fn returns_values(op: &Op<'_>) -> bool {
+        traits_of(op.head.code).flags & RETURNS_VALUES != 0 && !Redis::is_blind(op)
     }
 
     #[inline]
@@ -202,7 +189,7 @@ impl StateMachine for Redis {
         reply.first() == Some(&b'-')
     }
 
-    #[inline]
+    #[inline(always)]
     fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>) {
         let mut reply = Reply::new(reply, op.head.resp3);
         let Some((spec, data)) = by_code(op.head.code) else {
@@ -286,44 +273,10 @@ fn outgrows_arguments(op: &Op<'_>) -> bool {
             .is_some_and(|(_, pop)| Redis::is_heavy(&pop)),
         code => {
             traits_of(code).flags & (SCANS_VALUES | COPIES_VALUE) != 0
-                || Redis::max_growth(op).max(Redis::reply_bytes(op, &mut || usize::MAX))
-                    > LIGHT_BYTES_MAX
+                || Redis::max_growth(op) > LIGHT_BYTES_MAX
+// A second argument may be a count, as in `LPOP queue 1000`.
+|| Redis::returns_values(op) && op.args.len() > 1
         }
-    }
-}
-
-/// The approximate reply size in bytes of a one-byte match in `LCS`.
-const MATCH_BYTES: usize = 64;
-
-/// Estimates the reply size in bytes of a command that returns values, before the command runs.
-/// `values` returns the total size of its keys' values.
-fn estimate_reply_bytes(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-    match spec.name {
-        // Without options, `SET` cannot return the old value.
-        "set" if args.len() <= 2 => 0,
-        "getrange" | "substr" => {
-            let ends = [1, 2].map(|at| parse_int(args.get(at)));
-            match ends {
-                [Some(start @ 0..), Some(end @ 0..)] => values()
-                    .min(usize::try_from(end.saturating_sub(start).saturating_add(1)).unwrap_or(0)),
-                _ => values(),
-            }
-        }
-        "lcs" => values().saturating_mul(MATCH_BYTES),
-        "lrange" | "lpop" | "rpop" | "lmpop" | "blmpop" => {
-            lists::estimate_reply_bytes(spec.name, args, values)
-        }
-        "spop" | "srandmember" | "hrandfield" => {
-            let count = if args.len() > 1 { parse_int(args.get(1)).unwrap_or(1) } else { 1 };
-            lists::estimate_element_bytes(count.saturating_abs(), values)
-        }
-        "xrange" | "xrevrange" | "xread" | "xreadgroup" | "xclaim" | "xautoclaim" | "stream" => {
-            streams::estimate_reply_bytes(spec.name, args, values)
-        }
-        _ if spec.doc.group == CommandGroup::SortedSet => {
-            sorted_sets::estimate_reply_bytes(spec.name, args, values)
-        }
-        _ => values(),
     }
 }
 

@@ -97,7 +97,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("limits: { zzz: 1GiB }"),
-            "c.yaml:5:11: limits.zzz: unknown field; expected one of: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, output_timeout, lock_wait, failover_wait, script_time, login",
+            "c.yaml:5:11: limits.zzz: unknown field; expected one of: key, value, arguments, inline, query_buffer, pipeline, transaction, memory, connections, backup, idle, output_timeout, lock_wait, failover_wait, script_time, login",
         ),
         (
             with("limits:\n  conections: 3"),
@@ -256,14 +256,6 @@ fn errors_give_location_and_remedy() {
         (
             with("limits: { failover_wait: 2h }"),
             "c.yaml:5:26: limits.failover_wait: 7200000 ms is out of range; expected 0 to 3600000 ms",
-        ),
-        (
-            with("limits:\n  peer_queue: 1MiB"),
-            "c.yaml:6:15: limits.peer_queue: 1048576 bytes is out of range; expected 16777216 to 1099511627776 bytes",
-        ),
-        (
-            with("limits:\n  peer_queue: 16MiB\n  value: 8MiB\n  transaction: 1MiB"),
-            "c.yaml:6:15: limits.peer_queue: 16777216 bytes is less than 4 times limits.value (8388608) or twice limits.transaction (1048576); set it to at least 33554432 bytes",
         ),
         (with("data: [ a ]"), "c.yaml:5:7: data: expected text, found a list"),
         (
@@ -468,12 +460,10 @@ limits:
   arguments: 9
   inline: 4096
   query_buffer: 4KiB
-  output_buffer: 8KiB
   pipeline: 16
   transaction: 2KiB
   memory: 3GiB
   connections: 8
-  peer_queue: 16MiB
   backup: 32MiB
   idle: 1m
   output_timeout: 1500
@@ -496,12 +486,10 @@ limits:
         arguments: 9,
         inline: 4096,
         query_buffer: 4 << 10,
-        output_buffer: 8 << 10,
         pipeline: 16,
         transaction: 2 << 10,
         memory: 3 << 30,
         connections: 8,
-        peer_queue: 16 << 20,
         backup: 32 << 20,
         idle: Duration::from_secs(60),
         output_timeout: Duration::from_millis(1500),

@@ -4,10 +4,9 @@
 use super::{EventualReplicas, Evictor};
 use crate::Partition;
 use crate::budget::MemoryBudget;
-use crate::estimates::value_bytes;
 use quorate_base::ids::TxnId;
 use quorate_batch::Op;
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{StateMachine, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::TableSizes;
 use quorate_txn::protocol::ToPartition;

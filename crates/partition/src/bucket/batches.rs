@@ -9,11 +9,12 @@ use super::admission::admit_op;
 use super::parking::ParkedBatch;
 use super::{Bucket, Outbox};
 use crate::Partition;
-use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
 use crate::op::{ExecuteStatus, OpWaiter, Parked};
 use crate::prefetch::{prefetch, prefetch_further_keys};
 use quorate_base::ids::Now;
-use quorate_batch::machine::{StateMachine, too_long};
+use quorate_batch::machine::{
+    LARGEST_REPLY_BYTES_MAX, StateMachine, is_repeatable, too_long, value_bytes,
+};
 
 use quorate_batch::{Batch, Op, OpHead, Replies};
 
@@ -46,7 +47,8 @@ pub(super) struct BatchRun {
     pub(super) holes: usize,
     /// The estimated size in bytes of the replies that are not computed yet.
     late: usize,
-    waits: ReplySizeEstimator,
+    /// The most bytes by which one of the waiting writes may enlarge a value.
+    growth: usize,
     /// The bytes processed so far. See `BATCH_COST_MAX`.
     cost: usize,
     /// The requester's limit on the replies in bytes, and the lower of that and the Bucket's limit.
@@ -61,8 +63,11 @@ impl BatchRun {
     #[inline]
     fn expect_reply<M: StateMachine>(&mut self, partition: &Partition<M>, op: &Op<'_>) {
         self.holes += 1;
-        let bytes = self.waits.estimate::<M>(partition.replica().tables(), op);
-        self.late = self.late.saturating_add(bytes);
+        if M::returns_values(op) {
+            let held = value_bytes::<M>(partition.replica().tables(), op);
+            self.late = self.late.saturating_add(held).saturating_add(self.growth);
+        }
+        self.growth = self.growth.max(op.args.bytes().len()).max(M::max_growth(op));
     }
 }
 
@@ -98,7 +103,7 @@ impl<M: StateMachine> Bucket<M> {
             parked: self.parking.next(),
             holes: 0,
             late: 0,
-            waits: ReplySizeEstimator::default(),
+            growth: 0,
             cost: 0,
             allowance: replies.bytes_max(),
             bytes_max: replies.bytes_max().min(self.reply_bytes_max),
@@ -120,7 +125,9 @@ impl<M: StateMachine> Bucket<M> {
         let waiter = OpWaiter { parked: run.parked, index: replies.len() as u32 };
         match self.partitions.get_mut(id) {
             Some(partition) => {
-                if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), op) {
+                if let more @ 1.. =
+                    M::cost(op, &mut || value_bytes::<M>(partition.replica().tables(), op))
+                {
                     run.cost = run.cost.saturating_add(more);
                 }
                 let took = if run.is_checked
@@ -199,7 +206,7 @@ impl<M: StateMachine> Bucket<M> {
         } else if expected <= self.reply_bytes_max {
             return false;
         }
-        if last > ONE_REPLY_BYTES_MAX + REPLY_BYTES_MAX {
+        if last > LARGEST_REPLY_BYTES_MAX {
             replies.discard_partial();
             M::refuse(&too_long::<M>(head), &mut replies.bytes);
         } else if is_read && total > allowance && last > allowance / 2 {

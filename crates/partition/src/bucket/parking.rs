@@ -3,13 +3,12 @@
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;
-use crate::estimates::is_repeatable;
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter, Parked};
 use crate::partition::ReadyOutput;
 use crate::replica::REPLY_BYTES_RETAINED;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::machine::{StateMachine, too_long};
+use quorate_batch::machine::{StateMachine, is_repeatable, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;

@@ -6,13 +6,16 @@
 
 use super::PartitionSet;
 use super::replication::{EventualReplicas, is_up_to_date};
-use crate::estimates::{GROWN_BYTES, ONE_REPLY_BYTES_MAX, value_bytes};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
+use quorate_batch::machine::{LARGEST_REPLY_BYTES_MAX, value_bytes};
 use quorate_batch::machine::{Quorum, StateMachine};
 use quorate_batch::{Batch, Op, OpResult, Replies};
 use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope};
 use quorate_store::tables::Access;
 use std::collections::BTreeMap;
+
+/// The size in bytes below which a write is too small to affect the estimates of a batch.
+const GROWN_BYTES: usize = 4 << 10;
 
 /// A quorum read or write of one key, on behalf of one operation.
 #[derive(Debug)]
@@ -90,7 +93,7 @@ impl EventualReplicas {
                 bytes =
                     bytes.max(record.saturating_mul(if record < GROWN_BYTES { 1 } else { copies }));
             }
-            let bytes = bytes.min(ONE_REPLY_BYTES_MAX);
+            let bytes = bytes.min(LARGEST_REPLY_BYTES_MAX);
             total = total.saturating_add(bytes);
             if total > allowance {
                 return if index == 0 { Err(bytes) } else { Ok(index) };

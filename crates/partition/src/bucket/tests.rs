@@ -342,7 +342,6 @@ fn prepare(txn: TxnId, part: TxnPart) -> ToPartition {
         work: Prepared::Part(part),
         done_below: 0,
         is_direct: false,
-        is_group: false,
         is_move: false,
     }))
 }

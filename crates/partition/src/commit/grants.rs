@@ -112,7 +112,7 @@ impl Leader {
         let is_metered = lock.part.batch.heads().any(|head| M::is_metered(head.code));
         let replies = meter::run_as(is_metered.then_some(meter::Work::Read), || match lock.mode {
             Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
-                cx.local.replica.read_all(&lock.part.batch, timestamp)
+                cx.local.replica.try_part(&lock.part.batch, timestamp, |_| Access::Read)
             }
             Mode::Write | Mode::Interactive(ReadKind::Copies) => Ok(Replies::default()),
         });

@@ -1,7 +1,7 @@
 //! A participant's vote: locking the keys of a prepare, checking it, and logging its intent.
 
 use super::{CommitContext, Deferred, Leader};
-use crate::estimates::may_exceed_reply_limit;
+
 use crate::locks::{LockOwner, WaitingRequest};
 use crate::proposals::Completion;
 use crate::replica::Mutation;
@@ -215,25 +215,24 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) -> bool {
         let (txn, is_sole) = (prepare.txn, prepare.is_single_partition());
-        if may_exceed_reply_limit(&cx.local.replica, &prepare) {
-            cx.reply(txn, ToCoordinator::LargeReplies { txn });
-            return false;
-        }
         prepare.checked = checked;
-        let admitted = if is_sole && cx.local.kind.executes_ahead() {
-            cx.local.commit_alone(prepare, cx.now)
-        } else {
-            let timestamp = cx.local.timestamp(cx.now);
-            let admitted = cx.local.admit_prepare(&prepare, timestamp);
-            admitted.map(|()| {
-                self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx)
-            })
-        };
-        if let Err(refusal) = admitted {
-            cx.reply(txn, ToCoordinator::Rejected { txn, refusal });
+        let rejected = |refusal| ToCoordinator::Rejected { txn, refusal };
+        if is_sole && cx.local.kind.executes_ahead() {
+            if let Err(refusal) = cx.local.commit_alone(prepare, cx.now) {
+                cx.reply(txn, rejected(refusal));
+            }
             return false;
         }
-        !is_sole
+        let timestamp = cx.local.timestamp(cx.now);
+        match cx.local.admit_prepare(&prepare, timestamp) {
+            Ok(true) => {
+                self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx);
+                return !is_sole;
+            }
+            Ok(false) => cx.reply(txn, ToCoordinator::LargeReplies { txn }),
+            Err(refusal) => cx.reply(txn, rejected(refusal)),
+        }
+        false
     }
 
     /// Releases the locks and votes no for a prepare that has not become an intent and never will.

@@ -14,11 +14,11 @@
 
 use super::LocalReplica;
 use crate::budget::MemoryBudget;
-use crate::estimates::{is_repeatable, value_bytes};
-use crate::replica::Replica;
+
+use crate::replica::{Replica, replace_reply};
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::meter::{self, Work};
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Scope, StateMachine, TXN_COST_MAX, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::KeyState;
@@ -52,28 +52,6 @@ impl<M: StateMachine> LocalReplica<M> {
         M::is_metered(op.head.code)
             && M::scope(op.head.code) == Scope::Keys
             && self.replica.tables().eventual().is_none()
-    }
-
-    /// Runs a read, and replaces its reply by an error if it needs too much memory.
-    #[inline(always)]
-    pub(super) fn read_measured(
-        &mut self,
-        op: &Op<'_>,
-        timestamp: Millis,
-        allowance: usize,
-        reply: &mut Vec<u8>,
-    ) {
-        let start = reply.len();
-        let read = meter::run_as(M::is_metered(op.head.code).then_some(Work::Read), || {
-            self.replica.read(op, timestamp, reply)
-        });
-        // The Bucket defers a read that exceeds its allowance, until the client's node has room.
-        let is_exempt = || {
-            !M::is_metered(op.head.code) || allowance < usize::MAX && is_repeatable::<M>(op.head)
-        };
-        if read.is_err() || !meter::can_keep(reply.len() - start) && !is_exempt() {
-            replace_reply::<M>(reply, start, &Refusal::Exhausted);
-        }
     }
 
     /// Like [`LocalReplica::write`], but undoes a write that needs too much memory.
@@ -124,7 +102,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let work = if sent.is_some_and(builds) { Work::Write } else { Work::Edit };
         let result = self.attempt(budget, (work, sent), |replica| {
             run(replica, reply);
-            reply.len() - start
+            Ok(reply.len() - start)
         });
         result.inspect_err(|refusal| replace_reply::<M>(reply, start, refusal)).is_ok()
     }
@@ -141,8 +119,10 @@ impl<M: StateMachine> LocalReplica<M> {
         let sent = added_bytes::<M>(prepare, ops);
         let work = if sent.is_none() && prepare.term.is_none() { Work::Edit } else { Work::Write };
         self.attempt(&budget, (work, sent), |replica| {
-            replies = replica.run_ops_alone(PrepareHead::from(prepare), ops, timestamp);
-            replies.bytes.len()
+            replies = replica
+                .run_ops_alone(PrepareHead::from(prepare), ops, timestamp)
+                .map_err(|_| Refusal::CostLimit)?;
+            Ok(replies.bytes.len())
         })?;
         Ok(replies)
     }
@@ -152,16 +132,16 @@ impl<M: StateMachine> LocalReplica<M> {
         &mut self,
         budget: &MemoryBudget,
         (work, sent): (Work, Option<usize>),
-        write: impl FnOnce(&mut Replica<M>) -> usize,
+        write: impl FnOnce(&mut Replica<M>) -> Result<usize, Refusal>,
     ) -> Result<(), Refusal> {
         let attempt = self.begin_attempt();
-        let result =
-            match meter::run_as(Some(work), || write(&mut self.replica)).is_ok_and(meter::can_keep)
-            {
-                true => budget
-                    .admit(&self.replica.tables().keyspace.sizes().since(&attempt.sizes), sent),
-                false => Err(Refusal::Exhausted),
-            };
+        let result = match meter::run_as(Some(work), || write(&mut self.replica)) {
+            Ok(Ok(reply_bytes)) if meter::can_keep(reply_bytes) => {
+                budget.admit(&self.replica.tables().keyspace.sizes().since(&attempt.sizes), sent)
+            }
+            Ok(Err(refusal)) => Err(refusal),
+            _ => Err(Refusal::Exhausted),
+        };
         self.end_attempt(&attempt, result.is_ok());
         result
     }
@@ -192,14 +172,17 @@ impl<M: StateMachine> LocalReplica<M> {
         tables.release_nested();
     }
 
-    /// Checks that the writes of a prepare will fit when they commit. A vote cannot be retracted.
+    /// Checks that the writes of a prepare will fit when they commit, because a vote cannot be retracted.
+    ///
+    /// Returns false if the replies of all parts together may be too large. The Coordinator must then see them before
+    /// it decides.
     pub(crate) fn admit_prepare(
         &mut self,
         prepare: &Prepare,
         timestamp: Millis,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let (growth, sent) = match &prepare.work {
-            Prepared::Part(part) if !self.needs_dry_run(&part.batch) => return Ok(()),
+            Prepared::Part(part) if !self.needs_dry_run(&part.batch) => return Ok(true),
             Prepared::Part(part) => {
                 let since = prepare.checked.unwrap_or(timestamp);
                 let measured =
@@ -207,6 +190,12 @@ impl<M: StateMachine> LocalReplica<M> {
                 let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
                 if !meter::can_keep(reply_bytes) {
                     return Err(Refusal::Exhausted);
+                }
+                if prepare.voters > 0
+                    && prepare.term.is_none()
+                    && reply_bytes * prepare.participants.len() > TXN_COST_MAX.min(meter::grant())
+                {
+                    return Ok(false);
                 }
                 (growth, added_bytes::<M>(prepare, &part.batch))
             }
@@ -216,7 +205,7 @@ impl<M: StateMachine> LocalReplica<M> {
         };
         self.budget.admit(&growth, sent)?;
         self.promise(Some(prepare.txn), growth);
-        Ok(())
+        Ok(true)
     }
 
     fn needs_dry_run(&self, ops: &Batch) -> bool {
@@ -229,9 +218,11 @@ impl<M: StateMachine> LocalReplica<M> {
         tables.eventual().is_none()
             && ops
                 .heads()
-                .any(|head| M::is_metered(head.code) && M::scope(head.code) == Scope::Keys)
+                .any(|head| M::is_metered(head.code) && M::scope(head.code) != Scope::Partition)
             && (self.budget.is_tight
-                || ops.iter().any(|op| M::is_heavy(&op))
+                || ops
+                    .iter()
+                    .any(|op| M::is_heavy(&op) || M::scope(op.head.code) == Scope::PartitionRead)
                 || ops.iter().map(touched).sum::<usize>() > LIGHT_PART_BYTES_MAX)
     }
 
@@ -271,11 +262,4 @@ impl<M: StateMachine> LocalReplica<M> {
 /// Returns the size of a prepare's operations in bytes, if they add data.
 fn added_bytes<M: StateMachine>(prepare: &Prepare, ops: &Batch) -> Option<usize> {
     (!prepare.is_move && ops.heads().any(|head| M::grows(head.code))).then(|| ops.bytes())
-}
-
-#[cold]
-fn replace_reply<M: StateMachine>(reply: &mut Vec<u8>, start: usize, refusal: &Refusal) {
-    reply.truncate(start);
-    reply.shrink_to_fit();
-    M::refuse(refusal, reply);
 }

@@ -39,7 +39,6 @@ fn prepare(work: Prepared) -> (Prepare, Vec<LockRequest>) {
         work,
         done_below: 2,
         is_direct: false,
-        is_group: false,
         is_move: false,
     };
     let whole = LockRequest { key: LockKey::Whole, access: Access::Read };

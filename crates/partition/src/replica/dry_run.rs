@@ -3,9 +3,7 @@
 
 use super::Replica;
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_batch::machine::{
-    CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, may_exceed_reply_limit,
-};
+use quorate_batch::machine::{CostLimit, Scope, StateMachine, TxnCost, constant_replies};
 use quorate_batch::{BatchRef, Op, Replies};
 use quorate_store::tables::{Access, KeyRef, TableSizes};
 use quorate_store::watches::Watches;
@@ -22,14 +20,7 @@ impl<M: StateMachine> Replica<M> {
             return Ok(replies);
         }
         self.prefetch(ops, 0);
-        let mut replies = Replies::default();
-        let tables = &self.tables;
-        let value = |table, key: &[u8]| tables.keyspace.value_bytes_of(table, key);
-        if may_exceed_reply_limit::<M>(ops.iter(), value) {
-            self.dry_run(ops, timestamp, false, &mut replies)?;
-        }
-        self.dry_run(ops, timestamp, true, &mut replies)?;
-        Ok(replies)
+        Ok(self.dry_run(ops, timestamp)?.1)
     }
 
     /// Returns the growth of the tables and the bytes of the replies that a transaction part would cause.
@@ -39,20 +30,18 @@ impl<M: StateMachine> Replica<M> {
         timestamp: Millis,
     ) -> Result<(TableSizes, usize), CostLimit> {
         let counts = self.tables.counts;
-        let measured = self.dry_run(ops, timestamp, false, &mut Replies::default());
+        let measured =
+            self.dry_run(ops, timestamp).map(|(growth, replies)| (growth, replies.bytes.len()));
         self.tables.counts = counts;
         measured
     }
 
-    /// Runs operations on copies of their keys. Stores the replies if `store_replies` is true, and
-    /// otherwise only measures them. Stops copying keys as soon as the replies are too large.
+    /// Runs operations on copies of their keys, and returns the growth of the tables and the replies.
     fn dry_run(
         &mut self,
         ops: BatchRef<'_>,
         timestamp: Millis,
-        store_replies: bool,
-        replies: &mut Replies,
-    ) -> Result<(TableSizes, usize), CostLimit> {
+    ) -> Result<(TableSizes, Replies), CostLimit> {
         self.overlay.tables.expiry.set_held(self.tables.expiry.is_held());
         let whole = ops.heads(0, ops.len()).any(|head| M::scope(head.code) == Scope::Partition);
         if whole {
@@ -60,26 +49,16 @@ impl<M: StateMachine> Replica<M> {
             // operation.
             ops.iter().for_each(|op| self.copy_keys(&op, timestamp, whole));
         }
-        let mut answered = TxnReplyBytes::default();
+        let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
         let fits = ops.iter().try_for_each(|op| {
             self.copy_keys(&op, timestamp, whole);
-            // The overlay would not free a key that lacks its copy.
-            if !quorate_base::meter::has_room() {
-                return Err(CostLimit);
-            }
             // A whole-partition read must use the real tables, because the overlay lacks the other
             // keys.
             let is_partition_read = M::scope(op.head.code) == Scope::PartitionRead;
             let tables =
                 if is_partition_read { &mut self.tables } else { &mut self.overlay.tables };
             tables.begin(timestamp, M::access(op.head.code));
-            M::run(&op, tables, timestamp, &mut replies.bytes);
-            if store_replies {
-                return answered.end(replies);
-            }
-            let bytes = replies.bytes.len();
-            replies.bytes.clear();
-            answered.add(bytes)
+            cost.run::<M>(&op, tables, &mut replies)
         });
         let growth = self.overlay.growth();
         if whole {
@@ -89,7 +68,7 @@ impl<M: StateMachine> Replica<M> {
         }
         self.overlay.tables.observers.watches = Watches::default();
         self.overlay.clear();
-        fits.map(|()| (growth, answered.total()))
+        fits.map(|()| (growth, replies))
     }
 
     /// Copies the keys of an operation that are not in the overlay yet.

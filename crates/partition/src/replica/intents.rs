@@ -5,9 +5,7 @@ use super::{Applied, Outcome, PREFETCHED_OPS, Replica};
 use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, PartitionId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{
-    CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, too_long,
-};
+use quorate_batch::machine::{CostLimit, Scope, StateMachine, TxnCost, constant_replies, too_long};
 use quorate_batch::{Batch, BatchRef, Op, Replies};
 use quorate_store::events::TxnStage;
 use quorate_store::key_state::KeyState;
@@ -189,31 +187,32 @@ impl<M: StateMachine> Replica<M> {
         applied
     }
 
-    /// Runs a transaction that has no other participant, and returns its replies.
-    pub(crate) fn run_alone(&mut self, prepare: Prepare, timestamp: Millis) -> Replies {
-        if let Prepared::Part(part) = &prepare.work {
-            return self.run_ops_alone(PrepareHead::from(&prepare), &part.batch, timestamp);
+    /// Runs the writes of a transaction that has no other participant.
+    pub(crate) fn run_alone(&mut self, prepare: Prepare, timestamp: Millis) {
+        let since = prepare.checked.unwrap_or(timestamp);
+        match prepare.work {
+            Prepared::Part(part) => self.run_writes(part.batch.as_batch_ref(), since),
+            work => self.write(Writes::Outcome(Write::all_of(work)), since),
         }
-        self.write(
-            Writes::Outcome(Write::all_of(prepare.work)),
-            prepare.checked.unwrap_or(timestamp),
-        );
-        Replies::default()
     }
 
-    /// Like [`Replica::run_alone`], for a prepare that consists of operations.
+    /// Like [`Replica::run_alone`], at a leader that needs the replies and can still undo the writes.
     pub(crate) fn run_ops_alone(
         &mut self,
         head: PrepareHead,
         ops: &Batch,
         timestamp: Millis,
-    ) -> Replies {
+    ) -> Result<Replies, CostLimit> {
         let since = head.checked.unwrap_or(timestamp);
-        if head.replies {
-            return self.run_and_reply(ops.as_batch_ref(), since);
-        }
+        let replies = match head.replies {
+            true if is_keyed::<M>(ops.as_batch_ref()) => {
+                return self.try_part(ops, since, M::access);
+            }
+            true => self.evaluate(ops.as_batch_ref(), since)?,
+            false => Replies::default(),
+        };
         self.run_writes(ops.as_batch_ref(), since);
-        Replies::default()
+        Ok(replies)
     }
 
     /// Records the commit of a transaction that has no other participant.
@@ -465,12 +464,12 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs a committed transaction part and returns its replies for the waiting client.
     fn run_part(&mut self, ops: BatchRef<'_>, timestamp: Millis) -> Replies {
-        let (mut replies, mut answered) = (Replies::default(), TxnReplyBytes::default());
+        let (mut replies, mut answered) = (Replies::default(), TxnCost::default());
         let mut rest = ops.iter();
         while let Some(op) = rest.next() {
             self.tables.begin(timestamp, M::access(op.head.code));
             M::run(&op, &mut self.tables, timestamp, &mut replies.bytes);
-            if answered.end(&mut replies).is_err() {
+            if answered.end_reply(&mut replies).is_err() {
                 rest.for_each(|op| self.run_write(&op, timestamp));
                 return too_large_replies::<M>(ops);
             }

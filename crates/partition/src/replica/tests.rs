@@ -141,7 +141,6 @@ impl LogGenerator {
             work: Prepared::Part(TxnPart { batch, ..TxnPart::default() }),
             done_below: self.sequence.saturating_sub(20 + self.rng.range(0..20)),
             is_direct: false,
-            is_group: false,
             is_move: false,
         };
         self.writer.prepare(&prepare, &lock_requests);
@@ -281,7 +280,6 @@ fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockReque
         work: Prepared::Part(TxnPart { batch, ..TxnPart::default() }),
         done_below,
         is_direct: false,
-        is_group: false,
         is_move: false,
     };
     (prepare, lock_requests)

@@ -456,3 +456,30 @@ fn mostly_obsolete_log_triggers_a_snapshot() {
     nodes.pass(15_000);
     assert!(due(&mut nodes));
 }
+
+#[test]
+fn snapshot_starts_again_if_its_old_values_exhaust_the_memory() {
+    use quorate_base::meter::{RequestLimits, set_limits};
+    let mut nodes = Nodes::new(1);
+    let write_all = |nodes: &mut Nodes, byte: &str| {
+        (0..100).for_each(|number| nodes.set(number, &byte.repeat(20_000)))
+    };
+    write_all(&mut nodes, "a");
+    nodes.deliver_event(0, FromSnapshotStore::Begin);
+    set_limits(RequestLimits { critical: isize::MAX, ..RequestLimits::NONE });
+    write_all(&mut nodes, "b");
+    set_limits(RequestLimits::NONE);
+    assert_eq!(
+        nodes.partition(0).replica().tables().keyspace.copy_backlog(super::CopyPurpose::Snapshot),
+        0
+    );
+    nodes.nodes[0].orders.clear();
+    nodes.deliver_event(0, FromSnapshotStore::Written);
+    assert!(matches!(nodes.nodes[0].orders.pop_front(), Some(ToSnapshotStore::Abandon)));
+
+    let Node { bucket, out, .. } = &mut nodes.nodes[0];
+    bucket.snapshot(PARTITION, out);
+    nodes.run_until_idle();
+    let (_, bytes) = nodes.take_snapshot(0, |_| ());
+    assert_eq!(nodes.restore(&bytes).digest(), nodes.partition(0).replica().digest());
+}

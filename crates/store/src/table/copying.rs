@@ -75,6 +75,8 @@ pub(super) struct TableCopy {
     large: BTreeSet<Vec<u8>>,
     /// The value that is being copied page by page, and the position of its next page.
     open: Option<(Paging, u64)>,
+    /// Whether the old values were dropped for lack of memory. The copy then never completes, and must be abandoned.
+    is_lost: bool,
 }
 
 /// Data that was copied early because of a write.
@@ -107,6 +109,7 @@ impl Table {
             ahead_bytes: 0,
             large: BTreeSet::new(),
             open: None,
+            is_lost: false,
         });
     }
 
@@ -129,6 +132,11 @@ impl Table {
     /// Returns whether a copy with this purpose is in progress.
     pub(crate) fn is_copying(&self, purpose: CopyPurpose) -> bool {
         self.copies.iter().any(|copying| copying.purpose == purpose)
+    }
+
+    /// Returns whether the copy with this purpose can no longer complete.
+    pub(crate) fn is_copy_lost(&self, purpose: CopyPurpose) -> bool {
+        self.copies.iter().any(|copying| copying.purpose == purpose && copying.is_lost)
     }
 
     /// Returns whether any copy is in progress.
@@ -160,7 +168,7 @@ impl Table {
         rehash: impl Fn(&[u8]) -> u64,
     ) -> bool {
         let Some(mut copying) = self.take_copy(purpose) else { return false };
-        while out.len() < full {
+        while out.len() < full && !copying.is_lost {
             if let Some((paging, at)) = copying.open.take() {
                 // Finish the paged value first, because the reader supports only one open value per
                 // table.
@@ -228,7 +236,13 @@ impl Table {
     #[cold]
     pub(super) fn copy_before_write(&mut self, segment: usize, cell: usize) {
         let mut copies = std::mem::take(&mut self.copies);
-        for copying in &mut copies {
+        for copying in copies.iter_mut().filter(|copying| !copying.is_lost) {
+            // A follower cannot refuse the write, so the copy gives way.
+            if quorate_base::meter::is_critical() && copying.holds_much() {
+                (copying.ahead, copying.ahead_bytes, copying.open) = Default::default();
+                copying.is_lost = true;
+                continue;
+            }
             let is_needed = self.is_pending(segment, copying)
                 && self.segments[segment].mark(cell, copying.purpose.bit());
             let Some(item) = self.segments[segment].at(cell).item() else { continue };
@@ -285,6 +299,13 @@ impl Table {
 }
 
 impl TableCopy {
+    /// Returns whether dropping the old values could free much memory. The size of a clone is unknown.
+    fn holds_much(&self) -> bool {
+        self.ahead_bytes > PAGE_BYTES
+            || matches!(self.open, Some((Paging::Large(_), _)))
+            || self.ahead.iter().any(|ahead| matches!(ahead, EarlyCopy::Pages(_)))
+    }
+
     /// Writes an item in a block of its own. Returns `true` if its pages must follow.
     fn write_item(&self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
         let mut items = ItemsWriter::begin(out, self.label);

@@ -109,6 +109,9 @@ impl Backups {
     /// end of the stream. Returns `None` if the copy no longer exists, or if `position` is outside
     /// the buffered range, which covers the last piece and the start of the next.
     pub fn piece(&mut self, keyspace: &mut Keyspace, token: u64, position: u64) -> Option<&[u8]> {
+        if keyspace.is_copy_lost(CopyPurpose::Backup) {
+            self.abandon(keyspace);
+        }
         let backup = self.current.as_mut().filter(|backup| backup.token == token)?;
         let skipped = usize::try_from(position.checked_sub(backup.position)?).ok()?;
         if skipped > backup.bytes.len() - backup.at {

@@ -82,11 +82,17 @@ impl Tables {
         key: KeyRef<'_>,
         change: impl FnOnce(&mut HashMut<'_>) -> R,
     ) -> Result<R, WrongType> {
-        self.edit(key, ValueType::Hash, Encoding::PackedHash, |draft| {
-            let mut hash = HashMut::new(draft);
-            let result = change(&mut hash);
-            (hash.end(), result)
-        })
+        self.edit(
+            key,
+            ValueType::Hash,
+            Encoding::PackedHash,
+            #[inline(always)]
+            |draft| {
+                let mut hash = HashMut::new(draft);
+                let result = change(&mut hash);
+                (hash.end(), result)
+            },
+        )
     }
 
     /// Edits the key's list, starting from an empty one if the key is absent. Removes the key if no

@@ -381,6 +381,11 @@ impl Keyspace {
         self.all_in_memory_mut().for_each(|table| table.abandon_copy(purpose));
     }
 
+    /// Returns whether a copy has dropped its old values for lack of memory. It makes no more progress.
+    pub fn is_copy_lost(&self, purpose: CopyPurpose) -> bool {
+        self.all_in_memory().any(|table| table.is_copy_lost(purpose))
+    }
+
     /// Returns the number of buffered bytes that writes forced the copy to take early and that
     /// no step has emitted yet. A large value means that the copy is falling behind.
     pub fn copy_backlog(&self, purpose: CopyPurpose) -> usize {

@@ -59,6 +59,10 @@ impl Verifier {
     /// Advances the digest by one step. Returns `false` if no digest is in progress.
     pub fn step(&mut self, keyspace: &mut Keyspace) -> bool {
         let Some(mut verification) = self.running.take() else { return false };
+        if keyspace.is_copy_lost(CopyPurpose::Verification) {
+            keyspace.abandon_copy(CopyPurpose::Verification);
+            return false;
+        }
         let mut blocks = Vec::new();
         let more = keyspace.copy_some(CopyPurpose::Verification, &mut blocks, STEP_BYTES);
         let Verification { reader, digest, token } = &mut verification;

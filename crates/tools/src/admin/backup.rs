@@ -35,8 +35,7 @@ const ATTEMPTS_MAX: u32 = 5;
 /// keep their leaders in place meanwhile, so that the handovers in progress can finish.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 
-/// The number of chunks requested per pipeline. The replies total less than a megabyte, which is
-/// below any reasonable `limits.output_buffer`.
+/// The number of chunks requested per pipeline. The replies total less than a megabyte.
 const PIPELINE_DEPTH: usize = 3;
 
 /// The reason that a backup attempt failed.

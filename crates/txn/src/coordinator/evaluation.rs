@@ -5,7 +5,7 @@ use super::interactive::{LockedRead, NextStep, PartitionWrites};
 use crate::protocol::{LockKey, LockRequest, Prepared, TxnPart, TxnRequest};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_base::meter;
-use quorate_batch::machine::{Answered, Scope, StateMachine, TxnCost, TxnReplyBytes, cost_of};
+use quorate_batch::machine::{Answered, Scope, StateMachine, TxnCost};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_cluster::slots::SlotMap;
@@ -51,20 +51,17 @@ pub(super) fn evaluate<M: StateMachine>(
     overlay.tables.observers.record_events(true);
     overlay.take_missed();
     let mut replies = Replies::default();
-    let (mut cost, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
+    let mut cost = TxnCost::default();
     let fits = meter::run(|| {
         request.coordinator_ops.iter().try_for_each(|op| {
-            let keyspace = &overlay.tables.keyspace;
-            cost.add(cost_of::<M>(&op, |table, key| keyspace.value_bytes_of(table, key)))?;
             let mut copies = BTreeSet::new();
             M::keys(&op, &mut |table, key| {
                 copies.extend(overlay.find(overlay.tables.key(table, key)))
             });
             let timestamp = overlay.align(&copies).unwrap_or(latest);
             overlay.tables.begin(timestamp, M::access(op.head.code));
-            M::run(&op, &mut overlay.tables, timestamp, &mut replies.bytes);
-            overlay.unalign(&copies, timestamp);
-            answers.end(&mut replies)
+            cost.run::<M>(&op, &mut overlay.tables, &mut replies)
+                .map(|()| overlay.unalign(&copies, timestamp))
         })
     });
     // `COPY` shares blocks here, but each copy is encoded for its partition.

@@ -3,8 +3,7 @@
 //!
 //! On each partition, the group's part is the concatenation of its members' parts, in the same
 //! order everywhere. The members thus run serially, and each partition needs only one prepare, one
-//! intent and one commit marker. A participant rejects the group if computing its replies would
-//! involve large values.
+//! intent and one commit marker.
 //!
 //! One member must not cause another to fail. All members therefore need quorums of the same nodes,
 //! and a group gets only one attempt. If that attempt is rejected, wounded or slow, the members
@@ -157,11 +156,10 @@ impl<M: StateMachine> Transactions<M> {
             self.durability_level(*id) == self.durability_level(first)
                 && part.watched.is_empty()
                 && part.locks.is_empty()
-                && part.batch.iter().all(|op| {
-                    M::scope(op.head.code) == Scope::Keys
-                        && M::max_growth(&op) == 0
-                        && !M::repeats(op.head.code)
-                })
+                && part
+                    .batch
+                    .iter()
+                    .all(|op| M::scope(op.head.code) == Scope::Keys && M::max_growth(&op) == 0)
         };
         let bytes: usize = work.parts.iter().map(|(_, part)| part.batch.encoded_len()).sum();
         work.mode == Mode::Write
