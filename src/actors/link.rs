@@ -277,7 +277,7 @@ impl PeerLink {
     /// Queues a packet. The caller must apply the link's effects afterwards.
     fn queue_on(&mut self, stream: StreamId, packet: &Packet) {
         let Some(connection) = self.connections.get_mut(&stream) else { return };
-        if let Err(reason) = connection.check_queue(1) {
+        if let Err(reason) = connection.check_queue(false) {
             return self.close(stream, &reason);
         }
         if let Err(error) = connection.push(packet) {

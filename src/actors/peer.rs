@@ -214,7 +214,7 @@ impl Peer {
     fn queue_on(&mut self, at: usize, packet: &Packet) -> bool {
         let Some(connection) = self.connections.get_mut(at) else { return true };
         // Checking first allows a single packet of any size.
-        let checked = connection.io.check_queue(self.setup.workers);
+        let checked = connection.io.check_queue(self.is_suspected);
         if let Err(error) = connection.io.push(packet) {
             log::error!(target: "peer", "cannot send to node {}: {error}", self.other);
             return false;

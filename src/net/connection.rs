@@ -118,14 +118,16 @@ impl Connection {
         self.full_bytes + self.out.len() - self.written
     }
 
-    /// Checks the send queue before a packet is added. `threads` is the number of threads with such a connection.
+    /// Checks the send queue before a packet is added. Only a peer that `is_stalled` loses its link
+    /// for lack of memory, because any other is about to read the queue.
     ///
     /// # Errors
     /// Fails if the connection must close, because the node needs the queue's memory.
     #[inline]
-    pub fn check_queue(&self, threads: usize) -> Result<(), Closed> {
+    pub fn check_queue(&self, is_stalled: bool) -> Result<(), Closed> {
         let bytes = self.queued_bytes();
-        if bytes > QUEUE_BYTES_MAX || bytes * threads > meter::limits().most && meter::is_critical()
+        if bytes > QUEUE_BYTES_MAX
+            || is_stalled && bytes > BUFFER_BYTES_RETAINED && meter::is_critical()
         {
             return Err(Closed::Failed(format!(
                 "send queue is full: the peer has not read {bytes} bytes"
@@ -196,7 +198,7 @@ impl Connection {
     fn close_full_buffer(&mut self) {
         if self.out.len() > limit(BUFFER_BYTES_RETAINED / 2, 4 << 10) {
             self.full_bytes += self.out.len();
-            // A copy has no spare capacity.
+            // Up to half of `out` is unused, which would double the memory of a long queue.
             self.full.push_back(self.out.clone());
             self.out.clear();
             self.out.shrink_to(BUFFER_BYTES_RETAINED);
@@ -423,7 +425,8 @@ mod tests {
         let closes = |connection: &Connection| {
             [limits.critical, isize::MAX].map(|critical| {
                 meter::set_limits(meter::RequestLimits { critical, ..limits });
-                connection.check_queue(1).is_err()
+                assert!(connection.check_queue(false).is_ok());
+                connection.check_queue(true).is_err()
             })
         };
         connection.push(&reply(600_000)).unwrap();

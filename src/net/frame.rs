@@ -29,7 +29,7 @@ const INTERLEAVED_MAX: usize = 8;
 
 /// The send queue for chunked packets. Chunking lets other traffic overtake them.
 ///
-/// Batches and replies are sent round-robin, one chunk each, so a long packet does not delay a
+/// The oldest batches and replies are sent round-robin, one chunk each, so a long packet rarely delays a
 /// short one. Packets that must arrive in order form a separate FIFO queue. The two queues take
 /// turns of one chunk's worth of bytes.
 #[derive(Debug, Default)]

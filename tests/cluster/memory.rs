@@ -458,6 +458,50 @@ fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
     });
 }
 
+/// The replies of a prepared transaction are built after the commit, when they can no longer be refused.
+#[test]
+fn replies_of_prepared_transactions_fit() {
+    let mut target = Target::start(6, "");
+    target.fill(100);
+    let mut client = target.0.connect(1);
+    assert_eq!(client.call("SETRANGE big 1999999 x"), "2000000");
+    let exec = |number| format!("MULTI\r\nGET big\r\nINCR {{a}}{number}\r\nEXEC\r\n");
+    let mut streams: Vec<_> = (0..300).map(|_| dial(target.0.ports(1).client)).collect();
+    for (number, stream) in streams.iter_mut().enumerate() {
+        stream.write_all((exec(number) + "QUIT\r\n").as_bytes()).unwrap();
+    }
+    streams.iter_mut().for_each(|stream| drop(std::io::copy(stream, &mut std::io::sink())));
+    target.assert_fits("concurrent transactions");
+    target.run(
+        1,
+        format!("SELECT 1\r\nMULTI\r\nSWAPDB 0 1\r\n{}EXEC\r\n", "GET big\r\n".repeat(20))
+            .as_bytes(),
+    );
+    assert_eq!(
+        client.call("EXISTS big"),
+        "1",
+        "the replies are too large, so the tables are not swapped"
+    );
+}
+
+#[test]
+fn clients_share_one_copy_of_the_libraries() {
+    let mut target = Target::start(1, "");
+    target.fill(100);
+    let mut client = target.0.connect(1);
+    let loads = [0, 1, 2, 3, 4].map(|n| {
+        let source = format!(
+            "#!lua name=l{n}\nredis.register_function('f{n}',function() end)--{}",
+            "x".repeat(1_000_000)
+        );
+        client.query(&["FUNCTION", "LOAD", &source]).is_ok()
+    });
+    assert_eq!(loads, [true, true, true, true, false]);
+    let _clients = target.flood(2, 100, b"FCALL f0 0\r\n");
+    assert_eq!(target.0.connect(2).call("FUNCTION DELETE l0"), "OK");
+    target.assert_fits("calls with a cold cache");
+}
+
 #[test]
 fn eventual_replicas_converge_near_the_memory_limit() {
     let target = Target::start(

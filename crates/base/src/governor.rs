@@ -8,7 +8,7 @@
 //! | Any | A request may take a quarter of the memory that is free below the high watermark. |
 //! | Above the low watermark, 75% | The largest clients are disconnected, and leaders measure every write. |
 //! | Above the high watermark, 85% | Only small requests succeed. |
-//! | Above the critical watermark, 90% | Snapshots and backups that hold old values start again. Links with a long queue close. |
+//! | Above the critical watermark, 90% | Snapshots and backups that hold old values start again. Stalled peers lose their links. |
 //!
 //! The rest is for work that a node cannot refuse, such as applying a committed entry.
 //!
@@ -86,10 +86,10 @@ pub struct SharedSlots {
 }
 
 impl SharedSlots {
-    /// Returns whether a user may have the slots that it has `held` on this thread, including the new ones.
+    /// Returns whether a user may take more slots. `held` returns how many it would then have on this thread.
     ///
-    /// For example, any user may take the first 8,750 of 10,000 connections. Beyond those, a user needs to have at
-    /// most 625, so one user cannot use up the reserve.
+    /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, further ones go only to
+    /// users who have at most 125 on this thread. One user can therefore take only half of the reserve.
     pub fn admit(self, held: impl FnOnce() -> usize) -> bool {
         let reserve = self.max / RESERVE_PART;
         self.used <= self.max - reserve

@@ -28,7 +28,7 @@ const STEP_BYTES: isize = 32 << 10;
 const FREE_PART: usize = 4;
 
 /// The size in bytes up to which a reply needs no free memory.
-const SMALL_REPLY_BYTES: usize = 4 << 10;
+pub const SMALL_REPLY_BYTES: usize = 4 << 10;
 
 static HEAP: AtomicIsize = AtomicIsize::new(0);
 static HEAP_MAX: AtomicIsize = AtomicIsize::new(isize::MAX);
@@ -36,6 +36,9 @@ static HEAP_MAX: AtomicIsize = AtomicIsize::new(isize::MAX);
 /// The bytes that may be allocated before the resident memory could pass the high watermark. New blocks do not
 /// always reuse the pages of freed ones, so it can grow between two samples although the heap does not.
 static UNTIL_RELEASE: AtomicIsize = AtomicIsize::new(isize::MAX);
+
+/// The total size of the [`ReplyReservation`]s.
+static RESERVED: AtomicIsize = AtomicIsize::new(0);
 
 thread_local! {
     static METER: Meter = const {
@@ -276,8 +279,48 @@ pub fn reserve(bytes: usize) -> bool {
 pub fn can_keep(reply_bytes: usize) -> bool {
     reply_bytes <= SMALL_REPLY_BYTES
         || reply_bytes
-            <= RequestLimits { least: 0, ..limits() }
-                .grant(free().saturating_add_unsigned(reply_bytes))
+            <= RequestLimits { least: 0, ..limits() }.grant(
+                free().saturating_add_unsigned(reply_bytes).saturating_sub(RESERVED.load(Relaxed)),
+            )
+}
+
+/// Like [`can_keep`], for a reply that has waited for its turn. It may use half of the memory between the high and
+/// the critical watermark. Turns alone are no bound, because they expire while a leader is busy.
+pub fn can_keep_admitted(reply_bytes: usize) -> bool {
+    can_keep(reply_bytes) || free() > limits().critical / 2
+}
+
+/// The room for a reply that is built later, when it can no longer be refused. Other replies cannot take that room
+/// until this value is dropped.
+#[derive(Debug, Default)]
+pub struct ReplyReservation(isize);
+
+impl ReplyReservation {
+    /// Reserves this many bytes.
+    ///
+    /// # Errors
+    /// Fails if the node [has no room](can_keep) for them.
+    pub fn new(bytes: usize) -> Result<ReplyReservation, Exhausted> {
+        if !can_keep(bytes) {
+            return Err(Exhausted);
+        }
+        let bytes = if bytes > SMALL_REPLY_BYTES { bytes as isize } else { 0 };
+        RESERVED.fetch_add(bytes, Relaxed);
+        Ok(ReplyReservation(bytes))
+    }
+
+    /// Returns whether the reply is too small to need a reservation.
+    pub fn is_empty(&self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl Drop for ReplyReservation {
+    fn drop(&mut self) {
+        if !self.is_empty() {
+            RESERVED.fetch_sub(self.0, Relaxed);
+        }
+    }
 }
 
 /// An extension for the loops of commands.

@@ -273,7 +273,7 @@ impl TxnCost {
     /// which a busy leader can delay for seconds.
     ///
     /// # Errors
-    /// Fails at the limit, or if the total exceeds both the client's `allowance` and the room in the node's memory.
+    /// Fails at the limit, or if the node has no room for the total. Up to `allowance` bytes always fit.
     pub fn keep(
         &mut self,
         replies: &Replies,

@@ -169,6 +169,9 @@ fn read(call: &mut Call<'_>) -> CommandResult {
     let (catalog, digest) = (Catalog(call.tables), call.args.get(1));
     let content = match call.args.get(0) {
         b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
+        b"source" if !quorate_base::meter::can_keep(catalog.get(digest).len()) => {
+            return Err(crate::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into());
+        }
         b"source" if catalog.has(digest) => Some(catalog.get(digest).to_vec()),
         key @ (USERS | MAP) if catalog.number(revision_key(key)) > revision(digest) => {
             Some(catalog.get(key).to_vec())

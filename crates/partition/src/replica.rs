@@ -264,14 +264,14 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs a read-only operation. Expired items are not removed, but are recorded for
     /// [`Replica::expired`].
-    #[inline]
+    #[inline(always)]
     pub fn read(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
         self.tables.begin(timestamp, Access::Read);
         M::run(op, &mut self.tables, timestamp, reply);
     }
 
     /// Runs a single operation that may write. This is a shortcut for applying [`Mutation::Run`].
-    #[inline]
+    #[inline(always)]
     pub fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
         self.timestamp = timestamp;
         self.tables.begin(timestamp, Access::Write);
@@ -352,14 +352,20 @@ impl<M: StateMachine> Replica<M> {
         reply: &mut Vec<u8>,
     ) {
         let start = reply.len();
-        let read = meter::run_as(M::is_metered(op.head.code).then_some(Work::Read), || {
-            self.read(op, timestamp, reply)
-        });
+        let read = meter::run_as(
+            M::is_metered(op.head.code).then_some(Work::Read),
+            #[inline(always)]
+            || self.read(op, timestamp, reply),
+        );
+        let bytes = reply.len() - start;
         // The Bucket defers a read that exceeds its allowance, until the client's node has room.
         let is_exempt = || {
-            !M::is_metered(op.head.code) || allowance < usize::MAX && is_repeatable::<M>(op.head)
+            !M::is_metered(op.head.code)
+                || allowance < usize::MAX
+                    && is_repeatable::<M>(op.head)
+                    && (bytes > allowance || meter::can_keep_admitted(bytes))
         };
-        if read.is_err() || !meter::can_keep(reply.len() - start) && !is_exempt() {
+        if read.is_err() || !meter::can_keep(bytes) && !is_exempt() {
             replace_reply::<M>(reply, start, &Refusal::Exhausted);
         }
     }

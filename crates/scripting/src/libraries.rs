@@ -34,6 +34,7 @@ pub struct Libraries {
     libraries: BTreeMap<Vec<u8>, Library>,
     /// The functions, by lower-case name.
     functions: BTreeMap<Vec<u8>, Program>,
+    bytes: usize,
 }
 
 /// A requested change to the set of libraries.
@@ -144,7 +145,12 @@ impl Libraries {
                 return Err(format!("ERR the libraries exceed the total limit of {most}").into());
             }
         }
-        Ok(all)
+        Ok(Libraries { bytes, ..all })
+    }
+
+    /// Returns the size of the sources, names and descriptions in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Compiles `text`, or returns the library in this set that has the same source.

@@ -20,6 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The maximum number of attempts of a catalog request during a leader change.
@@ -36,6 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// limit.
 const LOAD_MAX: Duration = Duration::from_millis(250);
 
+const CONTENDED: &str = "TRYAGAIN the function libraries are being changed concurrently";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 /// The error text for a client.
@@ -163,6 +165,11 @@ pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv:
 }
 
 fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
+    if !quorate_base::meter::can_keep(text.len()) {
+        return Err(
+            quorate_commands::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into()
+        );
+    }
     let (sha, begun) = (Sha::of(text), Instant::now());
     let flags =
         worker.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
@@ -174,7 +181,12 @@ pub(super) async fn libraries(
     worker: &Rc<WorkerState>,
     budget: &mut RetryBudget,
 ) -> Result<(Arc<Libraries>, Sha), Refused> {
+    let current = query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.version;
+    let _turn = wait_for_turn(worker, &worker.scripts.fetch_turn).await?;
     let (known, version) = worker.scripts.cache.borrow().libraries();
+    if version == current {
+        return Ok((known, version));
+    }
     let answer = query_catalog(worker, budget, CatalogQuery::Libraries(version)).await?;
     let texts = match answer.content.as_deref() {
         None => return Ok((known, version)),
@@ -185,6 +197,14 @@ pub(super) async fn libraries(
         Arc::new(Libraries::of(compile_all(worker, &texts, Duration::MAX).await?.iter())?);
     worker.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
     Ok((libraries, answer.version))
+}
+
+async fn wait_for_turn<'a>(
+    worker: &WorkerState,
+    turn: &'a Semaphore,
+) -> Result<SemaphorePermit<'a>, Refused> {
+    let permit = timeout(worker.node.limits().lock_wait, turn.acquire()).await;
+    Ok(permit.ok().and_then(Result::ok).ok_or(CONTENDED)?)
 }
 
 async fn compile_all(
@@ -272,6 +292,7 @@ async fn execute(
         | ScriptCommand::DeleteLibrary
         | ScriptCommand::FlushLibraries
         | ScriptCommand::RestoreLibraries => {
+            let _turn = wait_for_turn(worker, &worker.scripts.change_turn).await?;
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
@@ -307,7 +328,7 @@ async fn swap(
         let payload = after.dump();
         // Every thread has a copy, and every change logs all libraries.
         let bytes_max = worker.setup.scripts_bytes_max();
-        if !added.is_empty() && payload.len() > bytes_max {
+        if !added.is_empty() && after.bytes() > bytes_max {
             return Err(format!("ERR the libraries exceed this node's limit of {bytes_max} bytes: delete some, or add memory").into());
         }
         let swapped = query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?;
@@ -318,7 +339,7 @@ async fn swap(
             return Ok(());
         }
     }
-    Err("TRYAGAIN the function libraries are being changed concurrently".into())
+    Err(CONTENDED.into())
 }
 
 /// Waits until no script cache in the cluster has a lease from before this call: all nodes have

@@ -197,13 +197,22 @@ impl Session {
         Ok(())
     }
 
+    /// Waits until few other queries are running. A killed client stops waiting, so that its memory is freed.
+    async fn wait_for_query_turn(&self) -> io::Result<tokio::sync::SemaphorePermit<'_>> {
+        tokio::select! {
+            biased;
+            turn = self.worker.node_queries.acquire() => turn.map_err(|_| killed()),
+            () = self.entry.signal.wait_for_kill() => Err(killed()),
+        }
+    }
+
     async fn query_buckets(
         &mut self,
         query: WorkerRequest,
         show: &NodeReplyFormat,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let _turn = self.worker.node_queries.acquire().await;
+        let _turn = self.wait_for_query_turn().await?;
         let forgets = matches!(query, WorkerRequest::ResetCounters);
         let mut answers = Vec::new();
         for bucket in &self.worker.router.buckets {
@@ -231,7 +240,7 @@ impl Session {
         argv: &ArgvBuf,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let _turn = self.worker.node_queries.acquire().await;
+        let _turn = self.wait_for_query_turn().await?;
         let metrics = self.worker.metrics.borrow().clone();
         let fresh = match metrics {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,

@@ -172,13 +172,16 @@ impl Session {
                         .clients
                         .sum_of_user(&self.entry, |one| one.topics.borrow().patterns_cost())
                 };
-                if let Err(error) = self.entry.topics.borrow().admit(
+                let admitted = self.entry.topics.borrow().admit(
                     kind,
                     argv.from(1),
                     (patterns, threads),
                     of_user,
-                ) {
+                );
+                if let Err(error) = admitted {
                     reply.error(&error);
+                    // The check may have visited every client.
+                    tokio::task::yield_now().await;
                     return Ok(());
                 }
                 self.output.hold_messages();

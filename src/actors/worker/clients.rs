@@ -16,7 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 
 /// The time in ms after which a client that delays a change of the tables is named in the log.
 const MARKED_WARNING_MS: u64 = 5_000;
@@ -352,6 +352,14 @@ impl Signal {
         }
         self.wake_on_raise(context);
         false
+    }
+
+    /// Waits until the Session is killed.
+    pub async fn wait_for_kill(&self) {
+        std::future::poll_fn(
+            |context| if self.poll_kill(context) { Poll::Ready(()) } else { Poll::Pending },
+        )
+        .await
     }
 
     fn wake_on_raise(&self, context: &Context<'_>) {

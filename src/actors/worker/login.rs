@@ -4,6 +4,7 @@ use quorate_acl::password::PasswordHash;
 use quorate_acl::user::User;
 use quorate_commands::argv::ArgvBuf;
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// A client's authentication state.
@@ -11,6 +12,8 @@ use std::sync::Arc;
 pub struct Login {
     /// `None` if the client is unauthenticated.
     pub(super) user: RefCell<Option<Arc<User>>>,
+    /// The token that all of the user's clients on this thread share. Its reference count is their number.
+    pub(super) token: RefCell<Option<Rc<()>>>,
     /// Whether the Session must reload its user.
     pub has_changed: Cell<bool>,
     /// Set if the client logged in while the users were unconfirmed; holds its password, if any.

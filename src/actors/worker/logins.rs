@@ -1,8 +1,8 @@
 //! A worker thread's copy of the users, and the authentication state of its clients.
 //!
-//! Two kinds of client are *expendable*: unauthenticated ones, and those that a user has opened beyond its part of a
-//! nearly full node. They may use half of the free connection slots. Beyond that, the oldest one is closed, so
-//! they cannot lock out another user.
+//! A client is *expendable* if it is unauthenticated, or if it took a [reserved slot](SharedSlots) although its user
+//! had many connections. Such clients may use half of the free connection slots. Beyond that, the oldest one is
+//! closed, so they cannot lock out another user.
 
 use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
@@ -60,6 +60,10 @@ pub struct Logins {
     /// The ids of the expendable clients. An unauthenticated one has the monotonic time in ms at which its
     /// login timeout began.
     expendable: RefCell<BTreeMap<u64, Option<u64>>>,
+    /// The token of each user's clients, by the user's name.
+    tokens: RefCell<BTreeMap<Arc<[u8]>, Rc<()>>>,
+    /// Whether more than one user is enabled.
+    is_shared: Cell<bool>,
     throttle: RefCell<LoginThrottle>,
     denials: RefCell<DenialLog>,
     /// The value of `acllog-max-len`.
@@ -111,6 +115,8 @@ impl Logins {
             changed: Notify::new(),
             expendable: RefCell::default(),
             throttle: RefCell::default(),
+            tokens: RefCell::default(),
+            is_shared: Cell::new(has_several(&setup.users)),
             denials: RefCell::default(),
             denials_max: Cell::default(),
             log_limiter: RefCell::default(),
@@ -202,6 +208,8 @@ impl Logins {
         let earlier = self.users.replace(users.clone());
         if !Arc::ptr_eq(&earlier, users) {
             self.are_open.set(users.are_open());
+            self.is_shared.set(has_several(users));
+            self.tokens.borrow_mut().retain(|name, _| users.get(name).is_some());
             self.clients.for_each(|entry| apply_users(entry, users, &earlier));
         }
         if self.are_users_confirmed() && self.has_provisional.take() {
@@ -281,15 +289,20 @@ impl Logins {
         entry.login.provisional.set(is_provisional.then_some(password));
         entry.login.has_changed.set(true);
         let is_authenticated = user.is_some();
+        entry.login.token.replace(
+            user.as_ref().map(|user| {
+                self.tokens.borrow_mut().entry(user.name().clone()).or_default().clone()
+            }),
+        );
         entry.login.user.replace(user);
         let [used, max] = [&self.setup.connected, &self.setup.clients_max]
             .map(|count| count.load(Ordering::Relaxed));
         let slots = SharedSlots { used: used.min(max), max, threads: self.router.buckets.len() };
-        let is_sole_user =
-            || self.users.borrow().all().values().filter(|user| user.is_on()).nth(1).is_none();
+        let connections =
+            || entry.login.token.borrow().as_ref().map_or(0, |token| Rc::strong_count(token) - 1);
         if !is_authenticated {
             expendable.entry(id).or_default().get_or_insert((self.clock)().mono);
-        } else if is_sole_user() || slots.admit(|| self.clients.sum_of_user(entry, |_| 1)) {
+        } else if !self.is_shared.get() || slots.admit(connections) {
             expendable.remove(&id);
         } else {
             expendable.insert(id, None);
@@ -360,6 +373,10 @@ impl Logins {
             .filter(|(_, since)| since.is_some_and(|since| now >= since + max_wait))
             .for_each(|(id, _)| self.close(*id));
     }
+}
+
+fn has_several(users: &Users) -> bool {
+    users.all().values().filter(|user| user.is_on()).count() > 1
 }
 
 /// Applies a new revision of the users to a client, and closes the client if it has lost access.

@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 /// The replies of script calls that ran under locks, or the failure of their transaction.
 pub type ScriptTxnResult = Result<CallResults, TxnResult>;
@@ -44,6 +44,10 @@ pub struct Scripts {
     pub predicted_keys: RefCell<PredictedKeys>,
     /// The calls waiting to be committed together.
     pub txn_batches: RefCell<TxnBatcher<ScriptClient>>,
+    /// The turns to fetch the libraries and to change them. Each client that does so holds a copy of all libraries.
+    pub fetch_turn: Semaphore,
+    /// See [`Scripts::fetch_turn`].
+    pub change_turn: Semaphore,
     runners: RunnerPool,
     revocations: Arc<AtomicU64>,
     busy_threshold: Cell<Duration>,
@@ -56,6 +60,8 @@ pub struct Scripts {
 impl Scripts {
     pub(super) fn new(setup: &WorkerSetup, own: WorkerId) -> Scripts {
         Scripts {
+            fetch_turn: Semaphore::new(1),
+            change_turn: Semaphore::new(1),
             evaluator: RefCell::new(Evaluator::new(
                 setup.slot_map.clone(),
                 setup.hasher,

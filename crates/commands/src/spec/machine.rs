@@ -271,11 +271,11 @@ fn outgrows_arguments(op: &Op<'_>) -> bool {
         }
         codes::GUARDED => super::guarded::read_guarded(op.head, op.args)
             .is_some_and(|(_, pop)| Redis::is_heavy(&pop)),
+        // A second argument may be a count, as in `LPOP queue 1000`.
         code => {
             traits_of(code).flags & (SCANS_VALUES | COPIES_VALUE) != 0
                 || Redis::max_growth(op) > LIGHT_BYTES_MAX
-// A second argument may be a count, as in `LPOP queue 1000`.
-|| Redis::returns_values(op) && op.args.len() > 1
+                || Redis::returns_values(op) && op.args.len() > 1
         }
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn admit_op<M: StateMachine>(
         let mut growth = TableSizes::default();
         growth.add(op.head.table, bytes.saturating_sub(held).min(u32::MAX as usize) as isize);
         memory.budget.admit(&growth, Some(sent))?;
-        partition.local.promise(None, growth);
+        partition.local.promise(None, growth, Default::default());
     }
     Ok(())
 }

@@ -261,6 +261,8 @@ impl Evictor {
     pub fn measure<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>) -> MemoryUsage {
         if partitions.take_activity_change() {
             self.dormant = self.usage_of(partitions, false);
+            // A partition must not keep its reservations while it is dormant.
+            partitions.iter_mut().for_each(|partition| _ = partition.local.promised_growth());
         }
         let mut own = self.dormant;
         own += &self.usage_of(partitions, true);

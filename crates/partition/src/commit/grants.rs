@@ -158,10 +158,13 @@ impl Leader {
         {
             dropped = std::mem::take(&mut replies).bytes.len() as u32;
         }
-        if is_metered
-            && replies.bytes.len() > lock.allowance as usize
-            && !meter::can_keep(replies.bytes.len())
-        {
+        let bytes = replies.bytes.len();
+        let fits = if bytes > lock.allowance as usize {
+            meter::can_keep(bytes)
+        } else {
+            meter::can_keep_admitted(bytes)
+        };
+        if is_metered && !fits {
             return cx.reply(txn, exhausted);
         }
         let granted = ToCoordinator::Granted {

@@ -17,7 +17,7 @@ use crate::budget::MemoryBudget;
 
 use crate::replica::{Replica, replace_reply};
 use quorate_base::ids::{Millis, TxnId};
-use quorate_base::meter::{self, Work};
+use quorate_base::meter::{self, ReplyReservation, Work};
 use quorate_batch::machine::{Scope, StateMachine, TXN_COST_MAX, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
@@ -29,13 +29,14 @@ use quorate_txn::protocol::{Prepare, Prepared};
 /// The most bytes that the operations of a prepare may touch without a dry run.
 const LIGHT_PART_BYTES_MAX: usize = 32 << 10;
 
-/// The growth of a write that runs only after its commit. Until then it counts as if it had run.
+/// The growth and the reply of a write that runs only after its commit. Until then it counts as if it had run.
 #[derive(Debug)]
 pub(super) struct Promise {
     /// The number of mutations that were proposed before the write.
     after: u64,
     txn: Option<TxnId>,
     growth: TableSizes,
+    _reply: ReplyReservation,
 }
 
 /// The state of the tables before a request that may be undone alone.
@@ -181,6 +182,7 @@ impl<M: StateMachine> LocalReplica<M> {
         prepare: &Prepare,
         timestamp: Millis,
     ) -> Result<bool, Refusal> {
+        let mut reply = ReplyReservation::default();
         let (growth, sent) = match &prepare.work {
             Prepared::Part(part) if !self.needs_dry_run(&part.batch) => return Ok(true),
             Prepared::Part(part) => {
@@ -188,9 +190,7 @@ impl<M: StateMachine> LocalReplica<M> {
                 let measured =
                     meter::run(|| self.replica.measure(part.batch.as_batch_ref(), since))?;
                 let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
-                if !meter::can_keep(reply_bytes) {
-                    return Err(Refusal::Exhausted);
-                }
+                reply = ReplyReservation::new(reply_bytes)?;
                 if prepare.voters > 0
                     && prepare.term.is_none()
                     && reply_bytes * prepare.participants.len() > TXN_COST_MAX.min(meter::grant())
@@ -204,7 +204,7 @@ impl<M: StateMachine> LocalReplica<M> {
             }
         };
         self.budget.admit(&growth, sent)?;
-        self.promise(Some(prepare.txn), growth);
+        self.promise(Some(prepare.txn), growth, reply);
         Ok(true)
     }
 
@@ -215,14 +215,18 @@ impl<M: StateMachine> LocalReplica<M> {
             true => 0,
             false => value_bytes::<M>(tables, &op) + ops.bytes(),
         };
+        // After `SWAPDB`, for example, the names refer to other values.
+        let is_heavy = |op: Op<'_>| {
+            M::scope(op.head.code) != Scope::Keys
+                || M::is_heavy(&op)
+                || M::returns_values(&op) && touched(op) > meter::SMALL_REPLY_BYTES
+        };
         tables.eventual().is_none()
             && ops
                 .heads()
                 .any(|head| M::is_metered(head.code) && M::scope(head.code) != Scope::Partition)
             && (self.budget.is_tight
-                || ops
-                    .iter()
-                    .any(|op| M::is_heavy(&op) || M::scope(op.head.code) == Scope::PartitionRead)
+                || ops.iter().any(is_heavy)
                 || ops.iter().map(touched).sum::<usize>() > LIGHT_PART_BYTES_MAX)
     }
 
@@ -238,10 +242,15 @@ impl<M: StateMachine> LocalReplica<M> {
     }
 
     /// Records the growth of the mutation that is proposed next.
-    pub(crate) fn promise(&mut self, txn: Option<TxnId>, growth: TableSizes) {
+    pub(crate) fn promise(
+        &mut self,
+        txn: Option<TxnId>,
+        growth: TableSizes,
+        reply: ReplyReservation,
+    ) {
         let after = self.kind.pipeline().map_or(0, |pipeline| pipeline.proposed());
-        if growth.total() > 0 {
-            self.promises.push(Promise { after, txn, growth });
+        if growth.total() > 0 || !reply.is_empty() {
+            self.promises.push(Promise { after, txn, growth, _reply: reply });
         }
     }
 

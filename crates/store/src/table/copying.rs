@@ -299,7 +299,8 @@ impl Table {
 }
 
 impl TableCopy {
-    /// Returns whether dropping the old values could free much memory. The size of a clone is unknown.
+    /// Returns whether dropping the old values could free much memory. Any clone of a collection counts as
+    /// much, because the number of blocks that it no longer shares is unknown.
     fn holds_much(&self) -> bool {
         self.ahead_bytes > PAGE_BYTES
             || matches!(self.open, Some((Paging::Large(_), _)))
