@@ -260,6 +260,10 @@ impl Session {
                     return Ok(());
                 }
                 let next = self.gather();
+                // The client may have been closed for the size of these commands.
+                if self.entry.signal.is_killed() {
+                    return Ok(());
+                }
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
                     && Box::pin(self.begin_round(&next)).await?;
@@ -323,16 +327,13 @@ impl Session {
     fn charge(&self, working: usize) -> io::Result<()> {
         let State { client, queue, watching, .. } = &self.state;
         let buffers = self.input.memory() + self.executor.round.memory() + self.out.capacity();
-        let names = client.name.len() + client.lib_name.len() + client.lib_ver.len();
         let mut bytes = CONNECTION_BYTES
             + usize::from(client.is_encrypted) * TLS_BYTES
             + working
             + buffers
-            + 2 * names
             + queue.as_ref().map_or(0, Queue::bytes);
         if !watching.is_empty() {
-            // The clients of all nodes can watch keys of the same leader.
-            bytes += watching.memory() * self.worker.router.node_count();
+            bytes += watching.memory(self.worker.router.node_count());
         }
         if client.topics.any() || client.tracking.is_on {
             // Every worker thread of the cluster has a copy of each subscription.

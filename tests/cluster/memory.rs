@@ -22,8 +22,8 @@ const ELEMENTS: usize = 600_000;
 const REPEATS: usize = 20_000;
 
 /// The commands that may rightly disturb other users, or that would remove the attacker's data.
-const SPARED: &str =
-    "flushall flushdb swapdb migrate del unlink shutdown debug client|pause acl|load pfselftest";
+const SPARED: &str = "flushall flushdb swapdb migrate del unlink shutdown debug client|pause acl|load pfselftest \
+    cluster|backup cluster|checkpoint cluster|fence cluster|hold cluster|unhold";
 
 /// A control group of [`MEMORY_MIB`], below the group of the test.
 struct Cgroup(PathBuf);
@@ -354,8 +354,12 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
         target.0.wait_log(3, &["installed snapshot"]);
         target.assert_fits("snapshots and a repair");
     });
+    assert_eq!(target.0.connect(1).call("ZRANGESTORE medium large 0 4999"), "5000");
+    (0..1_500).for_each(|_| target.run(1, b"ZRANGESTORE medium large 0 4999\r\n"));
+    target.assert_fits("short commands that each leave a collection to free");
     target.0.ids().for_each(|id| target.0.kill(id));
     target.0.start_all();
+    assert_eq!(target.0.connect(1).call("ZCARD medium"), "5000");
     target.assert_fits("a restart");
 }
 

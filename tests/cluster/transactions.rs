@@ -71,7 +71,7 @@ fn exec_reply_size_is_bounded() {
     const LENGTH: usize = 1 << 20;
     const READS: usize = 140;
     const GROWTH_MAX: u64 = 512 << 20;
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with("process_memory: 1GiB\n");
     let mut client = cluster.connect(1);
     let value = "v".repeat(LENGTH);
     let keys = cluster.keys_everywhere("answer", 5);
@@ -94,7 +94,11 @@ fn exec_reply_size_is_bounded() {
             }
         });
         for commands in [&reads, &writes] {
-            assert_eq!(multi(&mut client, commands), cost_limit_error());
+            let reply = multi(&mut client, commands);
+            assert!(
+                reply.starts_with("-EXECABORT") && reply.contains("needs more memory"),
+                "{reply:.200}"
+            );
         }
         drop(at_end);
     });

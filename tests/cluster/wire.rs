@@ -79,7 +79,8 @@ fn quit_answers_and_closes() {
 fn client_that_does_not_read_uses_bounded_memory() {
     const FOR: Duration = Duration::from_secs(2);
     const MEMORY_MAX: u64 = 400 << 20;
-    let mut cluster = Cluster::start_with("settings: { maxmemory-clients: 64mb }\n");
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.connect(1).call("CONFIG SET maxmemory-clients 64mb"), "OK");
     let key = cluster.key_on(2, "burden");
     let mut bystander = cluster.connect(1);
     assert_eq!(bystander.call(&format!("SET {key} {}", "x".repeat(100_000))), "OK");
@@ -168,7 +169,8 @@ fn a_client_that_writes_everything_before_it_reads_is_served() {
 /// Unread replies are buffered only up to a limit, however many requests the client sends.
 #[test]
 fn a_client_that_never_reads_is_closed_at_its_limit() {
-    let cluster = Cluster::start_in_memory_with("settings: { maxmemory-clients: 12mb }\n");
+    let cluster = Cluster::start_in_memory();
+    assert_eq!(cluster.connect(1).call("CONFIG SET maxmemory-clients 12mb"), "OK");
     let key = cluster.key_on(1, "deaf");
     let mut client = cluster.connect(1);
     client.call(&format!("SET {key} {}", "x".repeat(100_000)));

@@ -97,7 +97,7 @@ impl Context {
     }
 
     /// Returns the machines of the nodes that are members at the end of the run.
-    fn final_machines(&self) -> &[Rc<Machine>] {
+    pub fn final_machines(&self) -> &[Rc<Machine>] {
         &self.machines[..self.plan.shape.nodes.into()]
     }
 

@@ -1,7 +1,7 @@
 //! Connection commands, such as `HELLO`, `PING`, `SELECT` and `CLIENT`.
 
 use super::argv::{Argv, table_index};
-use super::command::client::{Client, ReplyMode, SessionAction, is_valid_name, redirection, text};
+use super::command::client::{Client, ReplyMode, SessionAction, redirection, text};
 use super::command::node_query::{
     ClientFilter, ClientType, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
@@ -124,8 +124,20 @@ fn select(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     Ok(())
 }
 
+/// The longest name of a client or its library. The slow log and `ACL LOG` keep copies after the client has gone.
+const NAME_BYTES_MAX: usize = 1 << 10;
+
 const INVALID_NAME: CommandError =
     CommandError::new(&"ERR Client names cannot contain spaces, newlines or special characters.");
+
+/// Returns whether a name is valid in a `CLIENT LIST` line, which allows only printable ASCII
+/// without spaces.
+fn is_valid_name(name: &[u8]) -> CommandResult<bool> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(format!("ERR the name is longer than {NAME_BYTES_MAX} bytes").into());
+    }
+    Ok(name.iter().all(|byte| (b'!'..=b'~').contains(byte)))
+}
 
 /// The parsed arguments of `HELLO`.
 #[derive(Default)]
@@ -156,7 +168,7 @@ impl HelloOptions<'_> {
                 options.login = Some((argv.get(at + 1), argv.get(at + 2)));
                 at += 3;
             } else if option.eq_ignore_ascii_case(b"setname") && more >= 1 {
-                if !is_valid_name(argv.get(at + 1)) {
+                if !is_valid_name(argv.get(at + 1))? {
                     return Err(INVALID_NAME);
                 }
                 options.name = Some(text(argv, at + 1));
@@ -213,7 +225,7 @@ fn client_getname(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult
 }
 
 fn client_setname(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    if !is_valid_name(call.argv.get(2)) {
+    if !is_valid_name(call.argv.get(2))? {
         return Err(INVALID_NAME);
     }
     call.client.name = text(call.argv, 2);
@@ -231,7 +243,7 @@ fn client_setinfo(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult
             return Err([b"ERR Unrecognized option '".as_slice(), shown, b"'"].concat().into());
         }
     };
-    if !is_valid_name(call.argv.get(3)) {
+    if !is_valid_name(call.argv.get(3))? {
         return Err(
             format!("ERR {label} cannot contain spaces, newlines or special characters.").into()
         );

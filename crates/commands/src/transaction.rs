@@ -77,9 +77,10 @@ struct PendingWatch {
 }
 
 impl WatchedKeys {
-    /// Returns the memory that the watches need here and at their leaders, in bytes.
-    pub fn memory(&self) -> usize {
-        self.bytes + self.keys.len() * WATCH_BYTES
+    /// Returns the bytes for which the client is charged. The clients of all `nodes` can watch keys of the same
+    /// leader, so each watch counts that many times.
+    pub fn memory(&self, nodes: usize) -> usize {
+        self.bytes + self.keys.len() * WATCH_BYTES * nodes
     }
 
     /// Returns whether no key is watched, or about to be.

@@ -8,6 +8,7 @@
 use super::executor::ReplyLimit;
 use super::input::Input;
 use super::outcome::{stopping, write_result};
+use super::request::UNCHARGED_BYTES_MAX;
 use super::retry::{execute_on_leader, send};
 use super::{Session, place};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
@@ -99,7 +100,11 @@ impl Session {
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
-        self.leave_queues(&mut call);
+        let leaves = self.leave_queues(&mut call);
+        if reply.is_err() {
+            // Large requests stay charged to the client until the leaders have them.
+            join_all(leaves).await;
+        }
         let reply = reply?;
         if call.owes_check_in() && is_nil(&reply) {
             // The client's next command should see its consumer, unless a leader is slow.
@@ -122,12 +127,14 @@ impl Session {
         )
     }
 
-    /// Removes the client from the leaders' queues. If a request is lost, the leader drops the
-    /// client after a timeout.
-    fn leave_queues(&self, call: &mut BlockedCall) {
-        for (partition, batch) in call.leave() {
-            send(&self.worker, partition, batch);
-        }
+    /// Removes the client from the leaders' queues, and returns the pending replies to the large requests. If a request is
+    /// lost, the leader drops the client after a timeout.
+    fn leave_queues(&self, call: &mut BlockedCall) -> Vec<impl Future + use<>> {
+        let sent = call
+            .leave()
+            .into_iter()
+            .map(|(partition, batch)| (batch.bytes(), send(&self.worker, partition, batch)));
+        sent.filter_map(|(bytes, reply)| (bytes > UNCHARGED_BYTES_MAX).then_some(reply)).collect()
     }
 
     /// Sets whether the client is reported as blocked. That happens only after it has joined all

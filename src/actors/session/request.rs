@@ -35,7 +35,7 @@ use tokio::time::Instant;
 pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
 
 /// The size in bytes of a round that the fixed charge of a connection covers.
-const UNCHARGED_BYTES_MAX: usize = 4 << 10;
+pub(super) const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 
 /// The action that follows the execution of the gathered requests.
 pub(super) enum Next {
@@ -150,7 +150,7 @@ impl Session {
         }
         self.state.passes_pause = false;
         self.input.consume();
-        // Commands that wait keep copies of their arguments. A client that is killed here still finishes the round.
+        // Commands that wait keep copies of their arguments.
         // The clients of all nodes can block at the same leader.
         let copies =
             if matches!(next, Next::Block(..)) { 4 * self.worker.router.node_count() } else { 1 };

@@ -22,6 +22,9 @@ const STEP_BYTES: usize = 32 << 10;
 /// A thread that disconnects clients frees 1/n more than it must, because the search visits all of them.
 const MARGIN_PART: usize = 8;
 
+/// A user starts no large request while its disconnected clients still hold 1/n of the node.
+const LEAVING_PART: usize = 16;
+
 /// The account of a worker thread's clients.
 #[derive(Debug)]
 pub struct ClientMemory {
@@ -60,10 +63,26 @@ impl ClientMemory {
     #[inline]
     pub fn charge(&self, entry: &ClientEntry, bytes: usize) {
         if entry.charge.get() != bytes {
-            let account = if entry.is_evicted.get() { &self.leaving } else { &*self.held };
-            account.set(account.get() - entry.charge.replace(bytes) + bytes);
-            self.check();
+            self.change_charge(entry, bytes);
         }
+    }
+
+    fn change_charge(&self, entry: &ClientEntry, bytes: usize) {
+        let before = entry.charge.replace(bytes);
+        let change = |total: usize| total - before + bytes;
+        if let Some(user) = entry.evicted.get() {
+            self.leaving.update(change);
+            return user.leaving.update(change);
+        }
+        self.held.update(change);
+        // A request that waits for a slow leader outlives its client. New requests must not keep replacing such ones.
+        if bytes > before + STEP_BYTES
+            && entry.login.account.borrow().leaving.get()
+                > self.setup.memory.node.part(LEAVING_PART) / self.threads
+        {
+            self.disconnect(entry, bytes);
+        }
+        self.check();
     }
 
     /// Enforces the limit if the clients' memory has changed noticeably.
@@ -95,7 +114,7 @@ impl ClientMemory {
     fn evict(&self, target: usize, is_in_danger: bool) {
         let Some(clients) = self.clients.upgrade() else { return };
         let (now, mut candidates, mut rest) = (self.setup.steady(), Vec::new(), 0);
-        for entry in clients.all().into_iter().filter(|entry| !entry.is_evicted.get()) {
+        for entry in clients.all().into_iter().filter(|entry| entry.evicted.get().is_none()) {
             let (output, charge) = (entry.output.borrow().upgrade(), entry.charge.get());
             let (unread, weight) = output.map_or((0, 0), |output| output.unread(now));
             let is_exposed = !entry.info.borrow().no_evict;
@@ -127,7 +146,8 @@ impl ClientMemory {
                 info.id, info.address, info.user.escape_ascii()
             );
         }
-        entry.is_evicted.set(true);
+        let user = entry.evicted.get_or_init(|| entry.login.account.borrow().clone());
+        user.leaving.update(|leaving| leaving + entry.charge.get());
         self.held.update(|held| held - entry.charge.get());
         self.leaving.update(|leaving| leaving + entry.charge.get());
         entry.signal.kill();

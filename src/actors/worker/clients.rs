@@ -2,7 +2,7 @@
 //! their Sessions.
 
 use super::clock::TICK;
-use super::login::Login;
+use super::login::{Login, UserAccount};
 use super::output::OutputBuffer;
 use super::waker::BlockedWaker;
 use quorate_acl::user::User;
@@ -12,7 +12,7 @@ use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
 use quorate_pubsub::Subscriptions;
 use quorate_sys::process::send_queue_bytes;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -65,8 +65,8 @@ pub struct ClientEntry {
     pub output: RefCell<Weak<OutputBuffer>>,
     /// The bytes that the client holds outside its output buffer.
     pub charge: Cell<usize>,
-    /// Whether the client was disconnected to free memory.
-    pub(super) is_evicted: Cell<bool>,
+    /// The account of the client's user, once the client has been disconnected to free memory.
+    pub(super) evicted: OnceCell<Rc<UserAccount>>,
 }
 
 /// A signal that closes a Session, gracefully or at once.
@@ -191,7 +191,7 @@ impl Clients {
             waker: BlockedWaker::default(),
             output: RefCell::default(),
             charge: Cell::new(0),
-            is_evicted: Cell::new(false),
+            evicted: OnceCell::new(),
         });
         if self.draining.get() {
             entry.signal.raise();

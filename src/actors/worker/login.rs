@@ -12,8 +12,8 @@ use std::sync::Arc;
 pub struct Login {
     /// `None` if the client is unauthenticated.
     pub(super) user: RefCell<Option<Arc<User>>>,
-    /// The token that all of the user's clients on this thread share. Its reference count is their number.
-    pub(super) token: RefCell<Option<Rc<()>>>,
+    /// The account of the client's user.
+    pub(super) account: RefCell<Rc<UserAccount>>,
     /// Whether the Session must reload its user.
     pub has_changed: Cell<bool>,
     /// Set if the client logged in while the users were unconfirmed; holds its password, if any.
@@ -28,4 +28,11 @@ impl Login {
     pub fn user(&self) -> Option<Arc<User>> {
         self.user.borrow().clone()
     }
+}
+
+/// The state that one user's clients on a thread share. Its reference count gives their number.
+#[derive(Debug, Default)]
+pub(super) struct UserAccount {
+    /// The bytes of the user's disconnected clients whose requests are still in flight.
+    pub(super) leaving: Cell<usize>,
 }

@@ -5,6 +5,7 @@
 //! closed, so they cannot lock out another user.
 
 use super::clients::{ClientEntry, Clients};
+use super::login::UserAccount;
 use super::setup::WorkerSetup;
 use crate::actors::router::Router;
 use crate::metrics::Counters;
@@ -60,8 +61,8 @@ pub struct Logins {
     /// The ids of the expendable clients. An unauthenticated one has the monotonic time in ms at which its
     /// login timeout began.
     expendable: RefCell<BTreeMap<u64, Option<u64>>>,
-    /// The token of each user's clients, by the user's name.
-    tokens: RefCell<BTreeMap<Arc<[u8]>, Rc<()>>>,
+    /// The account of each user, by name.
+    accounts: RefCell<BTreeMap<Arc<[u8]>, Rc<UserAccount>>>,
     /// Whether more than one user is enabled.
     is_shared: Cell<bool>,
     throttle: RefCell<LoginThrottle>,
@@ -115,7 +116,7 @@ impl Logins {
             changed: Notify::new(),
             expendable: RefCell::default(),
             throttle: RefCell::default(),
-            tokens: RefCell::default(),
+            accounts: RefCell::default(),
             is_shared: Cell::new(has_several(&setup.users)),
             denials: RefCell::default(),
             denials_max: Cell::default(),
@@ -209,7 +210,7 @@ impl Logins {
         if !Arc::ptr_eq(&earlier, users) {
             self.are_open.set(users.are_open());
             self.is_shared.set(has_several(users));
-            self.tokens.borrow_mut().retain(|name, _| users.get(name).is_some());
+            self.accounts.borrow_mut().retain(|name, _| users.get(name).is_some());
             self.clients.for_each(|entry| apply_users(entry, users, &earlier));
         }
         if self.are_users_confirmed() && self.has_provisional.take() {
@@ -289,17 +290,18 @@ impl Logins {
         entry.login.provisional.set(is_provisional.then_some(password));
         entry.login.has_changed.set(true);
         let is_authenticated = user.is_some();
-        entry.login.token.replace(
-            user.as_ref().map(|user| {
-                self.tokens.borrow_mut().entry(user.name().clone()).or_default().clone()
-            }),
+        entry.login.account.replace(
+            user.as_ref()
+                .map(|user| {
+                    self.accounts.borrow_mut().entry(user.name().clone()).or_default().clone()
+                })
+                .unwrap_or_default(),
         );
         entry.login.user.replace(user);
         let [used, max] = [&self.setup.connected, &self.setup.clients_max]
             .map(|count| count.load(Ordering::Relaxed));
         let slots = SharedSlots { used: used.min(max), max, threads: self.router.buckets.len() };
-        let connections =
-            || entry.login.token.borrow().as_ref().map_or(0, |token| Rc::strong_count(token) - 1);
+        let connections = || Rc::strong_count(&entry.login.account.borrow()) - 1;
         if !is_authenticated {
             expendable.entry(id).or_default().get_or_insert((self.clock)().mono);
         } else if !self.is_shared.get() || slots.admit(connections) {

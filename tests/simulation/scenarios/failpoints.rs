@@ -33,7 +33,7 @@ const VICTIM: u16 = 2;
 /// elsewhere, and others the reverse. Five participants are too many for direct votes.
 const SHAPES: [&[u16]; 5] = [&[1, 2, 3], &[2, 2, 3], &[1, 2, 2], &[1, 3, 3], &[1, 2, 2, 3, 3]];
 
-/// The steps that only a transaction with a potentially large reply takes. It commits by a decision
+/// The steps that only a transaction with a large reply takes. It commits by a decision
 /// at the primary.
 const DECISION: [Point; 6] = [
     Point::DecidePending,
@@ -51,6 +51,9 @@ type Crash = (u16, Point, u32);
 fn crash_and_check(crashes: &[Crash], shapes: &[&[u16]]) {
     Setup::new().with("partitions: 12").run(|cluster| {
         let has_large_reply = crashes.iter().any(|(_, point, _)| DECISION.contains(point));
+        if has_large_reply {
+            quorate_base::rules::use_small_limits();
+        }
         let tags = [1, 2, 3].map(|id| cluster.keys_on(id, "tag", 4));
         let mut groups = [1, 2, 3].map(|writer| {
             let group = |shape| KeyGroup::new(&tags, writer, shape, has_large_reply);
@@ -152,10 +155,8 @@ impl KeyGroup {
         let mut lines = vec!["MULTI".to_owned()];
         lines.extend(self.appended.iter().map(|key| format!("APPEND {key} {number},")));
         if self.has_large_reply {
-            // The leader estimates that each read could return all the data that its part of the
-            // transaction writes.
-            lines.push(format!("SETNX {}:long {}", self.appended[0], "x".repeat(1 << 17)));
-            lines.extend(vec![format!("GET {}:none", self.appended[0]); 400]);
+            lines.push(format!("SETNX {}:long {}", self.appended[0], "x".repeat(1 << 12)));
+            lines.extend(vec![format!("GET {}:long", self.appended[0]); 8]);
         }
         lines.push("EXEC".into());
         lines

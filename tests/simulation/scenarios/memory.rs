@@ -87,7 +87,7 @@ fn scripts_take_no_room_from_the_tables() {
         let loaded = (0..8).position(|at| {
             client.call(&format!("SCRIPT LOAD {}", script(at))).contains("too many")
         });
-        assert_eq!(loaded, Some(4));
+        assert_eq!(loaded, Some(3), "the rest of 4 MiB is reserved for other users");
         cluster.advance(Duration::from_secs(1));
         assert_eq!(client.call("SET k v"), "OK");
     });
@@ -146,7 +146,7 @@ fn one_user_cannot_take_all_connections() {
 
 #[test]
 fn one_user_cannot_take_all_patterns_watches_or_space_for_scripts() {
-    Setup::new().nodes(1).partitions(1).with("process_memory: 256MiB").run(|cluster| {
+    Setup::new().nodes(1).with("partitions: 1").with("process_memory: 256MiB").run(|cluster| {
         let mut good = cluster.connect(1);
         assert_eq!(
             good.pipeline(&["ACL SETUSER good on >pw ~* &* +@all", "AUTH good pw"]),

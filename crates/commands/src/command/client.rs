@@ -375,12 +375,6 @@ pub enum SessionAction {
     Close,
 }
 
-/// Returns whether a name is valid in a `CLIENT LIST` line, which allows only printable ASCII
-/// without spaces.
-pub(crate) fn is_valid_name(name: &[u8]) -> bool {
-    name.iter().all(|byte| (b'!'..=b'~').contains(byte))
-}
-
 /// Returns an argument as a string, replacing invalid UTF-8 with U+FFFD.
 pub(crate) fn text(argv: Argv<'_>, index: usize) -> String {
     String::from_utf8_lossy(argv.get(index)).into_owned()

@@ -14,6 +14,7 @@
 
 use super::LocalReplica;
 use crate::budget::MemoryBudget;
+use quorate_base::rules::limit;
 
 use crate::replica::{Replica, replace_reply};
 use quorate_base::ids::{Millis, TxnId};
@@ -193,7 +194,8 @@ impl<M: StateMachine> LocalReplica<M> {
                 reply = ReplyReservation::new(reply_bytes)?;
                 if prepare.voters > 0
                     && prepare.term.is_none()
-                    && reply_bytes * prepare.participants.len() > TXN_COST_MAX.min(meter::grant())
+                    && reply_bytes * prepare.participants.len()
+                        > limit(TXN_COST_MAX, 64 << 10).min(meter::grant())
                 {
                     return Ok(false);
                 }
