@@ -76,7 +76,8 @@ impl MemoryBudget {
                 self.refusal_of(table, bytes).map_or(Ok(()), Err)?;
             }
         }
-        if growth.total() > self.overdraft {
+        // A write that has waited for a lock was last checked before that wait.
+        if growth.total() > self.overdraft || sent.is_some() && self.overdraft == 0 {
             return Err(Refusal::MemoryAlarm);
         }
         meter::add_volume(growth.total());

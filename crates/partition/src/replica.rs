@@ -150,9 +150,6 @@ pub(crate) fn replace_reply<M: StateMachine>(reply: &mut Vec<u8>, start: usize, 
 /// retry those reads.
 const READS_BYTES_MAX: usize = 64 << 20;
 
-/// The bytes that an entry may allocate for each step of freeing deleted data. A step frees at least as much.
-const BYTES_PER_FREEING_STEP: usize = 4 << 10;
-
 /// The hard limit on buffered reply bytes, which keeps reply offsets from overflowing. A reply that
 /// exceeds it is replaced by an error.
 const REPLIES_BYTES_MAX: usize = 1 << 31;
@@ -509,11 +506,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<(), Damaged> {
         let before = meter::volume();
         self.apply_sections(entry, leads, false, answers)?;
-        // A replay builds and deletes collections faster than the ticks free them, and cannot be refused.
-        let mut steps = meter::volume().wrapping_sub(before) / BYTES_PER_FREEING_STEP;
-        while steps > 0 && self.tables.free_some() {
-            steps -= 1;
-        }
+        self.tables.free_for_allocations(before);
         Ok(())
     }
 

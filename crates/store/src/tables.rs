@@ -792,6 +792,13 @@ impl Tables {
         self.garbage.free_some() || self.keyspace.free_some(&mut self.garbage)
     }
 
+    /// Frees as much deleted data as this thread has allocated since its [volume](quorate_base::meter::volume) was
+    /// `before`. A replay could otherwise refill a flushed table before its old keys are freed.
+    #[inline]
+    pub fn free_for_allocations(&mut self, before: usize) {
+        let _ = garbage::steps_since(before).all(|_| self.free_some());
+    }
+
     /// Starts a backup copy of all tables except the catalog and the `skipped` ones. Returns `None`
     /// if a backup with another name is in progress.
     ///

@@ -191,6 +191,11 @@ impl Evictor {
     fn node_usage(&self) -> MemoryUsage {
         let mut node = self.others;
         node += &self.own;
+        // Deleted collections can share blocks, which then count several times. The heap is an upper bound.
+        if let heap @ 1.. = meter::heap() {
+            let shared = node.total.saturating_sub(heap).min(node.garbage);
+            (node.total, node.garbage) = (node.total - shared, node.garbage - shared);
+        }
         node
     }
 
