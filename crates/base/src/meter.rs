@@ -284,8 +284,9 @@ pub fn can_keep(reply_bytes: usize) -> bool {
             )
 }
 
-/// Like [`can_keep`], for a reply that has waited for its turn. It may use half of the memory between the high and
-/// the critical watermark. Turns alone are no bound, because they expire while a leader is busy.
+/// Like [`can_keep`], for a reply that has waited for its turn, or for a script that may be needed to drain a
+/// queue. These may use half of the memory between the high and the critical watermark. Turns alone are no
+/// bound, because they expire while a leader is busy.
 pub fn can_keep_admitted(reply_bytes: usize) -> bool {
     can_keep(reply_bytes) || free() > limits().critical / 2
 }

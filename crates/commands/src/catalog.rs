@@ -169,7 +169,7 @@ fn read(call: &mut Call<'_>) -> CommandResult {
     let (catalog, digest) = (Catalog(call.tables), call.args.get(1));
     let content = match call.args.get(0) {
         b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
-        b"source" if !quorate_base::meter::can_keep(catalog.get(digest).len()) => {
+        b"source" if !quorate_base::meter::can_keep_admitted(catalog.get(digest).len()) => {
             return Err(crate::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into());
         }
         b"source" if catalog.has(digest) => Some(catalog.get(digest).to_vec()),

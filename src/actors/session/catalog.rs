@@ -165,7 +165,7 @@ pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv:
 }
 
 fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
-    if !quorate_base::meter::can_keep(text.len()) {
+    if !quorate_base::meter::can_keep_admitted(text.len()) {
         return Err(
             quorate_commands::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into()
         );
