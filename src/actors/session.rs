@@ -327,7 +327,9 @@ impl Session {
     fn charge(&self, working: usize) -> io::Result<()> {
         let State { client, queue, watching, .. } = &self.state;
         let buffers = self.input.memory() + self.executor.round.memory() + self.out.capacity();
+        let names = client.name.len() + client.lib_name.len() + client.lib_ver.len();
         let mut bytes = CONNECTION_BYTES
+            + 2 * names
             + usize::from(client.is_encrypted) * TLS_BYTES
             + working
             + buffers

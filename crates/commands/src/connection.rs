@@ -125,7 +125,7 @@ fn select(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
 }
 
 /// The longest name of a client or its library. The slow log and `ACL LOG` keep copies after the client has gone.
-const NAME_BYTES_MAX: usize = 1 << 10;
+const NAME_BYTES_MAX: usize = 8 << 10;
 
 const INVALID_NAME: CommandError =
     CommandError::new(&"ERR Client names cannot contain spaces, newlines or special characters.");
