@@ -409,8 +409,11 @@ fn request_that_needs_too_much_memory_has_no_effect() {
         let reply = client.call("EXEC");
         assert!(reply.starts_with("-EXECABORT") && reply.contains(EXHAUSTED), "{reply}");
     }
-    let script = "for i=0,34 do redis.pcall('zunionstore','{a}d'..i,1,KEYS[1]) end";
-    let reply = crate::harness::show(&client.query(&["EVAL", script, "1", "{a}s"]));
+    // With undeclared keys, the script would repeat its unions in every round of locking.
+    let script = "for i=2,#KEYS do redis.pcall('zunionstore',KEYS[i],1,KEYS[1]) end";
+    let mut words = Vec::from(["EVAL", script, "36", "{a}s"].map(String::from));
+    words.extend((0..35).map(|number| format!("{{a}}d{number}")));
+    let reply = crate::harness::show(&client.query(&words));
     assert!(reply.contains(EXHAUSTED), "{reply}");
     assert_eq!(client.call(&format!("EXISTS {{a}}d0 {}", other.join(" "))), "0");
     assert_eq!(client.call("ZUNIONSTORE {a}d0 1 {a}s"), "50000");
