@@ -27,7 +27,7 @@ const CRITICAL_PERCENT: usize = 90;
 /// The bytes that all clients may hold on a machine whose memory is unknown.
 const UNKNOWN_CLIENTS_BYTES: usize = 2 << 30;
 
-/// The last 1/n of any shared slots is reserved for the users who hold few of them.
+/// The last 1/n of any shared slots is a reserve, so that one user cannot lock out the others.
 const RESERVE_PART: usize = 8;
 
 /// The time in ms for which overhead must persist to reduce the capacity. Freed buffers are overhead until
@@ -88,8 +88,8 @@ pub struct SharedSlots {
 impl SharedSlots {
     /// Returns whether a user may take more slots. `held` returns how many it would then have on this thread.
     ///
-    /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, further ones go only to
-    /// users who have at most 125 on this thread. One user can therefore take only half of the reserve.
+    /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, a further one is
+    /// admitted only if its user has at most 125 on this thread. One user can therefore take only half of the reserve.
     pub fn admit(self, held: impl FnOnce() -> usize) -> bool {
         let reserve = self.max / RESERVE_PART;
         self.used <= self.max - reserve
@@ -97,8 +97,8 @@ impl SharedSlots {
     }
 }
 
-/// Returns connections in the order in which to close them: always the one with the highest rank, of the user who
-/// holds the most bytes. Each candidate is a user, a rank, a size and the connection.
+/// Returns connections in the order in which to close them: each step finds the user with the most bytes, and takes
+/// that user's highest-ranked connection. Each candidate is a user, a rank, a size and the connection.
 pub fn victims<U: Ord, R: Ord, C>(
     mut candidates: Vec<(U, R, usize, C)>,
 ) -> impl Iterator<Item = (usize, C)> {
