@@ -3,7 +3,7 @@
 //! Such a script holds only the locks of its keys. The node keeps serving all other keys, and can
 //! process `SCRIPT KILL`.
 //!
-//! A Runner runs one script at a time. Calls wait for a free Runner in the order of their arrival,
+//! A Runner runs one script at a time. Users [take turns](RunnerTurns) at the free Runners,
 //! and each connection has at most one waiting call. One Runner is reserved for the first second of
 //! each call, so a script that needs less than a second completes even if runaway scripts occupy
 //! all other Runners.
@@ -62,6 +62,20 @@ struct RunnerLink {
     running: watch::Receiver<Option<Arc<Running>>>,
     /// How long a call may run here, including its earlier runs.
     time_max: Duration,
+}
+
+/// One user's places in the queues for a Runner, on one worker thread: one for a new call, and one for a call
+/// that has outrun the reserved Runner. The user's further calls wait for that place.
+///
+/// Users therefore take turns. A script does not wait behind 100 runaway scripts of another user, but behind one
+/// from each thread.
+#[derive(Debug)]
+pub struct RunnerTurns([Semaphore; 2]);
+
+impl Default for RunnerTurns {
+    fn default() -> RunnerTurns {
+        RunnerTurns([const { Semaphore::const_new(1) }; 2])
+    }
 }
 
 /// The exclusive use of a Runner for one run.
@@ -129,7 +143,8 @@ impl RunnerPool {
 
     /// Waits for a Runner that accepts a call that has already run for `spent`. Prefers the first
     /// free one, whose cache of compiled scripts is the warmest.
-    pub async fn reserve(&self, spent: Duration) -> Option<Reservation> {
+    pub async fn reserve(&self, spent: Duration, turns: &RunnerTurns) -> Option<Reservation> {
+        let _turn = turns.0[usize::from(spent >= RESERVED_TIME_MAX)].acquire().await.ok()?;
         let waits = self.0.iter().filter(|link| link.time_max > spent).map(|link| {
             Box::pin(async move {
                 let permit = link.idle.clone().acquire_owned().await.ok()?;

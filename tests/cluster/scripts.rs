@@ -396,6 +396,21 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
     }
 }
 
+/// In arrival order, the script would wait for 200 s.
+#[test]
+fn users_take_turns_at_the_runners() {
+    let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
+    let mut client = cluster.connect(1);
+    client.pipeline(
+        &["CONFIG SET lua-time-limit 2000", "ACL SETUSER good on >pw ~* +@all", "AUTH good pw"]
+            .map(String::from),
+    );
+    let mut runaways: Vec<_> = (0..200).map(|key| (key.to_string(), cluster.connect(1))).collect();
+    runaways.iter_mut().for_each(|(key, runaway)| runaway.send(&["EVAL", ENDLESS, "1", key]));
+    cluster.wait_log(1, &["its keys now return BUSY"]);
+    assert_eq!(eval(&mut client, "for _ = 1, 1e6 do end return 1", &["free"], &[]), "1");
+}
+
 #[test]
 fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");

@@ -182,7 +182,12 @@ pub(super) async fn libraries(
     budget: &mut RetryBudget,
 ) -> Result<(Arc<Libraries>, Sha), Refused> {
     let current = query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.version;
-    let _turn = wait_for_turn(worker, &worker.scripts.fetch_turn).await?;
+    let is_outdated = worker.scripts.cache.borrow().libraries().1 != current;
+    let _turn = if is_outdated {
+        Some(wait_for_turn(worker, &worker.scripts.fetch_turn).await?)
+    } else {
+        None
+    };
     let (known, version) = worker.scripts.cache.borrow().libraries();
     if version == current {
         return Ok((known, version));
@@ -292,7 +297,7 @@ async fn execute(
         | ScriptCommand::DeleteLibrary
         | ScriptCommand::FlushLibraries
         | ScriptCommand::RestoreLibraries => {
-            let _turn = wait_for_turn(worker, &worker.scripts.change_turn).await?;
+            let turn = wait_for_turn(worker, &worker.scripts.change_turn).await?;
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
@@ -301,6 +306,10 @@ async fn execute(
                 Some(library) => reply.bulk(library.name()),
                 None => reply.ok(),
             }
+            drop((turn, change, added));
+            // This is needed even if nothing has changed: a cache may hold a library that another
+            // client has just removed.
+            end_leases(worker).await;
         }
     }
     Ok(())
@@ -333,9 +342,6 @@ async fn swap(
         }
         let swapped = query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?;
         if swapped.content.is_some() {
-            // This is needed even if nothing has changed: a cache may hold a library that another
-            // client has just removed.
-            end_leases(worker).await;
             return Ok(());
         }
     }

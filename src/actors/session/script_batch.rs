@@ -4,7 +4,7 @@
 
 use super::retry::{may_plan_again, wait_limits};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
-use crate::actors::runner::{RunLong, RunnerEvent};
+use crate::actors::runner::{RunLong, RunnerEvent, RunnerTurns};
 use crate::actors::time_slice::{TimeSlice, answer_script};
 use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
 use futures::future::join_all;
@@ -57,11 +57,12 @@ pub(super) async fn join(
     worker: &Rc<WorkerState>,
     calls: CallList,
     budget: RetryBudget,
+    turns: Rc<RunnerTurns>,
 ) -> ScriptTxnResult {
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
     let (sender, result) = oneshot::channel();
-    let client = ScriptClient { result: sender, budget };
+    let client = ScriptClient { result: sender, budget, turns };
     let ready =
         worker.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
     if let Some(ready) = ready {
@@ -86,7 +87,10 @@ async fn serve(worker: &WorkerState, mut group: CallGroup<ScriptClient>) {
     group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
     // The group has the earliest deadline of its clients, and its parts inherit that deadline.
     let mut budget = group.clients.iter().map(|one| one.client.budget).max().unwrap_or_default();
-    let result = run(worker, calls, None, group.waits_together, &mut budget).await;
+    // A group that waits for a Runner is soon split, so any of its users can stand for it.
+    let Some(first) = group.clients.first() else { return };
+    let result =
+        run(worker, calls, None, group.waits_together, &mut budget, &first.client.turns).await;
     group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
         Err(TxnResult::Refused(refusal)) => {
@@ -125,6 +129,7 @@ pub(super) async fn run(
     watched: Option<Vec<(PartitionId, Watched)>>,
     waits_together: bool,
     budget: &mut RetryBudget,
+    turns: &RunnerTurns,
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
@@ -143,6 +148,7 @@ pub(super) async fn run(
         let begun = Instant::now();
         let mut driver = BatchDriver {
             worker,
+            turns,
             job,
             limits,
             event_sender: Some(sender),
@@ -177,6 +183,7 @@ pub(super) async fn run(
 
 struct BatchDriver<'a> {
     worker: &'a WorkerState,
+    turns: &'a RunnerTurns,
     job: Job,
     limits: WaitLimits,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
@@ -331,7 +338,7 @@ impl BatchDriver<'_> {
         let runner = tokio::select! {
             biased;
             events = self.events.recv() => return Err(events),
-            runner = timeout(wait_max, worker.setup.runners.reserve(self.spent.1)) => runner,
+            runner = timeout(wait_max, worker.setup.runners.reserve(self.spent.1, self.turns)) => runner,
         };
         let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
         let (events, mut receiver) = mpsc::unbounded_channel();

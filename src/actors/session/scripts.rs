@@ -419,7 +419,15 @@ impl Session {
                 |id: &_| declares_key_in(&list.ops().op(0), *id, &self.worker.setup.slot_map);
             let result = match leaderless.filter(is_needed) {
                 Some(partition) => Err(TxnResult::Refused(Refusal::NoLeader(partition))),
-                None => script_batch::join(&self.worker, list, calls.budget).await,
+                None => {
+                    script_batch::join(
+                        &self.worker,
+                        list,
+                        calls.budget,
+                        self.entry.login.runner_turns(),
+                    )
+                    .await
+                }
             };
             let answers = match result {
                 Ok(results) => self.record_writes(results),
@@ -544,7 +552,15 @@ impl Session {
             }
         }
         self.worker.statistics.counters.borrow_mut().transactions += 1;
-        Ok(script_batch::run(&self.worker, calls, Some(watched), true, budget).await)
+        Ok(script_batch::run(
+            &self.worker,
+            calls,
+            Some(watched),
+            true,
+            budget,
+            &self.entry.login.runner_turns(),
+        )
+        .await)
     }
 
     /// Executes a transaction that calls scripts.

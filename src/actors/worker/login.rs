@@ -1,5 +1,6 @@
 //! One client's authentication state.
 
+use crate::actors::runner::RunnerTurns;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::User;
 use quorate_commands::argv::ArgvBuf;
@@ -28,6 +29,11 @@ impl Login {
     pub fn user(&self) -> Option<Arc<User>> {
         self.user.borrow().clone()
     }
+
+    /// Returns the user's places in the queues for long scripts.
+    pub fn runner_turns(&self) -> Rc<RunnerTurns> {
+        self.account.borrow().runner_turns.clone()
+    }
 }
 
 /// The state that one user's clients on a thread share. Its reference count gives their number.
@@ -35,4 +41,5 @@ impl Login {
 pub(super) struct UserAccount {
     /// The bytes of the user's disconnected clients whose requests are still in flight.
     pub(super) leaving: Cell<usize>,
+    runner_turns: Rc<RunnerTurns>,
 }

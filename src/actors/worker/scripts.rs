@@ -2,6 +2,7 @@
 
 use super::setup::WorkerSetup;
 use crate::actors::runner::RunnerPool;
+use crate::actors::runner::RunnerTurns;
 use quorate_batch::retry::RetryBudget;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::WorkerId;
@@ -12,6 +13,7 @@ use quorate_scripting::job::CallResults;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::protocol::TxnResult;
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,6 +29,8 @@ pub struct ScriptClient {
     pub result: oneshot::Sender<ScriptTxnResult>,
     /// The time that the calls have already waited.
     pub budget: RetryBudget,
+    /// The places of the client's user in the queues for a Runner.
+    pub turns: Rc<RunnerTurns>,
 }
 
 /// A worker thread's Lua evaluator and script caches.
