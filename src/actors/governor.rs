@@ -11,6 +11,7 @@ use super::env::NodeEnv;
 use quorate_base::governor::{Governor, Memory, MemoryUses};
 use quorate_base::ids::{TABLES, TableIndex, TableSet};
 use quorate_base::meter;
+use quorate_config::machine::{cgroup, read_file, socket_bytes};
 
 use quorate_partition::bucket::NodeConditions;
 use quorate_partition::bucket::memory::MemoryUsage;
@@ -41,6 +42,8 @@ pub struct NodeMemory {
     capacity: AtomicUsize,
     /// The bytes that the clients of all threads hold.
     pub clients: AtomicUsize,
+    /// The bytes of the kernel's socket buffers, if they count against the node's control group.
+    pub sockets: AtomicUsize,
     /// The bytes of the Peers' buffers.
     pub peers: AtomicUsize,
     /// The number of clients that were disconnected to free memory.
@@ -54,7 +57,7 @@ pub struct NodeMemory {
 impl NodeMemory {
     /// Creates the counters of an empty node.
     pub fn new(process: Memory, node: Memory) -> NodeMemory {
-        let (version, clients, peers, evicted_clients, alarms, disk) = Default::default();
+        let (version, clients, sockets, peers, evicted_clients, alarms, disk) = Default::default();
         let (counters, capacity) =
             ([const { AtomicUsize::new(0) }; COUNTERS], AtomicUsize::new(usize::MAX));
         NodeMemory {
@@ -64,6 +67,7 @@ impl NodeMemory {
             node,
             capacity,
             clients,
+            sockets,
             peers,
             evicted_clients,
             alarms,
@@ -82,7 +86,7 @@ impl NodeMemory {
         else {
             return;
         };
-        let mut governor = Governor::new(self.process);
+        let (mut governor, mut group, mut second) = (Governor::new(self.process), None, u64::MAX);
         loop {
             let (mut sample, mono) = (measure(), (env.clock)().mono);
             if sample.is_some_and(|(resident, heap)| governor.should_release(resident, heap, mono))
@@ -90,10 +94,18 @@ impl NodeMemory {
                 release_free_memory();
                 sample = measure();
             }
+            if std::mem::replace(&mut second, mono / 1_000) != second {
+                // A process can be moved to another group. A much larger group has the sockets of other programs.
+                group = cgroup(&read_file).filter(|(limit, _)| limit / 2 < self.process.0 as u64);
+            }
+            let sockets =
+                group.as_ref().and_then(|(_, group)| socket_bytes(group, &read_file)).unwrap_or(0)
+                    as usize;
+            self.sockets.store(sockets, Ordering::Relaxed);
             // Reading the sample fails while the process has no free file descriptor.
             if let Some((resident, heap)) = sample {
                 let limits = governor.sample(resident, heap, mono);
-                meter::set_heap_max(limits.heap_max);
+                meter::set_heap_max(limits.heap_max.saturating_sub_unsigned(sockets));
                 self.capacity.store(limits.capacity / sharing.max(1), Ordering::Relaxed);
             }
             let ms = (meter::free() / GROWTH_PER_MS).clamp(5, 1_000);

@@ -80,8 +80,7 @@ const CONNECTION_BYTES: usize = 6 << 10;
 /// The additional memory of a TLS connection, which buffers records and handshake messages.
 const TLS_BYTES: usize = 32 << 10;
 
-/// The unsent bytes that a socket accepts. The kernel would otherwise keep up to 4 MiB for a client that does not read,
-/// where the governor cannot see them.
+/// The unsent bytes that a socket accepts. The kernel would otherwise keep up to 4 MiB for a client that does not read.
 const SOCKET_UNSENT_BYTES: u32 = 64 << 10;
 
 /// Serves a client until it disconnects.
@@ -104,7 +103,8 @@ pub async fn serve(
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
     (client.usage.descriptor, client.usage.thread) =
         (stream.as_raw_fd(), worker.routes.own() as u32);
-    quorate_sys::process::limit_unsent_bytes(stream.as_raw_fd(), SOCKET_UNSENT_BYTES);
+    // A Unix socket rejects the option.
+    let _ = quorate_transport::socket::limit_unsent(&stream, SOCKET_UNSENT_BYTES);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
     let _host = (!is_sentinel).then(|| worker.node.report_host(&client));

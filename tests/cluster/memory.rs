@@ -43,6 +43,8 @@ impl Cgroup {
                     .open(group.0.join(file))?
                     .write_all(value.to_string().as_bytes())
             };
+            // Version 1 counts socket buffers only once they have a limit of their own.
+            let _ = set("memory.kmem.tcp.limit_in_bytes", 64 << 30);
             set(limit, MEMORY_MIB << 20).and_then(|()| set("cgroup.procs", process.into())).ok()?;
             Some(group)
         })
@@ -361,6 +363,45 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
     target.0.start_all();
     assert_eq!(target.0.connect(1).call("ZCARD medium"), "5000");
     target.assert_fits("a restart");
+}
+
+#[test]
+#[ignore = "needs a release build; the extended tier runs it"]
+fn burst_of_large_values_waits_instead_of_failing() {
+    let (mut target, value) = (Target::start(1, ""), "x".repeat(1_000_000));
+    target.fill(110);
+    for command in [&["SET", "k", &value][..], &["GET", "k"]] {
+        let clients: Vec<_> = (0..300).map(|number| target.0.connect(1 + number % 3)).collect();
+        std::thread::scope(|scope| {
+            for mut client in clients {
+                scope.spawn(move || (0..2).for_each(|_| drop(client.query(command).unwrap())));
+            }
+        });
+        target.assert_fits(command[0]);
+    }
+}
+
+/// Requests that wait for their turn stay in the kernel.
+#[test]
+#[ignore = "needs a release build and a cgroup; the extended tier runs it"]
+fn socket_buffers_fit() {
+    let mut target = Target::start(1, "").in_cgroups();
+    target.fill(100);
+    let requests = encode(&format!("SET k {}", "x".repeat(2_000_000)));
+    target.beside_another_user(|target| {
+        let _clients = target.flood(1, 3_000, requests.as_bytes());
+        target.assert_fits("unread requests");
+        // Version 2 would have killed the node.
+        let peak = |group: &Cgroup| {
+            std::fs::read_to_string(group.0.join("memory.kmem.tcp.max_usage_in_bytes")).ok()
+        };
+        for mib in
+            target.1.iter().filter_map(peak).map(|bytes| bytes.trim().parse::<u64>().unwrap() >> 20)
+        {
+            println!("{mib} MiB in sockets");
+            assert!(mib < MEMORY_MIB - 130, "{mib} MiB in sockets");
+        }
+    });
 }
 
 #[test]

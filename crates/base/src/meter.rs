@@ -302,12 +302,15 @@ impl ReplyReservation {
     /// # Errors
     /// Fails if the node [has no room](can_keep) for them.
     pub fn new(bytes: usize) -> Result<ReplyReservation, Exhausted> {
-        if !can_keep(bytes) {
+        if bytes <= SMALL_REPLY_BYTES {
+            return Ok(ReplyReservation(0));
+        }
+        // Half of the free memory stays available for the replies of other writes.
+        if !can_keep(bytes) || RESERVED.load(Relaxed) > free() / 2 {
             return Err(Exhausted);
         }
-        let bytes = if bytes > SMALL_REPLY_BYTES { bytes as isize } else { 0 };
-        RESERVED.fetch_add(bytes, Relaxed);
-        Ok(ReplyReservation(bytes))
+        RESERVED.fetch_add(bytes as isize, Relaxed);
+        Ok(ReplyReservation(bytes as isize))
     }
 
     /// Returns whether the reply is too small to need a reservation.

@@ -14,7 +14,6 @@
 
 use crate::machine;
 use crate::yaml::Tree;
-use std::path::Path;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -44,8 +43,8 @@ impl Environment {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
         });
-        let read = |path: &Path| std::fs::read_to_string(path).ok();
-        Environment::new(variables, machine::available_memory(&read).unwrap_or(0))
+
+        Environment::new(variables, machine::available_memory(&machine::read_file).unwrap_or(0))
     }
 
     /// Returns an environment with the given variables and bytes of memory. Empty variables count

@@ -48,7 +48,7 @@
 
 mod environment;
 mod limits;
-mod machine;
+pub mod machine;
 mod placement;
 mod read;
 mod reload;

@@ -1,21 +1,42 @@
 //! The memory that Linux lets this process use: the machine's memory, or the lowest limit of the
 //! process's control group and its ancestors. See cgroups(7) and proc_pid_mountinfo(5).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A function that returns the contents of a file.
 type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 /// Returns the available memory in bytes, or `None` on a system without `/proc`.
 pub(crate) fn available_memory(read: ReadFile<'_>) -> Option<u64> {
-    let file = |path: &str| read(Path::new(path)).unwrap_or_default();
-    let machine = field(&file("/proc/meminfo"), "MemTotal:").map(|kibibytes| kibibytes << 10);
-    let (groups, mounts) = (file("/proc/self/cgroup"), file("/proc/self/mountinfo"));
-    mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read)).chain(machine).min()
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| field(&text, "MemTotal:"));
+    cgroup(read)
+        .map(|(limit, _)| limit)
+        .into_iter()
+        .chain(machine.map(|kibibytes| kibibytes << 10))
+        .min()
 }
 
-/// Returns the process's lowest limit in the hierarchy that a line of `mountinfo` describes.
-fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
+/// Returns the contents of a file.
+pub fn read_file(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// Returns the limit in bytes and the directory of the process's control group, if it has a limit.
+pub fn cgroup(read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
+    let (groups, mounts) =
+        (read(Path::new("/proc/self/cgroup"))?, read(Path::new("/proc/self/mountinfo"))?);
+    mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read)).min()
+}
+
+/// Returns the bytes of the socket buffers that count against a control group. Version 1 counts them only on request.
+pub fn socket_bytes(group: &Path, read: ReadFile<'_>) -> Option<u64> {
+    [("memory.kmem.tcp.usage_in_bytes", ""), ("memory.stat", "sock ")]
+        .into_iter()
+        .find_map(|(file, name)| field(&read(&group.join(file))?, name))
+}
+
+/// Returns the process's lowest limit and its group in the hierarchy that a line of `mountinfo` describes.
+fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
     let (place, filesystem) = mount.split_once(" - ")?;
     // Version 2 has one hierarchy, whose list of controllers is empty.
     let (controller, files): (_, &[&str]) = match filesystem.split(' ').next()? {
@@ -37,7 +58,10 @@ fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
     let limits = paths.filter_map(|path| read(&mount_point.join(path))?.trim().parse().ok());
     // Version 1 also reports the limits of ancestors outside the mount.
     let statistics = read(&mount_point.join(own).join("memory.stat")).unwrap_or_default();
-    limits.chain(field(&statistics, "hierarchical_memory_limit ")).min()
+    limits
+        .chain(field(&statistics, "hierarchical_memory_limit "))
+        .min()
+        .zip(Some(mount_point.join(own)))
 }
 
 /// Returns the number that follows `name` at the start of a line.
@@ -62,6 +86,14 @@ mod tests {
             let (_, text) = system.iter().chain(files).find(|(name, _)| Path::new(name) == path)?;
             Some((*text).to_owned())
         })
+    }
+
+    #[test]
+    fn version_2_reports_sockets_among_its_statistics() {
+        let read = |path: &Path| {
+            path.ends_with("memory.stat").then(|| "anon 1\nsock_throttled 2\nsock 4096\n".into())
+        };
+        assert_eq!(socket_bytes(Path::new("/cg"), &read), Some(4096));
     }
 
     #[test]

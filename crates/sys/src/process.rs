@@ -35,18 +35,26 @@ pub fn send_queue_bytes(socket: RawFd) -> Option<i32> {
     (unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) } == 0).then_some(bytes)
 }
 
-/// Makes a TCP socket accept no more data while it has this many unsent bytes. See `TCP_NOTSENT_LOWAT` in tcp(7).
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
-pub fn limit_unsent_bytes(socket: RawFd, bytes: u32) {
-    // SAFETY: the kernel only reads the four bytes. Any other kind of descriptor rejects the option.
-    #[cfg(target_os = "linux")]
+/// Returns the number of bytes that the kernel holds in both queues of a socket.
+pub fn queued_bytes(socket: RawFd) -> usize {
+    let mut unread: libc::c_int = 0;
+    // SAFETY: this request writes only to `unread`, whatever the descriptor refers to.
+    unsafe { libc::ioctl(socket, libc::FIONREAD, &raw mut unread) };
+    unread.max(0) as usize + send_queue_bytes(socket).unwrap_or(0).max(0) as usize
+}
+
+/// Makes the kernel drop a socket's queues when it is closed, instead of trying to deliver them for minutes.
+pub fn reset_on_close(socket: RawFd) {
+    let (linger, bytes) =
+        (libc::linger { l_onoff: 1, l_linger: 0 }, size_of::<libc::linger>() as u32);
+    // SAFETY: the kernel only reads the structure. Any other kind of descriptor rejects the option.
     unsafe {
         libc::setsockopt(
             socket,
-            libc::IPPROTO_TCP,
-            libc::TCP_NOTSENT_LOWAT,
-            (&raw const bytes).cast(),
-            4,
+            libc::SOL_SOCKET,
+            libc::SO_LINGER,
+            (&raw const linger).cast(),
+            bytes,
         )
     };
 }

@@ -103,7 +103,7 @@ impl Session {
         let leaves = self.leave_queues(&mut call);
         if reply.is_err() {
             // Large requests stay charged to the client until the leaders have them.
-            join_all(leaves).await;
+            let _ = timeout(self.worker.node.limits().lock_wait, join_all(leaves)).await;
         }
         let reply = reply?;
         if call.owes_check_in() && is_nil(&reply) {

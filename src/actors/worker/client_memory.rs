@@ -12,7 +12,9 @@ use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
 use quorate_base::governor::victims;
 use quorate_base::meter;
+use quorate_sys::process::{queued_bytes, reset_on_close};
 use std::cell::Cell;
+use std::os::fd::RawFd;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -22,7 +24,7 @@ const STEP_BYTES: usize = 32 << 10;
 /// A thread that disconnects clients frees 1/n more than it must, because the search visits all of them.
 const MARGIN_PART: usize = 8;
 
-/// A user starts no large request while its disconnected clients still hold 1/n of the node.
+/// While memory is short, a user starts no large request while its disconnected clients still hold 1/n of the node.
 const LEAVING_PART: usize = 16;
 
 /// The account of a worker thread's clients.
@@ -38,6 +40,8 @@ pub struct ClientMemory {
     pub(super) configured: Cell<usize>,
     /// The bytes of the disconnected clients whose Sessions have not ended yet.
     leaving: Cell<usize>,
+    /// The last sample of the node's socket buffers, in bytes.
+    sockets: Cell<usize>,
 }
 
 impl ClientMemory {
@@ -47,7 +51,7 @@ impl ClientMemory {
         clients: &Rc<Clients>,
         threads: usize,
     ) -> ClientMemory {
-        let (held, published, configured, leaving) = Default::default();
+        let (held, published, configured, leaving, sockets) = Default::default();
         ClientMemory {
             setup,
             clients: Rc::downgrade(clients),
@@ -56,6 +60,7 @@ impl ClientMemory {
             published,
             configured,
             leaving,
+            sockets,
         }
     }
 
@@ -77,6 +82,7 @@ impl ClientMemory {
         self.held.update(change);
         // A request that waits for a slow leader outlives its client. New requests must not keep replacing such ones.
         if bytes > before + STEP_BYTES
+            && self.setup.memory.is_short()
             && entry.login.account.borrow().leaving.get()
                 > self.setup.memory.node.part(LEAVING_PART) / self.threads
         {
@@ -104,32 +110,51 @@ impl ClientMemory {
         let safe = memory.node.clients_max(total, free);
         let limit = configured.map_or(safe, |bytes| bytes.min(safe));
         let allowed = limit.saturating_sub(total - held).max(limit / self.threads);
-        if held > allowed {
-            self.evict(allowed - allowed / MARGIN_PART, total > safe);
+        // Measuring each socket takes system calls, so it waits until the sockets are a danger.
+        let sockets = memory.sockets.load(Relaxed);
+        if self.sockets.replace(sockets) != sockets && sockets > safe / 2 && memory.is_short() {
+            self.evict(
+                memory.node.clients_max(total + sockets, free) / self.threads,
+                true,
+                queued_bytes,
+            );
+        } else if held > allowed {
+            self.evict(allowed, total > safe, |_| 0);
         }
     }
 
-    /// Disconnects clients until they hold at most `target` bytes. `CLIENT NO-EVICT` protects a client unless
-    /// the node `is_in_danger`.
-    fn evict(&self, target: usize, is_in_danger: bool) {
+    /// Disconnects clients until they hold less than `allowed` bytes, including those `in_kernel`. `CLIENT NO-EVICT`
+    /// protects a client unless the node `is_in_danger`.
+    fn evict(&self, allowed: usize, is_in_danger: bool, in_kernel: fn(RawFd) -> usize) {
         let Some(clients) = self.clients.upgrade() else { return };
-        let (now, mut candidates, mut rest) = (self.setup.steady(), Vec::new(), 0);
+        let (now, mut candidates, mut rest, mut all_queued) =
+            (self.setup.steady(), Vec::new(), 0, 0);
         for entry in clients.all().into_iter().filter(|entry| entry.evicted.get().is_none()) {
-            let (output, charge) = (entry.output.borrow().upgrade(), entry.charge.get());
+            let queued = in_kernel(entry.info.borrow().usage.descriptor);
+            let (output, charge) = (entry.output.borrow().upgrade(), entry.charge.get() + queued);
             let (unread, weight) = output.map_or((0, 0), |output| output.unread(now));
             let is_exposed = !entry.info.borrow().no_evict;
             if is_exposed || is_in_danger {
                 rest += charge + unread;
+                all_queued += queued;
                 let user = entry.login.user().map(|user| user.name().clone());
-                candidates.push((user, (is_exposed, charge + weight), charge + unread, entry));
+                candidates.push((
+                    user,
+                    (is_exposed, charge + weight),
+                    charge + unread,
+                    (entry, queued),
+                ));
             }
         }
-        for (bytes, entry) in victims(candidates) {
+        for (bytes, (entry, queued)) in victims(candidates) {
             // The total also includes protected clients, and the message that is being delivered.
-            if rest.min(self.held.get()) <= target {
+            if rest.min(self.held.get() + all_queued) <= allowed - allowed / MARGIN_PART {
                 break;
             }
-            rest -= bytes;
+            if queued > 0 {
+                reset_on_close(entry.info.borrow().usage.descriptor);
+            }
+            (rest, all_queued) = (rest - bytes, all_queued - queued);
             self.disconnect(&entry, bytes);
         }
     }

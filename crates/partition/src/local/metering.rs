@@ -202,7 +202,8 @@ impl<M: StateMachine> LocalReplica<M> {
                 (growth, added_bytes::<M>(prepare, &part.batch))
             }
             Prepared::KeyStates(states) | Prepared::Whole(_, states) => {
-                (self.growth_of(states, prepare.is_move)?, (!prepare.is_move).then_some(0))
+                let adds = !prepare.is_move && states.iter().any(|state| state.held.is_some());
+                (self.growth_of(states, prepare.is_move)?, adds.then_some(0))
             }
         };
         self.budget.admit(&growth, sent)?;
