@@ -1,5 +1,6 @@
 //! A node's listeners, its HTTP API, and the framing of the peer protocol.
 
+pub mod buffers;
 pub mod connection;
 pub mod credentials;
 pub mod frame;

@@ -42,8 +42,7 @@ pub struct NodeMemory {
     capacity: AtomicUsize,
     /// The bytes that the clients of all threads hold.
     pub clients: AtomicUsize,
-    /// The bytes of the kernel's socket buffers, if they count against the node's control group.
-    pub sockets: AtomicUsize,
+
     /// The bytes of the Peers' buffers.
     pub peers: AtomicUsize,
     /// The number of clients that were disconnected to free memory.
@@ -57,7 +56,7 @@ pub struct NodeMemory {
 impl NodeMemory {
     /// Creates the counters of an empty node.
     pub fn new(process: Memory, node: Memory) -> NodeMemory {
-        let (version, clients, sockets, peers, evicted_clients, alarms, disk) = Default::default();
+        let (version, clients, peers, evicted_clients, alarms, disk) = Default::default();
         let (counters, capacity) =
             ([const { AtomicUsize::new(0) }; COUNTERS], AtomicUsize::new(usize::MAX));
         NodeMemory {
@@ -67,7 +66,6 @@ impl NodeMemory {
             node,
             capacity,
             clients,
-            sockets,
             peers,
             evicted_clients,
             alarms,
@@ -96,16 +94,19 @@ impl NodeMemory {
             }
             if std::mem::replace(&mut second, mono / 1_000) != second {
                 // A process can be moved to another group. A much larger group has the sockets of other programs.
-                group = cgroup(&read_file).filter(|(limit, _)| limit / 2 < self.process.0 as u64);
+                group = cgroup(&read_file)
+                    .or(group)
+                    .filter(|(limit, _)| limit / 2 < self.process.0 as u64);
             }
-            let sockets =
-                group.as_ref().and_then(|(_, group)| socket_bytes(group, &read_file)).unwrap_or(0)
-                    as usize;
-            self.sockets.store(sockets, Ordering::Relaxed);
+            if let Some(bytes) =
+                group.as_ref().map_or(Some(0), |(_, group)| socket_bytes(group, &read_file))
+            {
+                meter::set_sockets(bytes as usize);
+            }
             // Reading the sample fails while the process has no free file descriptor.
             if let Some((resident, heap)) = sample {
                 let limits = governor.sample(resident, heap, mono);
-                meter::set_heap_max(limits.heap_max.saturating_sub_unsigned(sockets));
+                meter::set_heap_max(limits.heap_max.saturating_sub_unsigned(meter::sockets()));
                 self.capacity.store(limits.capacity / sharing.max(1), Ordering::Relaxed);
             }
             let ms = (meter::free() / GROWTH_PER_MS).clamp(5, 1_000);
@@ -120,7 +121,7 @@ impl NodeMemory {
         let heap = meter::heap() as u64;
         MemoryUses {
             tables,
-            clients,
+            clients: clients + meter::sockets() as u64,
             peers,
             log,
             other: heap.saturating_sub(tables + clients + peers + log),

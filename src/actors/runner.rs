@@ -65,7 +65,7 @@ struct RunnerLink {
 }
 
 /// One user's places in the queues for a Runner, on one worker thread: one for a new call, and one for a call
-/// that has outrun the reserved Runner. The user's further calls wait for that place.
+/// that is too long for the reserved Runner. The user's further calls wait for one of these places.
 ///
 /// Users therefore take turns. A script does not wait behind 100 runaway scripts of another user, but behind one
 /// from each thread.

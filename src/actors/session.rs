@@ -53,6 +53,7 @@ use self::request::Next;
 use self::transaction::forget_watched;
 use crate::actors::messages::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
+use crate::net::buffers;
 use crate::net::listen::{SocketAddr, TcpStream};
 use quorate_base::size::ARGUMENT_BYTES;
 use quorate_commands::acl::redacted;
@@ -64,6 +65,7 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::transaction::{Queue, WatchedKeys};
 use quorate_config::Encryption;
+use quorate_sys::process::send_queue_bytes;
 use quorate_transport::stream::{Reader, Stream};
 use std::future::poll_fn;
 use std::io;
@@ -79,9 +81,6 @@ const CONNECTION_BYTES: usize = 6 << 10;
 
 /// The additional memory of a TLS connection, which buffers records and handshake messages.
 const TLS_BYTES: usize = 32 << 10;
-
-/// The unsent bytes that a socket accepts. The kernel would otherwise keep up to 4 MiB for a client that does not read.
-const SOCKET_UNSENT_BYTES: u32 = 64 << 10;
 
 /// Serves a client until it disconnects.
 pub async fn serve(
@@ -103,8 +102,7 @@ pub async fn serve(
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
     (client.usage.descriptor, client.usage.thread) =
         (stream.as_raw_fd(), worker.routes.own() as u32);
-    // A Unix socket rejects the option.
-    let _ = quorate_transport::socket::limit_unsent(&stream, SOCKET_UNSENT_BYTES);
+    buffers::limit(&stream);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
     let _host = (!is_sentinel).then(|| worker.node.report_host(&client));
@@ -138,6 +136,11 @@ pub async fn serve(
     // A drain also ends the Session of a blocked client, whose earlier replies may be unsent.
     if may_be_writing && Box::pin(session.finish()).await.is_ok() {
         Box::pin(session.linger(path.is_none())).await;
+    }
+    // The end of the stream counts as one byte.
+    let socket = session.state.client.usage.descriptor;
+    if send_queue_bytes(socket) > Some(1) {
+        buffers::avoid_orphan(socket);
     }
 }
 

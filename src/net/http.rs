@@ -26,6 +26,7 @@ use self::admission::Remote;
 use self::budget::BodyBudget;
 use self::console::SessionPermits;
 use self::stream::WriteTimeoutStream;
+use super::buffers;
 use crate::metrics::{Sample, csv};
 use crate::net::credentials::LatestCredentials;
 use crate::net::listen::{Acceptor, TcpListener, TcpStream, reject};
@@ -48,6 +49,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -233,6 +235,8 @@ async fn serve_with_limits(
                 }
             }
         }
+        buffers::limit(&stream);
+        buffers::avoid_orphan(stream.as_raw_fd());
         let [is_busy, is_write_blocked] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let (tls, flags) =
             (credentials.borrow().http.clone(), [is_busy.clone(), is_write_blocked.clone()]);

@@ -368,7 +368,7 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
 #[test]
 #[ignore = "needs a release build; the extended tier runs it"]
 fn burst_of_large_values_waits_instead_of_failing() {
-    let (mut target, value) = (Target::start(1, ""), "x".repeat(1_000_000));
+    let (mut target, value) = (Target::start(1, "").in_cgroups(), "x".repeat(1_000_000));
     target.fill(110);
     for command in [&["SET", "k", &value][..], &["GET", "k"]] {
         let clients: Vec<_> = (0..300).map(|number| target.0.connect(1 + number % 3)).collect();
@@ -381,7 +381,7 @@ fn burst_of_large_values_waits_instead_of_failing() {
     }
 }
 
-/// Requests that wait for their turn stay in the kernel.
+/// The kernel holds the requests that wait for their turn, and the replies that a client does not read.
 #[test]
 #[ignore = "needs a release build and a cgroup; the extended tier runs it"]
 fn socket_buffers_fit() {
@@ -389,6 +389,18 @@ fn socket_buffers_fit() {
     target.fill(100);
     let requests = encode(&format!("SET k {}", "x".repeat(2_000_000)));
     target.beside_another_user(|target| {
+        let assets =
+            "GET /assets/vendor/uPlot.esm.js HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".repeat(30);
+        let _browsers = target.flood_port(2, target.0.ports(2).http, 200, assets.as_bytes());
+        let half_close = |_| {
+            let mut stream = dial(target.0.ports(3).client);
+            let _ = stream
+                .write_all(b"GETRANGE fill0 0 170000\r\n")
+                .and_then(|()| stream.shutdown(std::net::Shutdown::Write));
+            std::thread::sleep(Duration::from_millis(1));
+            stream
+        };
+        let _closed: Vec<_> = (0..3_000).map(half_close).collect();
         let _clients = target.flood(1, 3_000, requests.as_bytes());
         target.assert_fits("unread requests");
         // Version 2 would have killed the node.

@@ -120,7 +120,7 @@ pub fn victims<U: Ord, R: Ord, C>(
 pub struct MemoryUses {
     /// The keys and values of all replicas.
     pub tables: u64,
-    /// The connections, with their buffers, transactions and subscriptions.
+    /// The connections, with their buffers, transactions, subscriptions and sockets.
     pub clients: u64,
     /// The buffers of the data connections to other nodes.
     pub peers: u64,

@@ -17,8 +17,8 @@
 //! [`has_room`] and [`reserve`] are always true, and replicas stay deterministic.
 
 use std::cell::Cell;
-use std::sync::atomic::AtomicIsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicIsize, AtomicUsize};
 
 /// The bytes that a thread may allocate, or free, before it updates the process's total.
 const STEP_BYTES: isize = 32 << 10;
@@ -36,6 +36,9 @@ static HEAP_MAX: AtomicIsize = AtomicIsize::new(isize::MAX);
 /// The bytes that may be allocated before the resident memory could pass the high watermark. New blocks do not
 /// always reuse the pages of freed ones, so it can grow between two samples although the heap does not.
 static UNTIL_RELEASE: AtomicIsize = AtomicIsize::new(isize::MAX);
+
+/// The bytes of the kernel's socket buffers, if the process's control group counts them.
+static SOCKETS: AtomicUsize = AtomicUsize::new(0);
 
 /// The total size of the [`ReplyReservation`]s.
 static RESERVED: AtomicIsize = AtomicIsize::new(0);
@@ -180,6 +183,21 @@ pub fn heap() -> usize {
 pub fn set_heap_max(bytes: isize) {
     HEAP_MAX.store(bytes, Relaxed);
     postpone_release();
+}
+
+/// Returns the size of the heap in bytes at which no memory is [`free`].
+pub fn heap_max() -> usize {
+    HEAP_MAX.load(Relaxed).max(0) as usize
+}
+
+/// Records a sample of the socket buffers, in bytes.
+pub fn set_sockets(bytes: usize) {
+    SOCKETS.store(bytes, Relaxed);
+}
+
+/// Returns the last sample of the socket buffers, in bytes.
+pub fn sockets() -> usize {
+    SOCKETS.load(Relaxed)
 }
 
 /// Returns the bytes by which the heap may still grow. The result is negative if it is too large.

@@ -115,6 +115,7 @@ fn is_service_link(key: &str, value: &str) -> bool {
 mod tests {
     use super::*;
     use crate::{Config, Replication, Secret};
+    use std::path::Path;
 
     const FILE: &str = "cluster: shop\nnodes: [{ id: 1, host: a, client: 1, peer: 2, http: 3 }]\n\
                         limits: { key: 100, value: 200 }\nsecret: plain";

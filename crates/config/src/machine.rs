@@ -28,7 +28,8 @@ pub fn cgroup(read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
     mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read)).min()
 }
 
-/// Returns the bytes of the socket buffers that count against a control group. Version 1 counts them only on request.
+/// Returns the bytes of the socket buffers that count against a control group. Version 1 counts them only once they
+/// have a limit of their own.
 pub fn socket_bytes(group: &Path, read: ReadFile<'_>) -> Option<u64> {
     [("memory.kmem.tcp.usage_in_bytes", ""), ("memory.stat", "sock ")]
         .into_iter()

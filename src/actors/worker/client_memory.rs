@@ -111,8 +111,8 @@ impl ClientMemory {
         let limit = configured.map_or(safe, |bytes| bytes.min(safe));
         let allowed = limit.saturating_sub(total - held).max(limit / self.threads);
         // Measuring each socket takes system calls, so it waits until the sockets are a danger.
-        let sockets = memory.sockets.load(Relaxed);
-        if self.sockets.replace(sockets) != sockets && sockets > safe / 2 && memory.is_short() {
+        let sockets = meter::sockets();
+        if self.sockets.replace(sockets) != sockets && sockets > memory.node.part(16) && free < 0 {
             self.evict(
                 memory.node.clients_max(total + sockets, free) / self.threads,
                 true,

@@ -272,3 +272,6 @@ pub fn shut_down(stream: &TcpStream) {
 pub fn limit_unsent(_: &TcpStream, _: u32) -> io::Result<()> {
     Ok(())
 }
+
+/// Does nothing, like [`limit_unsent`].
+pub fn limit_unread(_: &TcpStream, _: usize) {}

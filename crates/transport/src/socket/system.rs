@@ -49,3 +49,9 @@ pub fn limit_unsent(stream: &TcpStream, bytes: u32) -> io::Result<()> {
     let _ = (stream, bytes);
     Ok(())
 }
+
+/// Fixes the receive buffer at about `bytes`, which the kernel would otherwise grow to several MiB.
+pub fn limit_unread(stream: &TcpStream, bytes: usize) {
+    // Linux doubles the value. The call fails only if the connection has ended.
+    let _ = socket2::SockRef::from(stream).set_recv_buffer_size(bytes / 2);
+}
