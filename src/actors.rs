@@ -50,6 +50,7 @@
 //! | [`messages`] | The messages between actors, and their addresses. |
 //! | [`session`] | One task per client connection. |
 //! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
+//! | [`archiver`] | The task that copies the cluster into its archive. |
 //! | [`budgets`] | The node's budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
@@ -68,6 +69,7 @@
 //! | [`watchdog`] | Detection of stalled threads. |
 //! | [`failpoint`] | Crash points for tests. |
 
+pub mod archiver;
 pub mod bucket;
 pub mod budgets;
 mod catalog;

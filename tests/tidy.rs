@@ -74,6 +74,8 @@ const IO_PATHS: &[(&str, &[&str])] = &[
         &[
             "src/cli",
             "src/net/unix",
+            "crates/archive/src/replay",
+            "crates/archive/src/store",
             "crates/logging",
             "crates/config",
             "crates/tools",

@@ -4,6 +4,7 @@
 //! threads. The Bucket also creates the state that its Sessions share ([`WorkerState`]).
 
 mod access;
+mod archive;
 mod commit_timer;
 mod leader_history;
 mod linger;
@@ -55,6 +56,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
+use quorate_commands::archive::READ_LOG;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_consensus::Arena;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
@@ -380,6 +382,9 @@ impl Handler<Execute> for Bucket {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
+        if execute.batch.len() == 1 && execute.batch.head(0).code == READ_LOG {
+            return self.serve_archiver(execute, ctx);
+        }
         if self.is_past(execute.answer.deadline()) {
             actix_rt::spawn(defer_or_reject(execute, self.clock, ctx.address()));
             return;

@@ -16,7 +16,7 @@ use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{BumpIncarnation, SetMap};
 use crate::actors::messages::coordinator::{
-    Begin, BeginSeal, BlockingAttempt, ForCoordinator, ForStartup, LeaderElected, NodeBusy,
+    Begin, BeginWithin, BlockingAttempt, ForCoordinator, ForStartup, LeaderElected, NodeBusy,
     NodeDown, NodeSuspected, NodeUp, Observe, Report, Start, TxnEvent,
 };
 use crate::actors::router::Router;
@@ -169,14 +169,18 @@ impl Handler<Begin> for Coordinator {
     }
 }
 
-impl Handler<BeginSeal> for Coordinator {
+impl Handler<BeginWithin> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, BeginSeal(Start { work, ended }): BeginSeal, _: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        BeginWithin(Start { work, ended }, limits): BeginWithin,
+        _: &mut Context<Self>,
+    ) {
         self.next_client += 1;
         let (client, now) = (ClientId(self.next_client), (self.clock)());
         self.clients.insert(client, ended);
-        self.transactions.begin_within(client, work, WaitLimits::SEAL, now, &mut self.effects);
+        self.transactions.begin_within(client, work, limits, now, &mut self.effects);
     }
 }
 

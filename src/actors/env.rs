@@ -3,6 +3,8 @@
 use crate::actors::failpoint::Failpoint;
 use crate::actors::wal_writer::Stop;
 use crate::metrics::Usage;
+use quorate_archive::error::ArchiveError;
+use quorate_archive::store::Store;
 use quorate_base::ids::{Millis, Now};
 use std::path::Path;
 
@@ -20,6 +22,8 @@ pub struct NodeEnv {
     /// Returns the bytes that the files under a directory occupy, and the size of the unfinished snapshots
     /// among them. Blocks if the disk hangs.
     pub occupied_bytes: fn(&Path) -> (u64, u64),
+    /// Opens the object store with this URL for writing.
+    pub open_store: fn(&str) -> Result<Box<dyn Store>, ArchiveError>,
     /// The wall-clock time at which the node started.
     pub started: Millis,
     /// The id of the process, for `INFO`.

@@ -36,7 +36,7 @@ use quorate_wire::Packet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// The interval between two rounds while no move is in progress.
@@ -64,6 +64,8 @@ pub struct MapStoreSetup {
     pub credentials: LatestCredentials,
     /// The channel that stops the process.
     pub shutdown: mpsc::Sender<ShutdownMode>,
+    /// The channel that announces the id of the formed cluster.
+    pub cluster_id: watch::Sender<Option<ClusterId>>,
 }
 
 /// The actor that keeps a node's cluster map up to date.
@@ -371,6 +373,7 @@ impl Handler<Formed> for MapStore {
 
     fn handle(&mut self, Formed(cluster_id): Formed, ctx: &mut Context<Self>) {
         (self.cluster_id, self.is_formed) = (cluster_id, true);
+        self.setup.cluster_id.send_replace(cluster_id);
         // Only a founding node can form without a map from its peers.
         if !self.is_confirmed && maps::is_stored(&self.setup.config) {
             self.adopt(ClusterMap::clone(&self.known), ctx);

@@ -578,6 +578,7 @@ impl Metrics {
             "newest_version": self.env.newest_version,
             "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
             "memory": memory,
+            "archive": self.archive_status(),
             "disk": self.disk_usage().map(|disk| json!({
                 "used": disk.used,
                 "free": disk.available,

@@ -52,6 +52,8 @@ pub struct ThreadLayout {
     pub files: Thread,
     /// The thread of the watchdog and of the PeerLinks.
     pub control: Thread,
+    /// The thread of the archiver, if the cluster has an archive.
+    pub archive: Option<Thread>,
 }
 
 /// A node's configured users and credentials.

@@ -27,6 +27,7 @@ use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::schema::{Schema, Stage, VirtualPartition};
@@ -45,6 +46,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
+use tokio::sync::watch;
 
 /// One worker thread's view of the node's actors, and its routes from partitions to them.
 #[derive(Clone, Debug)]
@@ -84,6 +86,8 @@ pub struct Router {
     pub console: ConsoleAddress,
     /// The node's memory counters and alarms.
     pub memory: Arc<NodeMemory>,
+    /// The state of the archive, while this node writes it.
+    pub archive: watch::Sender<ArchiveStatus>,
     /// Whether the watchdog has found the disk of this node's log stalled.
     pub is_disk_stalled: Arc<AtomicBool>,
     /// The number of times that a partition's route has moved to another leader.
@@ -202,6 +206,7 @@ impl Router {
             console,
             memory,
             is_disk_stalled: Arc::default(),
+            archive: watch::Sender::default(),
             leader_changes: Arc::default(),
         })
     }

@@ -12,16 +12,18 @@
 //! A snapshot that a follower is waiting for goes first, and has the rate limit of its transfer instead.
 
 mod transfer;
+mod upload;
 
 use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket;
 use crate::actors::messages::snapshot_store::{
-    DeleteSnapshots, FreeReplicas, SegmentsCollected, SnapshotRequest,
+    DeleteSnapshots, FreeReplicas, ReadChunk, SegmentsCollected, SnapshotRequest,
 };
 use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
-use actix::{Actor, AsyncContext, Context, Handler, Message};
+use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult};
+use quorate_archive::source::Response;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
@@ -37,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use transfer::Transfers;
+use upload::Upload;
 
 /// The actor that writes, sends and receives snapshots.
 pub struct SnapshotStore {
@@ -54,6 +57,7 @@ pub struct SnapshotStore {
     discarded: Vec<DiscardedSnapshot>,
     throttle: SnapshotThrottle,
     transfers: Transfers,
+    upload: Upload,
     failpoint: Failpoint,
 }
 
@@ -122,6 +126,7 @@ impl SnapshotStore {
             discarded: Vec::new(),
             throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
             transfers: Transfers::default(),
+            upload: Upload::default(),
             failpoint,
         }
     }
@@ -258,7 +263,9 @@ impl SnapshotStore {
         let (was_idle, mut discarded) =
             (self.discarded.is_empty(), self.snapshots.discard(is_selected)?);
         // A transfer can go on reading a deleted file, but not one that shrinks.
-        discarded.retain_mut(|one| !self.transfers.sends(one.snapshot) && one.shrink());
+        discarded.retain_mut(|one| {
+            !self.transfers.sends(one.snapshot) && !self.upload.reads(one.snapshot) && one.shrink()
+        });
         self.discarded.extend(discarded);
         if was_idle && !self.discarded.is_empty() {
             ctx.run_later(Duration::ZERO, Self::shrink_discarded);
@@ -318,6 +325,7 @@ impl Actor for SnapshotStore {
     fn started(&mut self, ctx: &mut Context<Self>) {
         run_interval(ctx, TICK, |snapshot_store, _| {
             snapshot_store.check_transfers();
+            snapshot_store.upload.close_if_idle();
             snapshot_store.start_next();
         });
     }
@@ -356,6 +364,17 @@ impl Handler<DeleteSnapshots> for SnapshotStore {
         }
         let removed = self.discard(|one| ids.contains(&one.partition), ctx);
         removed.map_err(|error| (self.stop)(&error.to_string())).is_ok()
+    }
+}
+
+impl Handler<ReadChunk> for SnapshotStore {
+    type Result = MessageResult<ReadChunk>;
+
+    fn handle(&mut self, ReadChunk(id, request): ReadChunk, _: &mut Context<Self>) -> Self::Result {
+        let read = self.upload.read(&self.snapshots, id, request);
+        MessageResult(
+            log_error("cannot read a snapshot for the archive", read).unwrap_or(Response::Nothing),
+        )
     }
 }
 

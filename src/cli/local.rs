@@ -35,6 +35,9 @@ struct LocalOptions {
     /// directory is used and deleted on exit
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Archive continuously to a directory, or to s3://, gs:// or az://
+    #[arg(long, value_name = "URL")]
+    archive: Option<String>,
     /// Replicas of each key: 1, 3, 5 or 7; the default is 3, or 1 with fewer than 3 nodes
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
@@ -87,7 +90,9 @@ fn durability() -> impl TypedValueParser<Value = Durability> {
 
 /// Returns the configuration for these options, with or without the eventual table.
 fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
-    let mut config = Config::local_in(options.nodes, options.port, &Environment::current())?
+    let mut environment = Environment::current();
+    options.archive.iter().for_each(|url| environment.set("--archive", "ARCHIVE_URL", url));
+    let mut config = Config::local_in(options.nodes, options.port, &environment)?
         .with_class(options.replicas, options.durability)?;
     if eventual {
         config = config.with_carts();

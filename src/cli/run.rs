@@ -294,10 +294,12 @@ async fn launch(
     }
     let service = thread().await?;
     let (log, files, control) = (thread().await?, thread().await?, thread().await?);
-    let on = ThreadLayout { workers, log, files, control };
+    let archive = if config.archive.is_some() { Some(thread().await?) } else { None };
+    let on = ThreadLayout { workers, log, files, control, archive };
     let env = NodeEnv {
         clock: clocks,
         usage,
+        open_store: quorate_archive::store::open_for_writing,
         disk_space: quorate_sys::process::disk_space,
         occupied_bytes,
         thread_cpu_ms: || ThreadClock::current().ms(),

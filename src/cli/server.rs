@@ -18,10 +18,11 @@ const BUILT_IN: &str =
 /// Each option's name, the name of its value, the setting that it overrides, and its help text.
 /// `--dir` has no setting, because the path also depends on the port.
 #[rustfmt::skip]
-const OPTIONS: [(&str, &str, &str, &str); 12] = [
+const OPTIONS: [(&str, &str, &str, &str); 13] = [
     ("port", "PORT", "NODES_0_CLIENT", "Port for Redis clients, or 0 for none [default: 6379]"),
     ("bind", "ADDRESS", "BIND", "Address to listen on; beyond loopback, a password is required [default: 127.0.0.1]"),
     ("dir", "DIR", "", "Store data in DIR/quorate-PORT [default: .]"),
+    ("archive", "URL", "ARCHIVE_URL", "Archive continuously to a directory, or to s3://, gs:// or az://"),
     ("requirepass", "PASSWORD", "REQUIREPASS", "Password of the default user"),
     ("maxmemory", "SIZE", "LIMITS_MEMORY", "Memory for data, such as 100mb, 2Gi or 80%; 0 is unlimited [default: 60%, or 50% below 1 GiB]"),
     ("maxmemory-policy", "POLICY", "DEFAULTS_EVICTION", "Eviction policy, such as allkeys-lru [default: noeviction]"),

@@ -15,6 +15,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{Millis, NodeId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -52,6 +53,8 @@ pub(crate) struct Scrape {
     pub disk: Option<DiskUsage>,
     /// The Unix second in which the cluster's last complete backup finished, or 0.
     pub last_backup: u64,
+    /// The state of the archive, if the cluster has one.
+    pub archive: Option<ArchiveStatus>,
     /// The Unix second after which the node's certificate is invalid, if the node has one.
     pub certificate_expiry: Option<i64>,
 }
@@ -267,6 +270,10 @@ impl Scrape {
     fn operations(&self, page: &mut Page<'_>) -> fmt::Result {
         page.one("quorate_last_backup_timestamp_seconds", gauge(self.last_backup),
             "Unix time at which the cluster's last complete backup finished, or 0 if none has.")?;
+        page.optional("quorate_archive_restorable_timestamp_seconds", self.archive.as_ref().map(|archive| gauge(archive.newest.unwrap_or_default().0 / 1000)),
+            "Newest Unix time that the archive can restore. It is 0 except on the archiving node, and absent without an archive.")?;
+        page.optional("quorate_archive_gaps", self.archive.as_ref().filter(|archive| archive.newest.is_some()).map(|archive| gauge(archive.gaps)),
+            "Periods with writes that the archive cannot restore to the second. Only the archiving node has it.")?;
         page.optional("quorate_certificate_expiry_timestamp_seconds", self.certificate_expiry.map(ConstGauge::new),
             "Unix time at which the certificate for all TLS ports expires. Absent without TLS.")?;
         page.one("quorate_log_lines_dropped", counter(self.snapshot.lines_dropped),

@@ -565,6 +565,7 @@ impl Machine {
             log: threads.spawn(true),
             files: threads.spawn(true),
             control: threads.spawn(false),
+            archive: config.archive.is_some().then(|| threads.spawn(false)),
         };
         config.join.extend(self.join.get().map(|node| (host(node), PEER_PORT)));
         self.is_joining.set(true);
@@ -585,6 +586,7 @@ async fn serve(
     let env = NodeEnv {
         clock,
         usage: || None,
+        open_store: crate::object_store::open,
         disk_space: |_| with_running(Machine::disk_space),
         occupied_bytes: |_| with_running(Machine::occupied_bytes),
         thread_cpu_ms: || None,

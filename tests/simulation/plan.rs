@@ -215,6 +215,10 @@ fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {
     }
     writeln!(text, "defaults: {{ replicas: {replicas}, durability: sync }}").unwrap();
     writeln!(text, "limits: {{ pipeline: {} }}", pick(rng, &[4, 64, 4096])).unwrap();
+    if workloads.contains(&Workload::Backup) {
+        writeln!(text, "archive: {{ url: archive, retention: {} }}", pick(rng, &["10s", "1h"]))
+            .unwrap();
+    }
     text
 }
 

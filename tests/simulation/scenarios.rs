@@ -1,5 +1,6 @@
 //! Handwritten tests of whole clusters in simulated time. [`crate::scripted`] describes how to write one.
 
+mod archive;
 mod atomicity;
 mod availability;
 mod backups;

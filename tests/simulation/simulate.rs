@@ -32,6 +32,7 @@ mod faults;
 mod heap;
 mod machine;
 mod membership;
+mod object_store;
 mod plan;
 mod run;
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl TableIndex {
 }
 
 /// A set of tables.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableSet(u32);
 
 impl FromIterator<TableIndex> for TableSet {

@@ -44,6 +44,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod archive;
 pub mod class;
 pub mod error;
 pub mod eviction;

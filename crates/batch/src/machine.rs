@@ -120,6 +120,11 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns whether a transaction's read asks for the end of the partition's log, instead of for any key.
+    fn reads_log_end(_: OpCode) -> bool {
+        false
+    }
+
     /// Returns whether a sealed partition still runs an operation, because it needs no client's key.
     fn ignores_seal(_: OpCode) -> bool {
         false

@@ -88,6 +88,9 @@ opcodes! {
 
     // Splits and merges
     SEAL = 495, CANCEL_SEAL = 496,
+
+    // The archive
+    CUT = 497, READ_LOG = 498,
 }
 
 /// The opcode that runs a script on a Bucket.

@@ -64,6 +64,7 @@
 
 pub mod acl;
 mod admin;
+pub mod archive;
 pub mod argv;
 mod bits;
 pub mod blocked;

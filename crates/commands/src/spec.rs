@@ -59,9 +59,10 @@ const GROUPS: [&[Spec]; 30] = [
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 8] = [
+const OPERATIONS: [&[Spec]; 9] = [
     scripts::OPERATIONS,
     crate::seal::OPERATIONS,
+    crate::archive::OPERATIONS,
     effects::OPERATIONS,
     catalog::OPERATIONS,
     waits::OPERATIONS,

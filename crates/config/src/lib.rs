@@ -46,6 +46,7 @@
 
 #![forbid(unsafe_code)]
 
+mod archive;
 mod environment;
 mod limits;
 pub mod machine;
@@ -57,6 +58,7 @@ mod security;
 mod table;
 mod yaml;
 
+pub use archive::ArchiveConfig;
 pub use environment::Environment;
 pub use limits::Limits;
 pub(crate) use quorate_base::class::EVENTUAL_REPLICAS_MAX;
@@ -104,6 +106,8 @@ pub struct Config {
     catalog: Option<PartitionId>,
     /// The policy for moving replicas, which a new cluster and `admin apply` copy into the map.
     pub moves: Moves,
+    /// The continuous archive, if the cluster has one.
+    pub archive: Option<ArchiveConfig>,
     /// The settings for automatic splits and merges.
     pub splits: SplitPolicy,
     /// The hosts and peer ports of the nodes that an empty node contacts to join the cluster. Only the

@@ -70,6 +70,7 @@ impl Config {
         compare!("cluster", NeedsRestart, cluster);
         compare!("nodes", NeedsApply, nodes);
         compare!("moves", NeedsApply, moves);
+        compare!("archive", NeedsRestart, archive);
         compare!("bind", NeedsRestart, bind);
         compare!("unixsocket or unixsocketperm", NeedsRestart, unix_socket);
         compare!("process_memory", NeedsRestart, process_memory);

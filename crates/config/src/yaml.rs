@@ -445,7 +445,8 @@ impl<'a> Field<'a> {
 
     /// Reads the value as a duration, such as `5000` (milliseconds) or `5s`.
     pub(super) fn duration(&self, range: RangeInclusive<Duration>) -> Result<Duration, YamlError> {
-        const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
+        const UNITS: [(&str, u64); 5] =
+            [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
         let ms = self.quantity(&UNITS, "a time such as 5000 (milliseconds), 500ms, 5s or 2m")?;
         let duration = Duration::from_millis(ms);
         if !range.contains(&duration) {

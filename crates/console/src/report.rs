@@ -77,6 +77,8 @@ pub struct NodeStatus {
     pub disk_free: Option<u64>,
     /// Whether that space is running out.
     pub is_disk_low: bool,
+    /// The state of the archive, if this node writes it.
+    pub archive: Option<quorate_base::archive::ArchiveStatus>,
     /// Whether the disk of the write-ahead log is stalled.
     pub is_disk_stalled: bool,
     /// Whether the node's certificate has expired.

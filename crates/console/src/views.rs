@@ -140,6 +140,7 @@ impl CurrentReports<'_> {
                 "memory_alarm": status.has_memory_alarm,
                 "disk_free": status.disk_free,
                 "disk_low": status.is_disk_low,
+                "archive": status.archive,
                 "disk_stalled": status.is_disk_stalled,
             })
         };

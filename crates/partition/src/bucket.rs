@@ -38,6 +38,7 @@ mod recovery;
 pub mod replication;
 mod succession;
 mod surveyor;
+mod tails;
 mod tombstones;
 
 pub use self::batches::Executed;
@@ -51,6 +52,7 @@ pub use self::partition_set::PartitionSet;
 pub use self::replication::EventualReplicas;
 pub use self::succession::Succession;
 pub use self::surveyor::Surveyor;
+pub use self::tails::TailBudget;
 pub use crate::op::Parked;
 
 use self::batches::REPLY_BYTES_MAX;
@@ -150,6 +152,8 @@ pub struct Bucket<M> {
     pub memory: Evictor,
     /// The settings of the periodic work.
     pub maintenance: Maintenance,
+    /// The limit on the entries that wait for the archive.
+    pub tails: TailBudget,
     /// The placement of leaders.
     pub leaders: LeaderBalancer,
     /// The replicas that are held back from raft.
@@ -184,6 +188,7 @@ impl<M: StateMachine> Bucket<M> {
             parking: Parking::new(first_ticket, lock_wait_ms),
             memory: Evictor::new(topology.clone()),
             maintenance: Maintenance::default(),
+            tails: TailBudget::default(),
             leaders: LeaderBalancer::new(topology.placement().clone()),
             participation: Participation::default(),
             eventual: EventualReplicas::default(),

@@ -79,6 +79,7 @@ pub mod replica;
 pub mod snapshot;
 pub mod snapshots;
 mod sweep;
+pub mod tail;
 
 pub use self::commit::{PREPARE_LATE_MS, QUEUED_MAX_MS, RESOLVE_AFTER_MS};
 pub use self::effect::PartitionEffect;

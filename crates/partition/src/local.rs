@@ -33,6 +33,7 @@ pub(crate) use self::metering::TentativeWrite;
 use self::metering::Promise;
 use crate::budget::MemoryBudget;
 use crate::clock::HybridClock;
+use crate::tail::{LogEnd, LogPosition, LogTail};
 
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
@@ -73,6 +74,7 @@ pub(crate) struct LocalReplica<M> {
     pub(crate) budget: MemoryBudget,
     /// The growth of the admitted writes that have not run yet.
     promises: Vec<Promise>,
+    pub(crate) tail: LogTail,
 }
 
 impl<M: StateMachine> LocalReplica<M> {
@@ -95,6 +97,7 @@ impl<M: StateMachine> LocalReplica<M> {
             lamport: 0,
             budget: MemoryBudget::unlimited(),
             promises: Vec::new(),
+            tail: LogTail::default(),
         }
     }
 
@@ -229,6 +232,23 @@ impl<M: StateMachine> LocalReplica<M> {
     #[inline]
     pub(crate) fn is_sealed(&self) -> bool {
         self.replica.tables().seal().is_some() && enabled(Rule::SealedPartitionsReject)
+    }
+
+    /// Returns the position of the replica, which has just reached this entry.
+    #[inline]
+    pub(crate) fn position_at(&self, index: u64, term: u64) -> LogPosition {
+        LogPosition { index, term, timestamp: self.replica.last_timestamp() }
+    }
+
+    /// Describes the committed state for the archive.
+    pub(crate) fn log_end(&self) -> LogEnd {
+        let applied = self.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
+        LogEnd {
+            position: self.tail.end(),
+            committed: applied.map(|(txn, _)| *txn).collect(),
+            is_sealed: self.replica.tables().seal().is_some(),
+            eventual: self.replica.tables().eventual().map(|copy| (copy.group, copy.rules)),
+        }
     }
 
     /// Returns whether no other node can have become leader.

@@ -17,6 +17,7 @@ use crate::proposals::ProposalPipeline;
 use crate::replica::Replica;
 use crate::snapshots::Snapshots;
 use crate::sweep::Sweep;
+use crate::tail::{LogEnd, LogTail};
 use quorate_base::ids::{Age, Incarnation, NodeId, Now, PartitionId, Term};
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
@@ -94,6 +95,16 @@ impl<M: StateMachine> Partition<M> {
             events_enabled: false,
             operations: 0,
         }
+    }
+
+    /// Returns the entries that are kept for the archive.
+    pub fn tail(&self) -> &LogTail {
+        &self.local.tail
+    }
+
+    /// Describes the committed state for the archive.
+    pub fn log_end(&self) -> LogEnd {
+        self.local.log_end()
     }
 
     /// Records the metadata and size of the snapshot from which the partition was recovered, and

@@ -180,7 +180,7 @@ pub struct Replica<M> {
     /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
     /// See [`inheritance`].
-    is_inherited: bool,
+    parents: Vec<PartitionId>,
     is_keyless: bool,
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
     /// initialises that replica.
@@ -206,7 +206,7 @@ impl<M: StateMachine> Replica<M> {
             timestamp: Millis(0),
             reported_finished: FinishedTxns::default(),
             snapshot: None,
-            is_inherited: false,
+            parents: Vec::new(),
             is_keyless: false,
             restored_progress: None,
             layout: Layout::default(),
@@ -216,13 +216,13 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the tables mutably.
-    pub(super) fn tables_mut(&mut self) -> &mut Tables {
+    pub fn tables_mut(&mut self) -> &mut Tables {
         &mut self.tables
     }
 
     /// Makes this a replica of eventual tables that writes as `own`, with the replication state of its
     /// snapshot, if any. `group` is the lowest partition id among the replicas of its keys.
-    pub(crate) fn begin_eventual(
+    pub fn begin_eventual(
         &mut self,
         (own, group): (ReplicaId, PartitionId),
         rules: [Option<SiblingRule>; TABLES],

@@ -208,6 +208,7 @@ impl<M: StateMachine> Snapshots<M> {
         meta: SnapshotMeta,
         bytes: u64,
     ) {
+        local.tail.restart_at(local.position_at(meta.index, meta.term));
         (self.bytes, self.is_keyless) = (bytes, local.replica.is_keyless());
         offer(local, meta);
     }
@@ -421,6 +422,7 @@ impl<M: StateMachine> Snapshots<M> {
         }
         let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
         let earlier = std::mem::replace(&mut local.replica, replica);
+        local.tail.restart_at(local.position_at(meta.index, meta.term));
         if let Some(copy) = earlier.tables().eventual() {
             local.replica.begin_eventual((copy.own, copy.group), copy.rules);
         }

@@ -4,6 +4,7 @@
 //! port (`CLUSTER TRANSFER`, `CLUSTER RECONFIGURE`, `CLUSTER BACKUP`).
 
 mod apply;
+mod archive;
 mod availability;
 mod backup;
 mod capacity;
@@ -15,14 +16,11 @@ mod fake;
 mod fence;
 mod follow;
 mod functions;
-mod image;
 mod import;
 mod load;
-mod manifest;
 mod membership;
 mod partitions;
 pub mod progress;
-mod replicas;
 mod report;
 mod restore;
 mod retry;
@@ -41,6 +39,7 @@ pub use show::assess_statuses;
 use super::client::link::Link;
 use super::login::{Login, client_port};
 use super::output;
+use archive::{Location, MomentChoice};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -50,7 +49,6 @@ use quorate_console::health::numbered;
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
 use quorate_transport::socket::blocking;
-use restore::{ExistingKeys, OptionalParts};
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -151,11 +149,10 @@ enum AdminCommand {
     },
     /// Snapshot all partitions on all nodes, so that older log entries can be discarded
     Snapshot,
-    /// Write a point-in-time backup of all tables to a new directory
+    /// Write a point-in-time backup of all tables to an empty directory or to object storage
     Backup {
-        /// Directory for the backup; must be empty or not exist
-        #[arg(value_parser = local_path())]
-        dir: PathBuf,
+        #[command(flatten)]
+        location: Location,
         /// Leave out these tables; their partitions may then be unavailable
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
         skip_tables: Vec<u8>,
@@ -182,32 +179,26 @@ enum AdminCommand {
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Check that a backup is complete and undamaged, without a cluster
+    /// Check that a backup or an archive is complete and undamaged, without a cluster
     VerifyBackup {
-        /// Directory that contains the backup
-        #[arg(value_parser = local_path())]
-        dir: PathBuf,
+        #[command(flatten)]
+        location: Location,
+        #[command(flatten)]
+        choice: MomentChoice,
+    },
+    /// List the times that an archive can restore, with landmarks such as FLUSHALL
+    History {
+        #[command(flatten)]
+        location: Location,
+        /// Most landmarks and gaps to list
+        #[arg(long, default_value_t = 50)]
+        count: usize,
     },
     /// Compare the cluster with a Redis or Valkey server; exits with 1 if they differ, and with 2
     /// if the comparison fails
     Compare(compare::CompareOptions),
-    /// Restore a backup into a cluster of any size
-    Restore {
-        /// Directory that contains the backup
-        #[arg(value_parser = local_path())]
-        dir: PathBuf,
-        /// Delete all existing keys in the cluster first, after the backup has been verified
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        parts: OptionalParts,
-        /// Resume an interrupted restore, skipping this many keys
-        #[arg(long, value_name = "KEYS", conflicts_with = "force")]
-        from: Option<u64>,
-        /// Give up after this many seconds without progress
-        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-        timeout: u16,
-    },
+    /// Restore a backup, or any moment of an archive, into a cluster of any size
+    Restore(restore::RestoreArgs),
     /// Load RDB files of Redis or Valkey into the cluster
     Import(import::Import),
     /// Copy a running Redis or Valkey with SCAN and DUMP; exact only if its writers are stopped
@@ -225,7 +216,7 @@ impl Admin {
 }
 
 /// Returns the parser of an argument that names a local file. It rejects a URL, which would otherwise
-/// be a relative path: a backup to `s3://bucket` would silently stay on this machine.
+/// be a relative path: an export to `s3://bucket` would silently stay on this machine.
 fn local_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path.to_string_lossy().split_once(":/") {
         Some((scheme, _)) if !scheme.contains('/') => {
@@ -275,16 +266,21 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
     if let AdminCommand::Copy(args) = &admin.verb {
         return copy::run(&Cluster::find_or_standalone(admin)?, args);
     }
-    // Verify the whole backup before contacting any node.
-    let verified = match &admin.verb {
-        AdminCommand::VerifyBackup { dir } => return restore::verify(dir)?.report(),
-        AdminCommand::Restore { dir, .. } => Some(restore::verify(dir)?),
-        _ => None,
-    };
-    let cluster = match &admin.verb {
-        AdminCommand::Export(_) | AdminCommand::Follow(_) | AdminCommand::Cutover(_) => {
-            Cluster::find_or_standalone(admin)?
+    match &admin.verb {
+        AdminCommand::VerifyBackup { location, choice } => {
+            return restore::verify(location, choice);
         }
+        AdminCommand::History { location, count } => return location.open()?.show_history(*count),
+        AdminCommand::Export(args) => {
+            return export::run(|| Cluster::find_or_standalone(admin), args);
+        }
+        AdminCommand::Restore(args) => {
+            return args.verify()?.restore(&Cluster::find_or_standalone(admin)?, args);
+        }
+        _ => {}
+    }
+    let cluster = match &admin.verb {
+        AdminCommand::Follow(_) | AdminCommand::Cutover(_) => Cluster::find_or_standalone(admin)?,
         _ => Cluster::find(admin)?,
     };
     let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
@@ -308,21 +304,14 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         // Handled earlier, because they may contact no node or have their own exit codes.
         AdminCommand::Recover { .. }
         | AdminCommand::VerifyBackup { .. }
+        | AdminCommand::History { .. }
+        | AdminCommand::Export(_)
+        | AdminCommand::Restore(_)
         | AdminCommand::Import(_)
         | AdminCommand::Copy(_)
         | AdminCommand::Compare(_) => Ok(()),
-        AdminCommand::Backup { dir, skip_tables, timeout } => {
-            backup::take(&cluster, dir, skip_tables, seconds(timeout))
-        }
-        AdminCommand::Export(args) => export::run(&cluster, args),
-        AdminCommand::Restore { force, parts, from, timeout, .. } => {
-            let held = match (from, force) {
-                (Some(keys), _) => ExistingKeys::Resume(*keys),
-                (None, true) => ExistingKeys::Delete,
-                (None, false) => ExistingKeys::Reject,
-            };
-            let Some(verified) = verified else { return Ok(()) };
-            verified.restore(&cluster, held, *parts, seconds(timeout))
+        AdminCommand::Backup { location, skip_tables, timeout } => {
+            backup::take(&cluster, location, skip_tables, seconds(timeout))
         }
     }
 }

@@ -10,6 +10,8 @@ use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
 use crate::actors::router::Router;
 use actix::{Context, Handler, MessageResult};
+use quorate_archive::source::archived_tables;
+use quorate_base::governor::Memory;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::machine::Quorum;
 use quorate_cluster::map::ClusterMap;
@@ -21,6 +23,10 @@ use quorate_config::{Config, Table, TableMode};
 use quorate_partition::replica::Replica;
 use quorate_partition::{Partition, bucket as core};
 
+/// The entries that wait for the archive may take 1/n of the node's memory, up to this many bytes.
+const TAILS_PART: usize = 8;
+const TAILS_BYTES_MAX: usize = 4 << 30;
+
 /// Passes the tables of a map to the core of a Bucket on node `own`. `config` results from `map`.
 pub fn configure_core(
     core: &mut core::Bucket<Redis>,
@@ -28,6 +34,19 @@ pub fn configure_core(
     map: &ClusterMap,
     config: &Config,
 ) {
+    if let Some(archive) = &config.archive {
+        let is_archived = |id: &PartitionId| {
+            archived_tables(&map.schema, *id, archive.caches || *id == map.catalog).is_some()
+        };
+        let bytes_max = Memory(config.node_memory as usize).part(TAILS_PART).min(TAILS_BYTES_MAX)
+            / config.threads.max(1);
+        core.tails.configure(
+            &mut core.partitions,
+            map.schema.stored_ids().filter(is_archived).collect(),
+            bytes_max,
+        );
+    }
+
     let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
     core.partitions.set_leader_only(map.placement.partitions().filter(is_leader_only));
     core.succession.set_map(map, own);

@@ -42,6 +42,7 @@ impl Bucket {
 
     /// Updates this Bucket's contribution to the node's total.
     pub(super) fn measure_memory(&mut self) {
+        self.core.tails.enforce(&mut self.core.partitions);
         self.core.memory.set_conditions(self.setup.memory.conditions());
         let usage = self.core.memory.measure(&mut self.core.partitions);
         self.setup.memory.update(&self.memory.published, &usage);

@@ -4,13 +4,14 @@
 use super::MapStore;
 use crate::actors::failpoint::Point;
 use crate::actors::maps;
-use crate::actors::messages::coordinator::{BeginSeal, Start};
+use crate::actors::messages::coordinator::{BeginWithin, Start};
 use crate::actors::messages::map_store::ChildElected;
 use crate::actors::router::Router;
 use actix::{ActorFutureExt, AsyncContext, Context, Handler, WrapFuture};
 use quorate_base::ids::Term;
 use quorate_base::schema::Stage;
 use quorate_batch::Replies;
+use quorate_batch::retry::WaitLimits;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::repartition::{Repartition, SealOrder};
 use quorate_commands::seal;
@@ -53,7 +54,7 @@ impl MapStore {
             if let Some(work) = work {
                 failpoint.pass(|| Some(Point::Sealing));
                 let (ended, result) = oneshot::channel();
-                router.coordinator.do_send(BeginSeal(Start { work, ended }));
+                router.coordinator.do_send(BeginWithin(Start { work, ended }, WaitLimits::SEAL));
                 // Whatever the result, another controller's seal may have succeeded, or may still arrive.
                 result.await.ok()?;
                 failpoint.pass(|| Some(Point::SealEnded));

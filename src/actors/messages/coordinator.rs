@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 address! {
     /// The address of a Coordinator.
     CoordinatorAddress:
-    Begin, BeginInteractive, BeginSeal, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
+    Begin, BeginInteractive, BeginWithin, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
     LeaderElected, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Proceed, SetMap,
 }
 
@@ -39,10 +39,10 @@ pub struct BlockingAttempt {
     pub start: Option<Start>,
 }
 
-/// Starts the transaction that seals partitions. Their clients queue behind it, so it waits only briefly for locks.
+/// Starts a seal or a cut, which locks whole partitions. Their clients queue behind it, so it waits only briefly for locks.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct BeginSeal(pub Start);
+pub struct BeginWithin(pub Start, pub WaitLimits);
 
 /// A transaction to start.
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! The messages that the SnapshotStore receives from other actors.
 
 use actix::Message;
+use quorate_archive::source::{ChunkRequest, Response};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_wire::Transfer;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 address! {
     /// The address of the SnapshotStore.
     SnapshotStoreAddress:
-    DeleteSnapshots, FreeReplicas, SegmentsCollected, SnapshotRequest, TransferReceived,
+    DeleteSnapshots, FreeReplicas, ReadChunk, SegmentsCollected, SnapshotRequest, TransferReceived,
 }
 
 /// The result of a garbage collection of the WAL's oldest segment.
@@ -43,3 +44,8 @@ pub struct DeleteSnapshots(pub Vec<PartitionId>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct FreeReplicas(pub Box<dyn Send>);
+
+/// The archiver's request for the next chunk of a partition's snapshot.
+#[derive(Message)]
+#[rtype(result = "Response")]
+pub struct ReadChunk(pub PartitionId, pub ChunkRequest);

@@ -65,6 +65,7 @@ impl Metrics {
             is_full: details.is_full,
             disk_free: self.disk_usage().map(|disk| disk.available),
             is_disk_low: self.is_disk_low(),
+            archive: self.archive_status().filter(|archive| archive.is_active),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.health(details, readiness).has_expired_certificate,
             replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),

@@ -4,6 +4,7 @@ use super::console::observation;
 use super::{Metrics, NodeDetails};
 use crate::actors::messages::report::PartitionReport;
 use crate::metrics::{ClusterGauges, PeerGauges, Scrape, Snapshot};
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::map::{ClusterMap, Member, MemberState};
@@ -30,8 +31,14 @@ impl Metrics {
             process: (self.env.usage)(),
             disk: self.disk_usage(),
             last_backup: details.last_backup,
+            archive: self.archive_status(),
             certificate_expiry: self.certificate_expiry(),
         }
+    }
+
+    /// Returns the state of the archive, if the cluster has one.
+    pub(super) fn archive_status(&self) -> Option<ArchiveStatus> {
+        self.config.archive.as_ref().map(|_| self.router.archive.borrow().clone())
     }
 
     fn cluster_gauges(&self, details: &NodeDetails) -> ClusterGauges {

@@ -4,6 +4,7 @@
 use super::join::join_cluster;
 use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
 use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
+use crate::actors::archiver::{self, Archiver};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
@@ -50,7 +51,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
 /// How often a node retries its startup while the disk is full. The next constant is the number of
@@ -137,6 +138,7 @@ pub async fn start(
             "unknown node {id}: the configuration file has nodes {known}"
         )));
     };
+    let key = archiver::check(&config)?;
     let (ports, mut persisted) = open_ports_and_disk(&config, &own, env, &credentials).await?;
     let map = persisted.map.clone();
     let (file, config) = (config.clone(), Arc::new(maps::configure(&config, id, &map)));
@@ -150,7 +152,9 @@ pub async fn start(
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId(u64::from_le_bytes(candidate_id));
+    let (cluster_id, formed_id) = watch::channel(None);
     let map_setup = MapStoreSetup {
+        cluster_id,
         config: config.clone(),
         own: own.clone(),
         env,
@@ -230,6 +234,10 @@ pub async fn start(
     if let Some(web) = web {
         actix_rt::spawn(serve_web(web, http_sender, router.clone(), plan.own.clone(), credentials));
     }
+    if let Some((thread, config)) = plan.layout.archive.as_ref().zip(plan.config.archive.clone()) {
+        let archiver = Archiver { router: router.clone(), env, config, key };
+        thread.spawn(|| archiver.run(formed_id));
+    }
     actix_rt::spawn(router.memory.clone().govern(env));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
@@ -262,6 +270,7 @@ pub async fn check(
     security: NodeSecurity,
     newest_version: u32,
 ) -> Result<()> {
+    archiver::check(config)?;
     let is_running = recovery::check(config, own.id, newest_version)?.0.is_in_use;
     UserStore::read(config, own.id, &security.declared)?;
     match open_all(config, own).await {

@@ -27,7 +27,7 @@ fn backup_path() -> (TempDir, String) {
 }
 
 /// Replaces the cluster with an empty one.
-fn start_afresh(cluster: &Cluster, nodes: &[u16], settings: &str) {
+pub(super) fn start_afresh(cluster: &Cluster, nodes: &[u16], settings: &str) {
     cluster.ids().into_iter().for_each(|id| cluster.lose_disk(id));
     cluster.set_yaml(&cluster.yaml_of(nodes, settings));
     nodes.iter().for_each(|id| cluster.launch(*id));
@@ -35,7 +35,7 @@ fn start_afresh(cluster: &Cluster, nodes: &[u16], settings: &str) {
 }
 
 /// Writes `count` keys with values of `bytes` bytes.
-fn write_filler(cluster: &Cluster, count: usize, bytes: usize) {
+pub(super) fn write_filler(cluster: &Cluster, count: usize, bytes: usize) {
     let sets: Vec<String> = (0..count).map(|n| format!("SET filler:{n} {n:0bytes$}")).collect();
     assert_eq!(cluster.connect(1).pipeline(&sets), vec!["OK"; count]);
 }
@@ -107,23 +107,20 @@ fn damaged_or_incomplete_backup_is_rejected() {
         fill(cluster);
         cluster.admin(&backup);
 
-        let image = format!("{path}/partition-0003.image");
+        let image = format!("{path}/snapshots/0000000000-3-0/0");
         let intact = fs::read(&image).unwrap();
         let mut damaged = intact.clone();
         damaged[intact.len() / 2] ^= 1;
         fs::write(&image, damaged).unwrap();
-        cluster.admin_fails(&restore, "partition-0003.image is damaged");
+        cluster.admin_fails(&restore, "snapshots/0000000000-3-0/0 is damaged");
         fs::write(&image, intact).unwrap();
 
-        let manifest = format!("{path}/manifest.json");
-        let mut json: serde_json::Value =
-            serde_json::from_slice(&fs::read(&manifest).unwrap()).unwrap();
-        fs::remove_file(&manifest).unwrap();
-        cluster.admin_fails(&restore, "not a complete backup");
-        cluster.admin_fails(&backup, "an incomplete backup");
-
-        json["backup"]["images"].as_array_mut().unwrap().pop();
-        fs::write(&manifest, json.to_string()).unwrap();
+        let segment = format!("{path}/log/0000000/0000000000");
+        let intact = fs::read(&segment).unwrap();
+        fs::remove_file(&segment).unwrap();
+        cluster.admin_fails(&restore, "no complete backup");
+        cluster.admin_fails(&backup, "is not empty");
+        fs::write(&segment, &intact[..intact.len() - 1]).unwrap();
         cluster.admin_fails(&restore, "checksum mismatch");
         check(cluster);
     });

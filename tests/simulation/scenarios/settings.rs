@@ -183,10 +183,10 @@ fn backup_is_private_and_can_be_verified_without_a_cluster() {
         let contents = "intact: 1 keys, 0 function libraries, 3 users, 0 settings";
         assert!(cluster.admin(&verify).contains(contents));
 
-        let image = format!("{backup}/partition-0002.image");
+        let image = format!("{backup}/snapshots/0000000000-2-0/0");
         let mut bytes = fs::read(&image).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(image, bytes).unwrap();
-        cluster.admin_fails(&verify, "partition-0002.image is damaged");
+        cluster.admin_fails(&verify, "snapshots/0000000000-2-0/0 is damaged");
     });
 }

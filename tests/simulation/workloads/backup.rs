@@ -2,20 +2,32 @@
 //!
 //! Each transfer also creates a receipt key, so an image must have balances that sum to 0 and the
 //! receipts of all earlier transfers.
+//!
+//! The cluster also archives itself to a faulty store. At the end, every retained cut must be a state that the cluster
+//! had: its balances match its receipts, and it has every receipt that was acknowledged before any of them was sent.
 
 use super::bank::check_total;
 use super::writes::Additions;
 use crate::client::{Checked, Client, Request, ensure, eventually, show, tick};
+use crate::object_store::{inspect, with_store};
 use crate::run::{Context, Violation};
 use futures::future::{try_join, try_join_all};
+use quorate_archive::archive::Archive;
+use quorate_archive::error::ArchiveError;
+use quorate_archive::history::{History, Moment};
+use quorate_archive::replay::Contents;
+use quorate_base::ids::TableIndex;
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 const ACCOUNTS: usize = 5;
 
 pub async fn run(context: &Context) -> Checked {
     let receipts = RefCell::new(Additions::default());
+    let transfers = RefCell::new(BTreeMap::new());
+    with_store(|store| store.fault_percent = crate::plan::pick(&mut context.rng(), &[0, 5, 30]));
     let tellers = Client::several(context, "teller", 2).map(async |mut client| {
         while client.proceed().await? {
             let (id, from, to) = (tick(), client.rng.below(ACCOUNTS), client.rng.below(ACCOUNTS));
@@ -26,6 +38,7 @@ pub async fn run(context: &Context) -> Checked {
             ];
             let request = Request::atomic(body.map(Request::new), &mut client.rng);
             receipts.borrow_mut().begin(id);
+            transfers.borrow_mut().insert(id, (from, to));
             let call = client.call(request).await?;
             receipts.borrow_mut().finish(id, &call);
         }
@@ -35,12 +48,28 @@ pub async fn run(context: &Context) -> Checked {
     let backups = async {
         while client.proceed().await? {
             if client.rng.one_in(12) {
+                with_store(|store| store.is_down = client.rng.one_in(5));
                 back_up(&mut client, &receipts).await?;
             }
         }
         Ok(())
     };
     try_join(try_join_all(tellers), backups).await?;
+    with_store(|store| (store.is_down, store.fault_percent) = (false, 0));
+    let (transfers, ended) = (transfers.take(), tick());
+    eventually("the archive has every acknowledged write", async || {
+        let found = match read_cuts(1).await {
+            Err(ArchiveError::Usage(reason)) => return Ok(Err(reason)),
+            cuts => check_cut(&cuts.map_err(unreadable)?[0], &transfers)?,
+        };
+        let missing = receipts.borrow().missing(&found, ended)?;
+        Ok(missing.is_empty().then_some(()).ok_or(format!("{missing:?} are missing")))
+    })
+    .await?;
+    for cut in read_cuts(usize::MAX).await.map_err(unreadable)? {
+        let found = check_cut(&cut, &transfers)?;
+        receipts.borrow().check(&found, found.iter().copied().max().unwrap_or(0))?;
+    }
     eventually("a backup succeeds", async || {
         Ok(back_up(&mut client, &receipts).await?.ok_or("every attempt failed".to_owned()))
     })
@@ -97,4 +126,61 @@ async fn download(client: &mut Client, reply: &Value) -> Checked<Option<Vec<(Vec
         ensure!(is_whole, "intact backup", "{handle:?} has {keys} keys");
     }
     Ok(Some(items))
+}
+
+fn unreadable(error: ArchiveError) -> Violation {
+    Violation { property: "intact archive", detail: error.to_string() }
+}
+
+/// Restores the newest `count` cuts, and returns the numbers that each has in table 0.
+async fn read_cuts(count: usize) -> Result<Vec<BTreeMap<String, i64>>, ArchiveError> {
+    let archive = Archive::open(inspect("archive"), None).await?;
+    let (newest, mut cuts) = (History::read(&archive).await?.newest().await?.manifest, Vec::new());
+    let oldest = History::read(&archive).await?.oldest().await?.mark.sequence;
+    for sequence in (oldest..=newest.mark.sequence).rev().take(count) {
+        let Some(moment) = Moment::of_cut(archive.manifest(sequence).await?) else { continue };
+        let (contents, mut numbers) =
+            (Contents::rebuild(&archive, &moment, &mut |_, _| {}).await?, BTreeMap::new());
+        for image in &contents.images {
+            let (mut stream, mut parts) = (ImageStream::default(), 0..);
+            while let Some(part) = contents.part(&archive, image, parts.next().unwrap()).await? {
+                stream.push(&part);
+            }
+            stream
+                .decode(usize::MAX, &mut |item| {
+                    let number = quorate_store::number::parse_int(item.value.content())
+                        .filter(|_| item.table == TableIndex::default());
+                    numbers
+                        .extend(number.map(|number| {
+                            (String::from_utf8_lossy(item.key).into_owned(), number)
+                        }));
+                })
+                .unwrap();
+        }
+        cuts.push(numbers);
+    }
+    Ok(cuts)
+}
+
+/// Checks that the balances result from exactly the transfers with receipts, and returns those.
+fn check_cut(
+    cut: &BTreeMap<String, i64>,
+    transfers: &BTreeMap<u64, (usize, usize)>,
+) -> Checked<Vec<u64>> {
+    let (mut found, mut expected) = (Vec::new(), [0; ACCOUNTS]);
+    for (&id, &(from, to)) in
+        transfers.iter().filter(|(id, _)| cut.contains_key(&format!("receipt:{id}")))
+    {
+        expected[from] -= id as i64;
+        expected[to] += id as i64;
+        found.push(id);
+    }
+    let balances =
+        std::array::from_fn(|account| cut.get(&format!("account:{account}")).copied().unwrap_or(0));
+    ensure!(
+        balances == expected,
+        "consistent cut",
+        "the balances are {balances:?}, but the receipts give {expected:?}"
+    );
+    Ok(found)
 }

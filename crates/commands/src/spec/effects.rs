@@ -90,6 +90,26 @@ pub(crate) fn push_postponement(
     push(effects, codes::EFFECT, (head, timestamp), args);
 }
 
+/// Describes an operation or effect that replaces whole tables, such as `FLUSHDB 3`. Returns `None` for all others.
+#[inline]
+pub fn landmark(op: &Op<'_>) -> Option<String> {
+    let (code, args) = match op.head.code {
+        codes::EFFECT | codes::GROWING_EFFECT => {
+            read(op.args).map(|(_, code, args)| (code, args))?
+        }
+        code => (code, op.args),
+    };
+    let table = |at| crate::argv::table_index(args.get(at)).ok();
+    match code {
+        codes::FLUSHALL => Some("FLUSHALL".into()),
+        codes::FLUSHDB => Some(format!("FLUSHDB {}", op.head.table)),
+        codes::SWAPDB => Some(format!("SWAPDB {} {}", table(0)?, table(1)?)),
+        // An import, a copy and a restore each raise the fence.
+        codes::CLUSTER_FENCE => Some("LOAD".into()),
+        _ => None,
+    }
+}
+
 /// Decodes an effect into its timestamp, and the opcode and arguments of the command that it wraps.
 /// Returns `None` if the header is malformed, or names an unknown or scripting operation.
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {

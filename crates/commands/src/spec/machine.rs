@@ -128,6 +128,11 @@ impl StateMachine for Redis {
         code == codes::SEAL
     }
 
+    #[inline]
+    fn reads_log_end(code: OpCode) -> bool {
+        code == codes::CUT
+    }
+
     fn ignores_seal(code: OpCode) -> bool {
         matches!(
             code,

@@ -93,7 +93,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, moves, splits, limits, process_memory, threads, bind, unixsocket, unixsocketperm, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
+            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, moves, archive, splits, limits, process_memory, threads, bind, unixsocket, unixsocketperm, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),

@@ -18,6 +18,7 @@ impl<M: StateMachine> Bucket<M> {
         self.eventual.begin(&mut partition, self.incarnation, since);
         partition.local.set_kind(self.partitions.is_leader_only(id));
         self.participation.add(&partition);
+        self.tails.admit(&mut partition);
         self.partitions.insert(partition);
     }
 

@@ -111,6 +111,11 @@ impl Leader {
         }
         let is_metered = lock.part.batch.heads().any(|head| M::is_metered(head.code));
         let replies = meter::run_as(is_metered.then_some(meter::Work::Read), || match lock.mode {
+            Mode::Read if lock.part.batch.heads().any(|head| M::reads_log_end(head.code)) => {
+                let mut replies = Replies::default();
+                replies.push(&rmp_serde::to_vec(&cx.local.log_end()).unwrap_or_default());
+                Ok(replies)
+            }
             Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
                 cx.local.replica.try_part(&lock.part.batch, timestamp, |_| Access::Read)
             }

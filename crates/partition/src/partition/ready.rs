@@ -172,22 +172,22 @@ impl<M: StateMachine> Partition<M> {
     /// Returns a description if the entry cannot be read.
     pub(crate) fn apply(
         &mut self,
-        Committed { index, data, .. }: &Committed,
+        Committed { index, term, data }: &Committed,
         own: Option<&ProposedEntry>,
         results: &mut ApplyResults,
     ) -> Result<(), String> {
         self.snapshots.applied(data.len());
-        if data.is_empty() {
-            return Ok(());
-        }
+
         let replica = &mut self.local.replica;
         let applied = match own.and_then(|own| own.executed) {
+            _ if data.is_empty() => Ok(()),
             Some(savepoint) => {
                 replica.tables_mut().commit(savepoint);
                 replica.apply_executed_entry(data, results)
             }
             None => replica.apply_entry(data, own.is_some(), results),
         };
+        self.local.tail.push(self.local.position_at(*index, *term), data);
         applied.map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))
     }
 

@@ -14,6 +14,7 @@ use quorate_store::tables::{KeyHasher, SlotKeys};
 pub struct Inheritance {
     /// The partition that gets the keys.
     pub child: PartitionId,
+    parent: PartitionId,
     keys: SlotKeys,
     sealed_at: Millis,
     /// The parent's current time, if its replica knows it. Unlike the other fields, it differs between nodes.
@@ -42,7 +43,7 @@ impl<M: StateMachine> Replica<M> {
             .filter(|_| enabled(Rule::ChildrenInheritClocks));
         let mut replica = Replica {
             timestamp: timestamp.unwrap_or_default(),
-            is_inherited: true,
+            parents: parts.iter().map(|part| part.parent).collect(),
             ..Replica::new(id, hasher)
         };
         replica
@@ -53,7 +54,12 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns whether the replica began with its parents' keys, so that its log alone cannot rebuild it.
     pub(crate) fn is_inherited(&self) -> bool {
-        self.is_inherited
+        !self.parents.is_empty()
+    }
+
+    /// Returns the partitions whose keys the replica began with. A replica that began with a snapshot has none.
+    pub fn parents(&self) -> &[PartitionId] {
+        &self.parents
     }
 
     /// Returns whether the replica has given up its keys.
@@ -63,13 +69,13 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns whether the replica is sealed, and has yet to give up its keys.
     #[inline]
-    pub(crate) fn has_sealed_keys(&self) -> bool {
+    pub fn has_sealed_keys(&self) -> bool {
         self.tables.seal().is_some() && !self.is_keyless
     }
 
     /// Divides a sealed replica's keys among `recipients`, which are in order of slot. Its blocked clients rejoin the
     /// queues there.
-    pub(crate) fn give_up_keys(
+    pub fn give_up_keys(
         &mut self,
         recipients: &[(PartitionId, SlotRange)],
         clock: Option<Millis>,
@@ -81,7 +87,13 @@ impl<M: StateMachine> Replica<M> {
         recipients
             .iter()
             .zip(all)
-            .map(|(&(child, _), keys)| Inheritance { child, keys, sealed_at, clock })
+            .map(|(&(child, _), keys)| Inheritance {
+                child,
+                parent: self.id,
+                keys,
+                sealed_at,
+                clock,
+            })
             .collect()
     }
 }

@@ -367,7 +367,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Applies the writes of an intent that is known to be committed, before its outcome is logged.
-    pub(crate) fn apply_early(&mut self, txn: TxnId) {
+    pub fn apply_early(&mut self, txn: TxnId) {
         if let Some((writes, since, is_announced)) = self.take_writes(txn) {
             self.as_transaction(txn, is_announced, |replica| replica.write(writes, since));
         }

@@ -2,31 +2,31 @@
 //!
 //! `CLUSTER BACKUP` locks every partition, starts a snapshot of each, and returns. This fixes the
 //! backup's point in time. The snapshots are then downloaded in chunks while the cluster keeps
-//! serving, so neither side buffers a whole snapshot. Each partition goes to its own file.
-//! `manifest.json` is written last and marks the backup as complete.
+//! serving, so neither side buffers a whole snapshot. The result is an [archive](quorate_archive) with one
+//! segment, which is written last and marks the backup as complete.
 //!
 //! A partition's snapshot is lost when its leader changes. The whole backup then restarts at a new
 //! point in time.
 
-use super::image::{BackupFileSummary, inspect};
-use super::manifest::{Image, MANIFEST, Manifest, image_name};
+use super::archive::{Location, describe_omitted, runtime};
 use super::progress::{Progress, Unit};
 use super::retry::{Request, RetryingClient, is_transient};
 use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply, users};
 use crate::output;
-use quorate_base::ids::TABLES;
+use quorate_archive::archive::{Archive, PART_BYTES};
+use quorate_archive::codec::Codec;
+use quorate_archive::manifest::{Blob, Catalog, Chain, Chains, Manifest, Metadata, Segment};
+use quorate_archive::store;
+use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex, TableSet};
 use quorate_commands::dump::export::ImageHandle;
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
 use quorate_transport::socket::blocking;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::runtime::Runtime;
 
 /// The maximum number of attempts. A new attempt starts whenever a snapshot is lost.
 const ATTEMPTS_MAX: u32 = 5;
@@ -37,6 +37,9 @@ const RESTART_DELAY: Duration = Duration::from_millis(250);
 
 /// The number of chunks requested per pipeline. The replies total less than a megabyte.
 const PIPELINE_DEPTH: usize = 3;
+
+/// The most bytes that the unfinished parts of all images hold together.
+const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
 /// The reason that a backup attempt failed.
 pub(super) enum Failure {
@@ -57,7 +60,7 @@ pub(super) struct Moment {
     /// The partitions' snapshots.
     pub(super) images: Vec<ImageHandle>,
     /// The function libraries, as returned by [`functions::dump`].
-    pub(super) functions: Option<String>,
+    pub(super) functions: Option<Vec<u8>>,
 }
 
 /// The parameters of one backup.
@@ -103,39 +106,37 @@ impl Job<'_> {
     }
 }
 
-/// Takes a backup of all tables except `skipped` into a new directory.
+/// Takes a backup of all tables except `skipped` into an empty location.
 pub(super) fn take(
     cluster: &Cluster,
-    dir: &Path,
+    location: &Location,
     skipped: &[u8],
     timeout: Duration,
 ) -> Result<(), String> {
-    prepare(dir)?;
-    let mut client = RetryingClient::new(cluster, timeout);
+    let (mut writer, mut client) =
+        (BackupWriter::create(location, skipped)?, RetryingClient::new(cluster, timeout));
     let copied = read_moment(cluster, &mut client, skipped, |client, moment| {
-        Ok((copy(client, moment.images, dir)?, moment.functions))
+        Ok((copy(client, moment.images, &mut writer)?, moment.functions))
     });
-    let copied = copied
-        .and_then(|copied| Ok((copied, settings::dump(&mut client)?, users::dump(&mut client)?)));
-    let ((images, functions), settings, users) = copied.inspect_err(|_| clear(dir))?;
-    let skipped_tables = skipped.to_vec();
-    let manifest = Manifest {
-        functions,
-        settings,
-        users,
-        skipped_tables,
-        ..Manifest::new(&cluster.name, wall_clock().0, images)
-    };
-    manifest.write(dir)?;
+    let copied = copied.and_then(|(keys, functions)| {
+        Ok((
+            keys,
+            Metadata {
+                functions,
+                settings: settings::dump(&mut client)?,
+                users: users::dump(&mut client)?,
+            },
+        ))
+    });
+    // Any leftovers cannot be mistaken for a backup, because they have no segment.
+    let (keys, metadata) =
+        copied.inspect_err(|_| drop(writer.runtime.block_on(writer.archive.abandon())))?;
+    let without = describe_omitted(writer.tables);
+    writer.finish(&cluster.name, metadata)?;
     if skipped.is_empty() {
         record_completion(&mut client);
     }
-    let (keys, files, cluster) = (manifest.keys, manifest.images.len(), &cluster.name);
-    let without = manifest.describe_skipped();
-    show(&format!(
-        "backed up {keys} keys of cluster '{cluster}'{without} in {files} files: {}",
-        dir.display()
-    ))
+    show(&format!("backed up {keys} keys of cluster '{}'{without}: {}", cluster.name, location.url))
 }
 
 /// Sets the cluster's time of the last complete backup. The backup is valid even if that fails.
@@ -193,96 +194,127 @@ fn fix_moment(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Moment, 
     Ok(Moment { images, functions })
 }
 
-/// Creates the backup directory. Fails if it exists and is not empty.
-fn prepare(dir: &Path) -> Result<(), String> {
-    let problem = |error: std::io::Error| format!("{}: {error}", dir.display());
-    fs::create_dir_all(dir).map_err(problem)?;
-    if fs::read_dir(dir).map_err(problem)?.next().is_none() {
-        // Sync the parent, so that the new directory survives a power loss.
-        let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = parent.unwrap_or(Path::new("."));
-        return File::open(parent).and_then(|parent| parent.sync_all()).map_err(problem);
-    }
-    let detail = match dir.join(MANIFEST).exists() || !dir.join(image_name(0)).exists() {
-        true => "",
-        false => " (it contains an incomplete backup)",
-    };
-    Err(format!("{} is not empty{detail}: use a new directory", dir.display()))
-}
-
-/// Removes the files of a failed backup, so that the directory can be reused.
-fn clear(dir: &Path) {
-    for number in 0.. {
-        // Any leftover files cannot be mistaken for a backup, because there is no manifest.
-        if fs::remove_file(dir.join(image_name(number))).is_err() {
-            return;
-        }
-    }
+/// A backup that is being stored.
+pub(super) struct BackupWriter {
+    runtime: Runtime,
+    archive: Archive,
+    tables: TableSet,
+    /// The complete images of the current attempt, and the time at which it began.
+    chains: Chains,
+    time: Millis,
 }
 
 /// The download state of one partition's snapshot.
-struct SnapshotDownload {
-    /// The number in the name of the backup file.
-    number: usize,
+pub(super) struct SnapshotDownload {
     handle: ImageHandle,
-    path: PathBuf,
-    position: u64,
+    pub position: u64,
+    /// The stored parts, the start of the next one, and the size in bytes at which that is stored.
+    blob: Blob,
+    part: Vec<u8>,
+    part_bytes: usize,
     /// The chunks, which are skimmed to count `keys`, the keys received so far.
     stream: ImageStream,
     keys: u64,
-    is_complete: bool,
+    pub is_complete: bool,
 }
 
-impl SnapshotDownload {
-    /// Creates the file, or truncates the one left by an earlier attempt.
-    fn new(number: usize, handle: ImageHandle, dir: &Path) -> Result<SnapshotDownload, String> {
-        let path = dir.join(image_name(number));
-        let created =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        created.map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(SnapshotDownload {
-            number,
+impl BackupWriter {
+    /// Claims an empty location.
+    pub(super) fn create(location: &Location, skipped: &[u8]) -> Result<BackupWriter, String> {
+        let (runtime, url) = (runtime()?, &location.url);
+        let codec = Codec { id: RandomState::new().hash_one(url), key: location.key()? };
+        let archive = Archive::new(store::open_for_writing(url)?, codec);
+        if !runtime.block_on(archive.is_empty())? {
+            return Err(format!("{url} is not empty: use a new location"));
+        }
+        runtime.block_on(archive.claim())?;
+        let tables =
+            TableIndex::all().filter(|table| !skipped.contains(&u8::from(*table))).collect();
+        Ok(BackupWriter { runtime, archive, tables, chains: Chains::default(), time: wall_clock() })
+    }
+
+    /// Deletes the images of any earlier attempt.
+    fn restart(&mut self) -> Result<(), String> {
+        (self.chains, self.time) = (Chains::default(), wall_clock());
+        Ok(self.runtime.block_on(self.archive.delete_blobs(|_| true))?)
+    }
+
+    /// Starts one of `count` images.
+    pub(super) fn begin(&self, handle: ImageHandle, count: usize) -> SnapshotDownload {
+        let (blob, part_bytes) = (
+            Blob::new(0, PartitionId(handle.partition), 0),
+            PART_BYTES.min(BUFFERED_BYTES_MAX / count),
+        );
+        SnapshotDownload {
             handle,
-            path,
             position: 0,
+            blob,
+            part: Vec::new(),
+            part_bytes,
             stream: ImageStream::default(),
             keys: 0,
             is_complete: false,
-        })
-    }
-
-    fn request(&self) -> Request {
-        self.handle.request(self.position).argv().from(0).map(<[u8]>::to_vec).collect()
-    }
-
-    /// Appends the next chunk; an empty chunk marks the end. The file is reopened for each chunk,
-    /// because there may be thousands of files.
-    fn append(&mut self, piece: &[u8]) -> Result<(), String> {
-        if piece.is_empty() {
-            self.is_complete = true;
-            return Ok(());
         }
-        let append = || File::options().append(true).open(&self.path)?.write_all(piece);
-        append().map_err(|error| format!("{}: {error}", self.path.display()))?;
-        self.position += piece.len() as u64;
-        self.stream.push(piece);
-        self.keys +=
-            self.stream.skim().map_err(|error| format!("{}: {error}", self.path.display()))?;
+    }
+
+    /// Appends an image's next chunk. An empty chunk marks its end.
+    pub(super) fn append(
+        &mut self,
+        image: &mut SnapshotDownload,
+        chunk: &[u8],
+    ) -> Result<(), String> {
+        let ImageHandle { partition, keys, now_ms, .. } = image.handle;
+        (image.position, image.is_complete) =
+            (image.position + chunk.len() as u64, chunk.is_empty());
+        image.part.extend_from_slice(chunk);
+        image.stream.push(chunk);
+        image.keys +=
+            image.stream.skim().map_err(|error| format!("partition {partition}: {error}"))?;
+        if image.part.len() >= if image.is_complete { 1 } else { image.part_bytes } {
+            let object =
+                self.archive.seal_part(&mut image.blob, &std::mem::take(&mut image.part))?;
+            self.runtime.block_on(self.archive.create(&object))?;
+        }
+        if image.is_complete {
+            if image.keys != keys {
+                return Err(format!(
+                    "partition {partition} has sent {} of its {keys} keys",
+                    image.keys
+                ));
+            }
+            self.chains.0.insert(
+                PartitionId(partition),
+                Chain::of_image(image.blob.clone(), keys, self.tables, Millis(now_ms)),
+            );
+        }
         Ok(())
     }
 
-    /// Syncs the file, then reads it back to verify its size and key count.
-    fn finish(&self, progress: &Progress) -> Result<Image, String> {
-        let path = self.path.display();
-        File::open(&self.path)
-            .and_then(|file| file.sync_all())
-            .map_err(|error| format!("{path}: {error}"))?;
-        let BackupFileSummary { bytes, keys, crc32 } = inspect(&self.path, progress, &mut |_| ())?;
-        debug_assert_eq!(self.keys, keys, "skimming finds every key");
-        match (bytes, keys) == (self.position, self.handle.keys) {
-            true => Ok(Image { file: image_name(self.number), bytes, keys, crc32 }),
-            false => Err(format!("{path}: {keys} keys of {} in {bytes} bytes", self.handle.keys)),
+    /// Reads the images back, and stores the segment that completes the backup.
+    pub(super) fn finish(self, cluster: &str, metadata: Metadata) -> Result<(), String> {
+        let BackupWriter { runtime, archive, chains, time, .. } = self;
+        let blobs = || chains.0.values().filter_map(Chain::blob);
+        let progress =
+            Progress::new("verifying", Unit::Bytes, Some(blobs().map(|blob| blob.bytes).sum()));
+        for name in blobs().flat_map(|blob| (0..blob.parts).map(|part| blob.part(part))) {
+            progress.advance(runtime.block_on(archive.read(&name))?.len() as u64);
         }
+        let manifest = Manifest {
+            cluster: cluster.into(),
+            newest: Some((0, time)),
+            chains,
+            catalog: Catalog::Copied(metadata),
+            ..Manifest::default()
+        };
+        Ok(runtime.block_on(
+            archive.create(&archive.seal_segment(Segment { manifest, runs: Vec::new() })?),
+        )?)
+    }
+}
+
+impl SnapshotDownload {
+    fn request(&self) -> Request {
+        self.handle.request(self.position).argv().from(0).map(<[u8]>::to_vec).collect()
     }
 }
 
@@ -290,14 +322,15 @@ fn request(args: &[&str]) -> Request {
     args.iter().map(|arg| arg.as_bytes().to_vec()).collect()
 }
 
-/// Downloads each snapshot into a file.
+/// Downloads each snapshot into the backup, and returns the number of keys.
 fn copy(
     client: &mut RetryingClient<'_>,
     images: Vec<ImageHandle>,
-    dir: &Path,
-) -> Result<Vec<Image>, Failure> {
-    let pulls = (0..).zip(images).map(|(number, image)| SnapshotDownload::new(number, image, dir));
-    let mut pulls = pulls.collect::<Result<Vec<_>, _>>()?;
+    writer: &mut BackupWriter,
+) -> Result<u64, Failure> {
+    writer.restart()?;
+    let mut pulls: Vec<_> =
+        images.iter().map(|image| writer.begin(image.clone(), images.len())).collect();
     let keys: u64 = pulls.iter().map(|pull| pull.handle.keys).sum();
     output::eprint_line(&format!("backing up {keys} keys of {} partitions", pulls.len()));
     let progress = Progress::new("backing up", Unit::Keys, Some(keys));
@@ -306,14 +339,11 @@ fn copy(
         let mut open: Vec<&mut SnapshotDownload> =
             pulls.iter_mut().filter(|pull| !pull.is_complete).collect();
         for together in open.chunks_mut(PIPELINE_DEPTH) {
-            pull(client, together)?;
+            pull(client, together, writer)?;
         }
         progress.set_position(pulls.iter().map(|pull| pull.keys).sum());
     }
-    drop(progress);
-    let bytes = pulls.iter().map(|pull| pull.position).sum();
-    let progress = Progress::new("verifying", Unit::Bytes, Some(bytes));
-    Ok(pulls.iter().map(|pull| pull.finish(&progress)).collect::<Result<_, _>>()?)
+    Ok(keys)
 }
 
 /// Releases the snapshots. There is no retry, because idle snapshots expire anyway.
@@ -345,6 +375,7 @@ fn begin(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Vec<ImageHand
 fn pull(
     client: &mut RetryingClient<'_>,
     pulls: &mut [&mut SnapshotDownload],
+    writer: &mut BackupWriter,
 ) -> Result<(), Failure> {
     let mut open: Vec<&mut &mut SnapshotDownload> = pulls.iter_mut().collect();
     while !open.is_empty() {
@@ -357,7 +388,7 @@ fn pull(
                 let mut left = Vec::new();
                 for (pull, answer) in open.into_iter().zip(answers) {
                     match answer {
-                        Value::Bulk(piece) => pull.append(&piece)?,
+                        Value::Bulk(piece) => writer.append(pull, &piece)?,
                         Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
                             return Err(Failure::SnapshotLost(error));
                         }
@@ -382,11 +413,11 @@ fn pull(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::archive::Rebuilt;
     use crate::admin::fake;
-    use crate::admin::image::ImageFile;
-    use crate::admin::restore::verify;
     use quorate_base::ids::{Incarnation, Millis, TableIndex, TableSet};
     use quorate_store::tables::{Access, BackupStarted, Expires, KeyHasher, Tables};
+    use std::path::Path;
     use tempfile::TempDir;
 
     const KEYS: u64 = 4_000;
@@ -479,13 +510,13 @@ mod tests {
                     Some(b"+OK\r\n".to_vec())
                 }
                 "BACKUPDONE" => {
-                    assert!(verify(dir).is_ok(), "only a complete backup is recorded");
+                    assert_eq!(read(dir).keys(), 2 * KEYS, "only a complete backup is recorded");
                     Some(b"+OK\r\n".to_vec())
                 }
                 other => panic!("{other}"),
             }
         };
-        let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], timeout));
+        let taken = fake::cluster(&mut answer, |cluster| take(cluster, &at(dir), &[], timeout));
         assert!(
             partitions.iter().all(|tables| tables.backups.backlog(&tables.keyspace) == 0),
             "all snapshots are \
@@ -496,16 +527,26 @@ mod tests {
 
     /// Returns the rounds whose values appear in the backup.
     fn rounds(dir: &Path) -> Vec<u8> {
-        assert!(verify(dir).is_ok());
-        let mut rounds = Vec::new();
-        for number in 0..2 {
-            let mut reader = ImageFile::open(&dir.join(image_name(number))).unwrap();
-            while reader.next(&mut |item| rounds.extend_from_slice(item.value.content())).unwrap() {
-            }
+        let (backup, mut rounds) = (read(dir), Vec::new());
+        for image in &backup.contents.images {
+            backup
+                .read(image, &mut |item| {
+                    rounds.extend_from_slice(item.value.content());
+                    Ok(())
+                })
+                .unwrap();
         }
         assert_eq!(rounds.len() as u64, 2 * 300 * KEYS);
         rounds.dedup();
         rounds
+    }
+
+    fn at(dir: &Path) -> Location {
+        Location { url: dir.display().to_string(), key_file: None }
+    }
+
+    fn read(dir: &Path) -> Rebuilt {
+        at(dir).open().unwrap().rebuild(&Default::default(), None).unwrap()
     }
 
     #[test]
@@ -547,7 +588,7 @@ mod tests {
             let (taken, _) = back_up(Duration::ZERO, dir.path(), fault);
             let reason = taken.unwrap_err();
             assert!(reason.starts_with(args), "{reason}");
-            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+            assert!(BackupWriter::create(&at(dir.path()), &[]).is_ok());
         }
     }
 }

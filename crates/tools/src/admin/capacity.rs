@@ -100,7 +100,7 @@ impl SpaceNeeded {
     }
 
     /// Checks the estimate against the cluster's limits. `restored` are the settings that the restore
-    /// will store.
+    /// will store. If it `keeps_data`, the existing keys need their memory too.
     ///
     /// # Errors
     /// Names the limit that is too low, and the remedy.
@@ -109,6 +109,7 @@ impl SpaceNeeded {
         cluster: &Cluster,
         client: &mut RetryingClient<'_>,
         restored: &Overrides,
+        keeps_data: bool,
     ) -> Result<(), String> {
         // The nodes do not publish `limits.key`, but every command enforces it.
         if let Value::Error(error) = client.reply_in(0, &[&b"EXISTS"[..], &self.longest_key][..])?
@@ -148,7 +149,8 @@ impl SpaceNeeded {
                 Some(own) if !restored.contains_key("maxmemory") => (own > 0).then_some(own),
                 _ => total,
             };
-            let (mut in_memory, mut on_disk) = (0, 0);
+            let kept = status["memory"]["used"].as_u64().filter(|_| keeps_data).unwrap_or(0);
+            let (mut in_memory, mut on_disk) = (kept, 0);
             for &(table, is_eventual, is_durable) in &tables {
                 let space = &self.tables[table.index()];
                 let mut bytes =

@@ -3,17 +3,19 @@
 //! The tool reads the same snapshots as a backup, and converts them with an [`Export`]. It writes
 //! to a temporary file, which gets its final name only once it is complete and synced.
 
+use super::archive::{Location, MomentChoice, Rebuilt};
 use super::backup::{Failure, Moment, read_moment};
 use super::progress::{Progress, Unit};
 use super::retry::RetryingClient;
 use super::{Cluster, show, unexpected_reply};
 use crate::output;
-use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use quorate_base::ids::TABLES;
+use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::RdbTarget;
-use quorate_commands::dump::export::{Export, ExportSource, ExportStep, Loss};
+use quorate_commands::dump::export::{Export, ExportSource, ExportStep, ImageHandle, Loss};
 use quorate_resp::Value;
+use quorate_store::number::parse_int;
 use quorate_sys::clock::{clocks, wall_clock};
 use std::fs::File;
 use std::io::{self, Write};
@@ -23,10 +25,19 @@ use tempfile::NamedTempFile;
 
 /// The arguments of `admin export`.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("at", |arg| arg.requires("archive")), mut_arg("before", |arg| arg.requires("archive")))]
 pub(super) struct ExportArgs {
     /// RDB file to create
     #[arg(value_parser = super::local_path())]
     file: PathBuf,
+    /// Export from this backup or archive, without a cluster
+    #[arg(long, value_name = "LOCATION", conflicts_with = "skip_tables")]
+    archive: Option<String>,
+    /// File with the archive's encryption key
+    #[arg(long, value_name = "FILE", requires = "archive")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    choice: MomentChoice,
     /// Oldest server that must load the file; Valkey also loads the default, redis-7.0
     #[arg(long, value_name = "SERVER", value_parser = target_parser())]
     target: Option<RdbTarget>,
@@ -50,18 +61,29 @@ fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
     })
 }
 
-/// Exports the cluster.
-pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
+/// Exports the archive, or else the cluster that `find` returns.
+pub(super) fn run(
+    find: impl FnOnce() -> Result<Cluster, String>,
+    args: &ExportArgs,
+) -> Result<(), String> {
     let (path, target) = (args.file.display(), args.target());
     match args.file.symlink_metadata() {
         Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file")),
         Ok(_) if !args.force => return Err(format!("{path} exists: use --force to replace it")),
         _ => {}
     }
-    let mut client = RetryingClient::new(cluster, Duration::from_secs(args.timeout.into()));
-    let (export, file) = read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
-        convert(client, moment, args)
-    })?;
+    let (name, (export, file)) = match args.archive.clone() {
+        Some(url) => {
+            let backup = Location { url, key_file: args.key_file.clone() }
+                .open()?
+                .rebuild(&args.choice, None)?;
+            (backup.moment.manifest.cluster.clone(), convert_archive(&backup, args)?)
+        }
+        None => {
+            let cluster = find()?;
+            (cluster.name.clone(), convert_cluster(&cluster, args)?)
+        }
+    };
     for loss in export.losses() {
         let label = if loss.needs_consent() { "data loss" } else { "note" };
         output::eprint_line(&format!("{label}: {target} {loss}"));
@@ -79,34 +101,67 @@ pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
         ));
     }
     args.publish(file).map_err(|error| args.describe(&error))?;
-    let (keys, name) = (export.keys_written(), &cluster.name);
+    let keys = export.keys_written();
     show(&format!("exported {keys} keys of cluster '{name}' for {target}: {path}"))
 }
 
-/// Converts the snapshots into a new temporary file.
-fn convert(
-    client: &mut RetryingClient<'_>,
+fn convert_cluster(
+    cluster: &Cluster,
+    args: &ExportArgs,
+) -> Result<(Export, NamedTempFile), String> {
+    let mut client = RetryingClient::new(cluster, Duration::from_secs(args.timeout.into()));
+    read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
+        convert(moment, args, |request| {
+            match client.call(&request.argv().from(0).collect::<Vec<_>>())? {
+                Value::Bulk(chunk) => Ok(chunk),
+                Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
+                    Err(Failure::SnapshotLost(error))
+                }
+                other => Err(unexpected_reply(&other).into()),
+            }
+        })
+    })
+}
+
+/// Answers the export's `CLUSTER IMAGE` requests with the parts of an archive's images.
+fn convert_archive(backup: &Rebuilt, args: &ExportArgs) -> Result<(Export, NamedTempFile), String> {
+    let images = &backup.contents.images;
+    let handles = (0..).zip(images).map(|(partition, image)| ImageHandle {
+        partition,
+        token: Vec::new(),
+        keys: image.keys,
+        now_ms: image.time.0,
+    });
+    // The offset and the number of each image's last requested part. A request is for that part, or for the next.
+    let mut cursors = vec![(0, 0); images.len()];
+    convert(
+        Moment { images: handles.collect(), functions: backup.contents.metadata.functions.clone() },
+        args,
+        |request| {
+            let [image, offset] =
+                [2, 4].map(|at| parse_int(request.argv().get(at)).unwrap_or(0) as usize);
+            let (last, part) = &mut cursors[image];
+            *part += u32::from(std::mem::replace(last, offset) != offset);
+            Ok(backup.part(&images[image], *part)?.unwrap_or_default())
+        },
+    )
+}
+
+/// Converts the snapshots into a new temporary file. `read` returns the chunk for a request.
+fn convert<E: From<String>>(
     Moment { images, functions }: Moment,
     args: &ExportArgs,
-) -> Result<(Export, NamedTempFile), Failure> {
+    mut read: impl FnMut(ArgvBuf) -> Result<Vec<u8>, E>,
+) -> Result<(Export, NamedTempFile), E> {
     let mut file = args.create_temporary().map_err(|error| args.describe(&error))?;
-    let libraries = BASE64_STANDARD.decode(functions.unwrap_or_default());
-    let libraries = libraries.map_err(|error| format!("functions: {error}"))?;
+    let libraries = functions.unwrap_or_default();
     let keys = images.iter().map(|image| image.keys).sum();
     let source = ExportSource { images, libraries, created: wall_clock() };
     let (mut export, mut chunk) = (Export::new(source, args.target()), Vec::new());
     let progress = Progress::new("exporting", Unit::Keys, Some(keys));
     loop {
         match export.step(&chunk, clocks().mono).map_err(|error| error.to_string())? {
-            ExportStep::Read(request) => {
-                chunk = match client.call(&request.argv().from(0).collect::<Vec<_>>())? {
-                    Value::Bulk(chunk) => chunk,
-                    Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
-                        return Err(Failure::SnapshotLost(error));
-                    }
-                    other => return Err(unexpected_reply(&other).into()),
-                };
-            }
+            ExportStep::Read(request) => chunk = read(request)?,
             ExportStep::Write(bytes) => {
                 file.write_all(&bytes).map_err(|error| args.describe(&error))?;
             }

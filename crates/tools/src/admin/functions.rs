@@ -3,24 +3,22 @@
 
 use super::retry::RetryingClient;
 use super::unexpected_reply;
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use quorate_commands::dump::{read_libraries, write_libraries};
 use quorate_resp::Value;
 
-/// Returns the cluster's libraries as a Base64-encoded `FUNCTION DUMP` payload, or `None` if there
+/// Returns the cluster's libraries as a `FUNCTION DUMP` payload, or `None` if there
 /// are none.
-pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<String>, String> {
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, String> {
     match client.call(&["FUNCTION", "DUMP"])? {
         Value::Bulk(payload) if payload == write_libraries(std::iter::empty()) => Ok(None),
-        Value::Bulk(payload) => Ok(Some(BASE64_STANDARD.encode(payload))),
+        Value::Bulk(payload) => Ok(Some(payload)),
         other => Err(unexpected_reply(&other)),
     }
 }
 
 /// Returns the number of libraries in the result of [`dump`]. Fails if the payload is invalid.
-pub(super) fn count(functions: &str) -> Result<usize, String> {
-    Ok(libraries(&decode(functions)?)?.len())
+pub(super) fn count(payload: &[u8]) -> Result<usize, String> {
+    Ok(libraries(payload)?.len())
 }
 
 /// Loads a manifest's libraries into the cluster, replacing libraries with the same names.
@@ -28,23 +26,18 @@ pub(super) fn count(functions: &str) -> Result<usize, String> {
 /// If the payload is longer than `argument_bytes`, the libraries are loaded one by one.
 pub(super) fn restore(
     client: &mut RetryingClient<'_>,
-    functions: &str,
+    payload: &[u8],
     argument_bytes: usize,
 ) -> Result<(), String> {
-    let payload = decode(functions)?;
     let mut send = |args: [&[u8]; 4]| match client.call(&args)? {
         Value::Simple(_) | Value::Bulk(_) => Ok(()),
         other => Err(format!("functions: {}", unexpected_reply(&other))),
     };
     if payload.len() <= argument_bytes {
-        return send([b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]);
+        return send([b"FUNCTION", b"RESTORE", payload, b"REPLACE"]);
     }
-    let libraries = libraries(&payload)?;
+    let libraries = libraries(payload)?;
     libraries.iter().try_for_each(|library| send([b"FUNCTION", b"LOAD", b"REPLACE", library]))
-}
-
-fn decode(functions: &str) -> Result<Vec<u8>, String> {
-    BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))
 }
 
 fn libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, String> {

@@ -33,6 +33,8 @@ pub enum Unit {
     Bytes,
     /// Keys of any type.
     Keys,
+    /// Objects of an archive.
+    Objects,
     /// Replicas of partitions.
     Replicas,
 }
@@ -140,6 +142,7 @@ impl Unit {
         let (number, name): (fn(u64) -> String, _) = match self {
             Unit::Bytes => (|bytes| HumanBytes(bytes).to_string(), ""),
             Unit::Keys => (|keys| HumanCount(keys).to_string(), " keys"),
+            Unit::Objects => (|objects| HumanCount(objects).to_string(), " objects"),
             Unit::Replicas => (|count| HumanCount(count).to_string(), " replicas"),
         };
         let (done, speed) = (number(position), number(rate.round() as u64));

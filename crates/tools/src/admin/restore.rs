@@ -1,28 +1,27 @@
-//! Restores a backup into a cluster of any size.
+//! Restores a backup, or one moment of an archive, into a cluster of any size.
 //!
 //! The whole backup is verified before the cluster is modified. The keys are then written with
 //! ordinary pipelined commands. These are idempotent, so a write that was rejected or whose reply
 //! was lost is retried, on another node if necessary. A failed restore reports its position, and
 //! `--from` resumes it there.
 
+use super::archive::{Location, MomentChoice, Rebuilt, describe_omitted};
 use super::capacity::SpaceNeeded;
-use super::image::{BackupFileSummary, ImageFile, inspect};
-use super::manifest::{Image, Manifest};
 use super::progress::{Progress, Unit};
-use super::replicas::read_replicas;
 use super::retry::{RetryingClient, is_transient};
+use super::selection::Selection;
 use super::tables::{ClusterTables, TablesNeeded};
 use super::writer::Writer;
 use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
-use crate::output;
 use clap::Args;
-use quorate_base::ids::TABLES;
+use quorate_archive::manifest::{Catalog, Metadata};
+use quorate_base::ids::{Millis, TABLES, TableIndex, TableSet};
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
-use quorate_store::eventual::context::Context;
 use quorate_store::pages::PagedItem;
+use quorate_store::value::Encoding;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+
 use std::time::Duration;
 
 /// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
@@ -30,168 +29,259 @@ use std::time::Duration;
 /// argument.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 
-/// The policy for keys that already exist in the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ExistingKeys {
-    /// The restore fails unless the cluster is empty.
-    Reject,
-    /// The existing keys are deleted first.
-    Delete,
-    /// An earlier restore wrote this many keys of the backup, and this restore resumes after them.
-    Resume(u64),
-}
+/// The number of keys between two updates of the progress, which read the clock.
+const PROGRESS_KEYS: u64 = 256;
 
-// The parts of a backup that are restored only on request. This is not a doc comment, because clap
-// would use it as the description of the subcommand.
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub(super) struct OptionalParts {
+// The arguments of `admin restore`. This is not a doc comment, because clap would use it as the description of the
+// subcommand.
+#[derive(Debug, Args)]
+#[command(mut_arg("skip_unsupported", |arg| arg.hide(true)))]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    location: Location,
+    #[command(flatten)]
+    choice: MomentChoice,
+    #[command(flatten)]
+    selection: Selection,
+    /// Restore all keys without their TTLs, so that those that have expired since can be inspected
+    #[arg(long)]
+    drop_ttls: bool,
+    /// Delete all existing keys in the cluster first, after the backup has been verified
+    #[arg(long, conflicts_with_all = ["patterns", "exclude", "databases", "map_db"])]
+    force: bool,
     /// Also restore the values that CONFIG SET had stored
     #[arg(long)]
     settings: bool,
     /// Also create the backup's users; existing users are never changed
     #[arg(long)]
     users: bool,
+    /// Resume an interrupted restore, skipping this many keys
+    #[arg(long, value_name = "KEYS", conflicts_with = "force")]
+    from: Option<u64>,
+    /// Give up after this many seconds without progress
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    timeout: u16,
 }
 
-/// A backup that has passed verification. The restore reads its files a second time.
-pub(super) struct Verified<'a> {
-    dir: &'a Path,
-    manifest: Manifest,
-    /// The files of strong partitions.
-    plain: Vec<PathBuf>,
-    /// For each eventual partition, the file and the watermark of each of its replicas.
-    copies: Vec<Vec<(PathBuf, Context)>>,
+/// A moment whose keys have all been decoded. The restore reads them a second time.
+pub(super) struct Verified {
+    backup: Rebuilt,
+    /// The numbers of the images of strong partitions.
+    plain: Vec<usize>,
+    /// For each eventual partition, the numbers of its replicas' images.
+    copies: Vec<Vec<usize>>,
     needed: TablesNeeded,
     space: SpaceNeeded,
+    /// The number of selected keys, and the tables that they go to.
+    selected: u64,
+    targets: TableSet,
     libraries: usize,
     users: usize,
 }
 
-/// Reads a backup and checks it against its manifest.
-pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
-    let manifest = Manifest::read(dir)?;
-    let (keys, files) = (manifest.keys, manifest.images.len());
-    output::eprint_line(&format!("verifying {keys} keys in {files} files"));
-    let libraries = manifest.functions.as_deref().map_or(Ok(0), functions::count)?;
-    let users = manifest.users.as_deref().map(users::decode).transpose()?.unwrap_or_default().len();
-    let progress = Progress::new("verifying", Unit::Bytes, Some(manifest.bytes));
-    let (mut needed, mut space) = (TablesNeeded::default(), SpaceNeeded::default());
-    let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-    for image in &manifest.images {
-        let path = dir.join(&image.file);
-        let mark = ImageFile::watermark(&path)?;
-        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &progress, &mut |item| {
-            needed.note(&item);
-            if mark.is_none() {
-                space.note(&item);
-            }
-        })?;
-        let Image { bytes: bytes_then, keys: keys_then, crc32: crc32_then, .. } = *image;
-        if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
-            return Err(format!("{} is damaged: checksum mismatch", path.display()));
-        }
-        match mark {
-            Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
-            None => plain.push(path),
-        }
-    }
-    // Each replica may lack keys that the others have, so only the merged replicas show the size.
-    let copies: Vec<_> = copies.into_values().collect();
-    for group in &copies {
-        read_replicas(group)?.for_each(|item| space.note(&item));
-    }
-    Ok(Verified { dir, manifest, plain, copies, needed, space, libraries, users })
+/// Runs `admin verify-backup`: checks every object, and rebuilds one moment.
+pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), String> {
+    let archive = location.open()?;
+    archive.check_objects()?;
+    let Verified { backup, selected, libraries, users, .. } =
+        Verified::new(archive.rebuild(choice, None)?, &Selection::default())?;
+    let (cluster, settings) =
+        (&backup.moment.manifest.cluster, backup.contents.metadata.settings.len());
+    show(&format!(
+        "the backup of cluster '{cluster}'{} is intact: {selected} keys, {libraries} function \
+         libraries, {users} users, {settings} settings",
+        describe_omitted(backup.moment.tables),
+    ))
 }
 
-impl Verified<'_> {
-    /// Prints the result of `admin verify-backup`.
-    pub(super) fn report(&self) -> Result<(), String> {
-        let Verified { manifest, libraries, users, .. } = self;
-        let Manifest { cluster, keys, settings, .. } = manifest;
-        show(&format!(
-            "the backup of cluster '{cluster}'{} is intact: {keys} keys, {libraries} function \
-             libraries, {users} users, {} settings",
-            manifest.describe_skipped(),
-            settings.len()
-        ))
+impl RestoreArgs {
+    /// Rebuilds and decodes the chosen moment, without contacting the cluster.
+    pub(super) fn verify(&self) -> Result<Verified, String> {
+        let backup = self.location.open()?.rebuild(&self.choice, self.selection.named_tables()?)?;
+        if self.from.is_some()
+            && !self.choice.is_fixed()
+            && !matches!(backup.moment.manifest.catalog, Catalog::Copied(_))
+        {
+            return Err(
+                "--from needs the --at or --before that the failed restore has printed".into()
+            );
+        }
+        Verified::new(backup, &self.selection)
+    }
+}
+
+impl Verified {
+    fn new(backup: Rebuilt, selection: &Selection) -> Result<Verified, String> {
+        let Metadata { functions, users, .. } = &backup.contents.metadata;
+        let libraries = functions.as_deref().map_or(Ok(0), functions::count)?;
+        let users = users.as_deref().map(users::parse).transpose()?.unwrap_or_default().len();
+        let progress = Progress::new("verifying", Unit::Keys, Some(backup.keys()));
+        let (mut needed, mut space) = (TablesNeeded::default(), SpaceNeeded::default());
+        let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let (mut read, mut selected, mut targets) = (0_u64, 0, TableSet::default());
+        for (number, image) in backup.contents.images.iter().enumerate() {
+            let stream = backup.read(image, &mut |item| {
+                read += 1;
+                if read.is_multiple_of(PROGRESS_KEYS) {
+                    progress.set_position(read);
+                }
+                let Some(item) = selection.apply(item) else { return Ok(()) };
+                selected += 1;
+                targets.insert(item.table);
+                needed.note(&item);
+                if !matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces) {
+                    space.note(&item);
+                }
+                Ok(())
+            })?;
+            match stream.watermark() {
+                Some(mark) => copies.entry(mark.group).or_default().push(number),
+                None => plain.push(number),
+            }
+        }
+        // Each replica may lack keys that the others have, so only the merged replicas show the size.
+        let copies: Vec<_> = copies.into_values().collect();
+        for group in &copies {
+            backup
+                .merge(group)?
+                .for_each(|item| selection.apply(item).iter().for_each(|item| space.note(item)));
+        }
+        Ok(Verified { backup, plain, copies, needed, space, selected, targets, libraries, users })
     }
 
-    /// Writes the backup's keys and functions to the cluster, and the requested optional parts.
-    pub(super) fn restore(
-        &self,
-        cluster: &Cluster,
-        held: ExistingKeys,
-        parts: OptionalParts,
-        timeout: Duration,
-    ) -> Result<(), String> {
-        let Verified { plain, copies, manifest: Manifest { keys, cluster: name, .. }, .. } = self;
-        let done = match held {
-            ExistingKeys::Resume(done) if done > *keys => {
-                return Err(format!("--from {done}: the backup has {keys} keys"));
-            }
-            ExistingKeys::Resume(done) => done,
-            ExistingKeys::Reject | ExistingKeys::Delete => 0,
-        };
-        if parts.users && self.manifest.users.is_none() {
-            return Err("the backup contains no users: omit --users".into());
+    /// Writes the selected keys to the cluster. A restore of all keys also writes the functions.
+    pub(super) fn restore(&self, cluster: &Cluster, args: &RestoreArgs) -> Result<(), String> {
+        let (Verified { backup, selected, .. }, timeout) =
+            (self, Duration::from_secs(args.timeout.into()));
+        let (keys, done, tables) =
+            (backup.keys(), args.from.unwrap_or(0), ClusterTables::of(cluster));
+        if done > keys {
+            return Err(format!("--from {done}: the backup has {keys} keys"));
         }
-        let tables = ClusterTables::of(cluster);
         self.needed.check(&tables)?;
-        let mut client = RetryingClient::new(cluster, timeout);
-        if held == ExistingKeys::Delete && count_keys(&mut client, 0..TABLES)? > 0 {
-            let restored = parts.settings.then(|| self.manifest.settings.clone());
-            self.space.check(cluster, &mut client, &restored.unwrap_or_default())?;
-        }
-        fence::end_all_epochs(cluster, &mut client)?;
-        handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
-        settings::restore(&mut client, &self.manifest.settings, parts.settings)?;
-        if let Some(users) = &self.manifest.users {
-            users::restore(&mut client, users, parts.users)?;
-        }
-        let piece_bytes = piece_bytes(&mut client)?;
-        if let Some(functions) = &self.manifest.functions {
-            functions::restore(&mut client, functions, piece_bytes)?;
-        }
-        drop(client);
+        let piece_bytes =
+            self.prepare(cluster, &mut RetryingClient::new(cluster, timeout), args)?;
         let mut writer = ItemWriter {
             writer: Writer::new(cluster, timeout),
             tables,
+            args,
             piece_bytes,
             skipped: done,
-            progress: Progress::new("restoring", Unit::Keys, Some(*keys)).resumed_at(done),
-            stopped: None,
+            progress: Progress::new("restoring", Unit::Keys, Some(keys)).resumed_at(done),
         };
         writer.writer.pass(done);
-        let put = plain.iter().try_for_each(|path| {
-            let mut reader = ImageFile::open(path)?;
-            while reader.next(&mut |item| writer.put(&item))? {
-                writer.check()?;
-            }
-            Ok(())
-        });
-        let put = put.and_then(|()| {
-            for group in copies {
-                let merged = read_replicas(group)?;
-                merged.for_each(|item| writer.put(&item));
-                writer.pass(merged.redundant());
-                writer.check()?;
-            }
-            writer.writer.fence()
-        });
-        let done = writer.writer.resume_position();
-        drop(writer);
-        put.map_err(|reason: String| {
-            let dir = self.dir.display();
-            format!(
-                "{reason}; the first {done} of {keys} keys are restored, resume with: restore {dir} \
-                 --from {done}"
-            )
+        self.write(&mut writer).map_err(|reason| {
+            let (done, moment) = (writer.writer.resume_position(), backup.option());
+            format!("{reason}; the first {done} of {keys} keys are restored, resume with: {moment} --from {done}")
         })?;
-        let (without, dir) = (self.manifest.describe_skipped(), self.dir.display());
-        show(&format!("restored {keys} keys of cluster '{name}'{without} from {dir}"))?;
+        drop(writer);
+        let (name, url) = (&backup.moment.manifest.cluster, &args.location.url);
+        let without = if args.selection.is_everything() {
+            describe_omitted(backup.moment.tables)
+        } else {
+            String::new()
+        };
+        show(&format!("restored {selected} keys of cluster '{name}'{without} from {url}"))?;
         // A backup of an eventual table counts each replica's keys and tombstones.
-        let expected = if copies.is_empty() { *keys } else { u64::MAX };
-        report_remaining(cluster, 0..TABLES, expected, timeout)
+        let expected = if self.copies.is_empty() { *selected } else { u64::MAX };
+        report_remaining(cluster, self.targets.iter().map(TableIndex::index), expected, timeout)
+    }
+
+    /// Makes the last checks, and does everything that precedes the first key. Returns the size of a value's pieces.
+    fn prepare(
+        &self,
+        cluster: &Cluster,
+        client: &mut RetryingClient<'_>,
+        args: &RestoreArgs,
+    ) -> Result<usize, String> {
+        let (Metadata { functions, settings, users }, is_whole) =
+            (&self.backup.contents.metadata, args.selection.is_everything());
+        if args.users && users.is_none() {
+            return Err("the backup contains no users: omit --users".into());
+        }
+        let held = self.count_existing_keys(client, args)?;
+        // The estimate is high. It must not keep an operator from trying a cluster that has nothing to lose.
+        if args.from.is_none() && (!args.force || held > 0) {
+            let advice = if is_whole && held == 0 { "; --force tries anyway" } else { "" };
+            let restored = if args.settings { settings.clone() } else { BTreeMap::new() };
+            self.space
+                .check(cluster, client, &restored, !is_whole)
+                .map_err(|problem| problem + advice)?;
+        }
+        if is_whole {
+            fence::end_all_epochs(cluster, client)?;
+        }
+        // An earlier load's late writes may have arrived before the fence.
+        if self.count_existing_keys(client, args)? > 0 && args.force {
+            flush_all(client)?;
+        }
+        if is_whole || args.settings {
+            settings::restore(client, settings, args.settings)?;
+        }
+        if let Some(users) = users.as_ref().filter(|_| is_whole || args.users) {
+            users::restore(client, users, args.users)?;
+        }
+        let piece_bytes = piece_bytes(client)?;
+        if let Some(functions) = functions.as_ref().filter(|_| is_whole) {
+            functions::restore(client, functions, piece_bytes)?;
+        }
+        Ok(piece_bytes)
+    }
+
+    /// Returns the number of keys in the way of the restore. Fails unless the options allow for them.
+    fn count_existing_keys(
+        &self,
+        client: &mut RetryingClient<'_>,
+        args: &RestoreArgs,
+    ) -> Result<u64, String> {
+        if !args.selection.is_everything() {
+            for table in self.targets.iter().filter(|_| args.from.is_none()) {
+                if let keys @ 1.. = count_keys(client, [table.index()])? {
+                    return Err(format!(
+                        "table {table} holds {keys} keys: choose an empty table with --db FROM --map-db FROM:TO"
+                    ));
+                }
+            }
+            return Ok(0);
+        }
+        for table in TableIndex::all()
+            .filter(|table| args.force && !self.backup.moment.tables.contains(*table))
+        {
+            if let keys @ 1.. = count_keys(client, [table.index()])? {
+                return Err(format!(
+                    "--force would delete the {keys} keys of table {table}, which the backup \
+                     omits: nothing was changed; run FLUSHALL first to delete them"
+                ));
+            }
+        }
+        match (count_keys(client, 0..TABLES)?, args.from) {
+            (0, Some(1..)) => {
+                Err("the cluster holds no keys, so there is no restore to resume: omit --from"
+                    .into())
+            }
+            (keys @ 1.., None) if !args.force => Err(format!(
+                "the cluster holds {keys} keys: use --force to delete them before restoring, or restore \
+                 into an empty table with --db FROM --map-db FROM:TO"
+            )),
+            (keys, _) => Ok(keys),
+        }
+    }
+
+    fn write(&self, writer: &mut ItemWriter<'_>) -> Result<(), String> {
+        for image in self.plain.iter().map(|number| &self.backup.contents.images[*number]) {
+            self.backup.read(image, &mut |item| writer.put(item, image.time))?;
+        }
+        for group in &self.copies {
+            let (merged, mut result) = (self.backup.merge(group)?, Ok(()));
+            merged.for_each(|item| {
+                if result.is_ok() {
+                    result = writer.put(item, Millis::LATEST)
+                }
+            });
+            result?;
+            writer.pass(merged.redundant());
+        }
+        writer.writer.fence()
     }
 }
 
@@ -221,38 +311,6 @@ pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, Stri
         _ => None,
     });
     Ok(taken.map_or(PIECE_BYTES, |taken| taken.clamp(1, PIECE_BYTES)))
-}
-
-/// Applies the policy for existing keys: checks the cluster's key count, and flushes the cluster if
-/// requested.
-fn handle_existing_keys(
-    client: &mut RetryingClient<'_>,
-    held: ExistingKeys,
-    skipped: &[u8],
-) -> Result<(), String> {
-    if held == ExistingKeys::Delete {
-        for table in skipped {
-            let keys = count_keys(client, [usize::from(*table)])?;
-            if keys > 0 {
-                return Err(format!(
-                    "--force would delete the {keys} keys of table {table}, which the backup \
-                     omits: nothing was changed; run FLUSHALL first to delete them"
-                ));
-            }
-        }
-    }
-    let keys = count_keys(client, 0..TABLES)?;
-    match held {
-        ExistingKeys::Resume(1..) if keys == 0 => {
-            Err("the cluster holds no keys, so there is no restore to resume: omit --from".into())
-        }
-        ExistingKeys::Reject if keys > 0 => Err(format!(
-            "the cluster holds {keys} keys: use --force to delete them before \
-                     restoring"
-        )),
-        ExistingKeys::Delete if keys > 0 => flush_all(client),
-        _ => Ok(()),
-    }
 }
 
 /// Deletes all keys. No fence revokes `FLUSHALL`, so it is not repeated if a node may still hold
@@ -320,28 +378,28 @@ struct ItemWriter<'a> {
     /// The number of items still to skip because an earlier restore wrote them.
     skipped: u64,
     progress: Progress,
-    /// The error that stopped the writer, if any.
-    stopped: Option<String>,
+    args: &'a RestoreArgs,
 }
 
 impl ItemWriter<'_> {
-    fn check(&mut self) -> Result<(), String> {
-        self.stopped.take().map_or(Ok(()), Err)
-    }
-
-    fn put(&mut self, item: &PagedItem<'_>) {
-        if self.skipped == 0 && self.stopped.is_none() {
-            self.stopped = self.write(item).err();
+    /// Writes an item unless it is skipped or not selected. `then` is the time of its image.
+    fn put(&mut self, item: PagedItem<'_>, then: Millis) -> Result<(), String> {
+        if self.skipped == 0
+            && let Some(mut item) = self.args.selection.apply(item)
+        {
+            item.expires.take_if(|at| self.args.drop_ttls && then < *at);
+            self.write(&item)?;
         }
         self.pass(1);
+        Ok(())
     }
 
     /// Moves past `items` items, which have been written or need no write.
     fn pass(&mut self, items: u64) {
         let skipped = items.min(self.skipped);
         self.skipped -= skipped;
-        if self.stopped.is_none() {
-            self.writer.pass(items - skipped);
+        self.writer.pass(items - skipped);
+        if self.writer.position().is_multiple_of(PROGRESS_KEYS) {
             self.progress.set_position(self.writer.position());
         }
     }
@@ -360,12 +418,15 @@ impl ItemWriter<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::backup::BackupWriter;
     use crate::admin::fake;
-    use crate::admin::manifest::image_name;
+    use clap::FromArgMatches;
     use quorate_base::ids::{Millis, TableIndex, TableSet};
+    use quorate_commands::dump::export::ImageHandle;
     use quorate_store::tables::{Access, Expires, KeyHasher, Tables};
     use std::collections::BTreeMap;
     use std::fs;
+    use std::path::Path;
     use tempfile::TempDir;
 
     /// The fake cluster's argument size limit, in bytes. Some test values exceed it.
@@ -378,27 +439,34 @@ mod tests {
     /// A timeout long enough for the slowest test machine.
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn write_image(dir: &Path, number: usize, mut tables: Tables) -> Image {
-        let token = tables.begin_backup(1, TableSet::default()).unwrap().token;
-        let mut bytes = Vec::new();
-        while let Some(piece @ [_, ..]) =
-            tables.backups.piece(&mut tables.keyspace, token, bytes.len() as u64)
-        {
-            bytes.extend_from_slice(piece);
+    fn write_image(writer: &mut BackupWriter, number: usize, mut tables: Tables) {
+        let begun = tables.begin_backup(1, TableSet::default()).unwrap();
+        let mut image = writer.begin(
+            ImageHandle {
+                partition: number as u32,
+                token: Vec::new(),
+                keys: begun.items,
+                now_ms: 1,
+            },
+            3,
+        );
+        while !image.is_complete {
+            let piece =
+                tables.backups.piece(&mut tables.keyspace, begun.token, image.position).unwrap();
+            writer.append(&mut image, piece).unwrap();
         }
-        let file = image_name(number);
-        fs::write(dir.join(&file), bytes).unwrap();
-        let BackupFileSummary { bytes, keys, crc32 } =
-            inspect(&dir.join(&file), &Progress::new("reading", Unit::Bytes, None), &mut |_| ())
-                .unwrap();
-        Image { file, bytes, keys, crc32 }
     }
 
     /// Creates a backup of three files, and returns its directory and contents.
     fn backup() -> (TempDir, Keys) {
         let dir = TempDir::new().unwrap();
         let mut keys = Keys::new();
-        let image = |number: usize| {
+        let mut writer = BackupWriter::create(
+            &Location { url: dir.path().display().to_string(), key_file: None },
+            &[],
+        )
+        .unwrap();
+        for number in 0..3 {
             let mut tables = Tables::new(KeyHasher::new(1));
             for n in (0..KEYS).filter(|n| n % 3 == number) {
                 let table = TableIndex::new((n % 2 * 5) as u8).unwrap();
@@ -409,10 +477,9 @@ mod tests {
                 tables.put(table, tables.hasher().hash(&key), &key, &value, expiry);
                 keys.insert((table.into(), key), (value, expires.map(|at| at.0)));
             }
-            write_image(dir.path(), number, tables)
-        };
-        let manifest = Manifest::new("c", 1, (0..3).map(image).collect());
-        manifest.write(dir.path()).unwrap();
+            write_image(&mut writer, number, tables);
+        }
+        writer.finish("c", Metadata::default()).unwrap();
         (dir, keys)
     }
 
@@ -426,7 +493,7 @@ mod tests {
     fn restore_within(
         timeout: Duration,
         dir: &Path,
-        held: ExistingKeys,
+        held: &str,
         behaviour: WriteBehaviour,
         keys: &mut Keys,
     ) -> Result<(), String> {
@@ -480,14 +547,17 @@ mod tests {
             Some((reply + "\r\n").into_bytes())
         };
         fake::cluster(&mut answer, |cluster| {
-            verify(dir)
-                .and_then(|backup| backup.restore(cluster, held, OptionalParts::default(), timeout))
+            let line = format!("restore {} --timeout {} {held}", dir.display(), timeout.as_secs());
+            let matches = RestoreArgs::augment_args(clap::Command::new("restore"))
+                .get_matches_from(line.split_whitespace());
+            let args = RestoreArgs::from_arg_matches(&matches).unwrap();
+            args.verify()?.restore(cluster, &args)
         })
     }
 
     fn restore(
         dir: &Path,
-        held: ExistingKeys,
+        held: &str,
         behaviour: WriteBehaviour,
         keys: &mut Keys,
     ) -> Result<(), String> {
@@ -507,7 +577,7 @@ mod tests {
             _ => (true, Some("+OK")),
         };
         let mut keys = Keys::new();
-        restore(dir.path(), ExistingKeys::Reject, behaviour, &mut keys).unwrap();
+        restore(dir.path(), "", behaviour, &mut keys).unwrap();
         assert!(keys == expected, "{} keys of {}", keys.len(), expected.len());
     }
 
@@ -519,7 +589,7 @@ mod tests {
             0..700 => (true, Some("+OK")),
             _ => (false, Some("-NOPERM no access to the key")),
         };
-        let reason = restore(dir.path(), ExistingKeys::Reject, denied, &mut keys).unwrap_err();
+        let reason = restore(dir.path(), "", denied, &mut keys).unwrap_err();
         let (message, from) = reason.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
         assert!(message.starts_with("key \"key"), "{reason}");
@@ -528,17 +598,16 @@ mod tests {
         assert!((1..=700).contains(&from), "{reason}");
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         // Without `--from` or `--force`, a non-empty cluster is rejected.
-        let refused = restore(dir.path(), ExistingKeys::Reject, well, &mut keys).unwrap_err();
+        let refused = restore(dir.path(), "", well, &mut keys).unwrap_err();
         assert!(refused.contains("--force"), "{refused}");
         let before = keys.len() as u64;
-        restore(dir.path(), ExistingKeys::Resume(from), well, &mut keys).unwrap();
+        restore(dir.path(), &format!("--from {from}"), well, &mut keys).unwrap();
         assert!(keys == expected && before >= from);
 
         // Resuming into an empty cluster fails.
-        let lost =
-            restore(dir.path(), ExistingKeys::Resume(1), well, &mut Keys::new()).unwrap_err();
+        let lost = restore(dir.path(), "--from 1", well, &mut Keys::new()).unwrap_err();
         assert!(lost.contains("no keys"), "{lost}");
-        let far = restore(dir.path(), ExistingKeys::Resume(3001), well, &mut keys).unwrap_err();
+        let far = restore(dir.path(), "--from 3001", well, &mut keys).unwrap_err();
         assert!(far.contains("3000 keys"), "{far}");
     }
 
@@ -547,7 +616,7 @@ mod tests {
         let (temp, _) = backup();
         let mut keys = Keys::new();
         let never: WriteBehaviour = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
-        let (dir, held) = (temp.path(), ExistingKeys::Reject);
+        let (dir, held) = (temp.path(), "");
         let reason = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
         assert!(reason.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{reason}");
         assert!(reason.contains("; the first 0 of 3000 keys are restored"), "{reason}");
@@ -556,7 +625,7 @@ mod tests {
     #[test]
     fn a_damaged_backup_deletes_nothing() {
         let (dir, expected) = backup();
-        let path = dir.path().join(image_name(1));
+        let path = dir.path().join("snapshots/0000000000-1-0/0");
         let original = fs::read(&path).unwrap();
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         let mut keys = expected.clone();
@@ -564,13 +633,13 @@ mod tests {
             let mut bytes = original.clone();
             bytes[at] ^= 1;
             fs::write(&path, bytes).unwrap();
-            let reason = restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
-            assert!(reason.contains("partition-0001.image is damaged"), "{at}: {reason}");
+            let reason = restore(dir.path(), "--force", well, &mut keys).unwrap_err();
+            assert!(reason.contains("0000000000-1-0/0 is damaged"), "{at}: {reason}");
             assert!(keys == expected, "{at}");
         }
         fs::write(&path, original).unwrap();
         keys.insert((3, b"other".to_vec()), (Vec::new(), None));
-        restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap();
+        restore(dir.path(), "--force", well, &mut keys).unwrap();
         assert!(keys == expected);
     }
 }

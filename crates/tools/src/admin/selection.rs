@@ -1,8 +1,9 @@
-//! The options that choose which keys of a Redis server are loaded, and into which tables.
+//! The options that choose which keys of a Redis server or a backup are loaded, and into which tables.
 
 use clap::Args;
-use quorate_base::ids::{TABLES, TableIndex};
+use quorate_base::ids::{TABLES, TableIndex, TableSet};
 use quorate_store::glob;
+use quorate_store::pages::PagedItem;
 
 // The keys to load. This is not a doc comment, because clap would use it as the description of the
 // subcommand.
@@ -38,6 +39,44 @@ impl Selection {
         mapped.or_else(|| TableIndex::new(db.try_into().ok()?)).map(Some).ok_or_else(|| {
             format!("there is no table {db}: choose one with --map-db {db}:TO, or use --db")
         })
+    }
+
+    /// Returns whether every key is loaded into its own table.
+    pub(super) fn is_everything(&self) -> bool {
+        self.patterns.is_empty()
+            && self.exclude.is_empty()
+            && self.databases.is_empty()
+            && self.map_db.is_empty()
+    }
+
+    /// Returns the tables of a backup that `--db` names, or `None` for all tables.
+    ///
+    /// # Errors
+    /// Fails if a table does not exist, or if two would go to the same place.
+    pub(super) fn named_tables(&self) -> Result<Option<TableSet>, String> {
+        if self.databases.is_empty() && !self.map_db.is_empty() {
+            return Err("--map-db needs --db, which names the tables to restore".into());
+        }
+        let (mut named, mut targets) = (TableSet::default(), TableSet::default());
+        for &db in &self.databases {
+            named.insert(
+                db.try_into()
+                    .ok()
+                    .and_then(TableIndex::new)
+                    .ok_or_else(|| format!("there is no table {db}"))?,
+            );
+            self.table(db)?.into_iter().for_each(|table| targets.insert(table));
+        }
+        if targets.iter().count() < named.iter().count() {
+            return Err("--map-db puts two tables into one: give each its own".into());
+        }
+        Ok((!named.is_empty()).then_some(named))
+    }
+
+    /// Returns a backup's item with its new table, if it is selected.
+    pub(super) fn apply<'a>(&self, item: PagedItem<'a>) -> Option<PagedItem<'a>> {
+        let table = self.table(item.table.index() as u64).ok()??;
+        self.matches(item.key).then_some(PagedItem { table, ..item })
     }
 
     /// Returns whether the patterns select `key`.

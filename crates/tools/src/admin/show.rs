@@ -4,6 +4,7 @@
 use super::progress::human_bytes;
 use super::{Cluster, Node, show};
 use indicatif::HumanCount;
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_commands::stats::{format_partition_count, runs};
@@ -52,6 +53,7 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         ))?;
     } else {
         show(&describe(&cluster, &layout, &health, lists_all))?;
+        describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
     }
     match health.level {
         HealthLevel::Healthy => Ok(()),
@@ -93,6 +95,28 @@ fn observe(&(id, status): &(u16, Option<&Json>)) -> NodeObservation {
         unreachable: ["unreachable", "suspected", "never_connected"].map(ids).concat(),
         replicas: Vec::deserialize(&status["replicas"]).unwrap_or_default(),
     }
+}
+
+/// Returns a line about the archive, if the cluster has one. A lagging archive does not make a restart unsafe, so it does
+/// not affect the health.
+fn describe_archive(cluster: &Cluster) -> Option<String> {
+    let reports = cluster
+        .nodes
+        .iter()
+        .filter_map(|node| ArchiveStatus::deserialize(&node.status.as_ref()?["archive"]).ok());
+    let ArchiveStatus { is_active, newest, gaps, problem } =
+        reports.max_by_key(|one| (one.is_active, one.newest))?;
+    let mut parts = Vec::from_iter(
+        newest.map(|time| format!("restorable up to {}", quorate_archive::time::format(time))),
+    );
+    parts.extend((gaps > 0).then(|| format!("{gaps} gaps so far (see `admin history`)")));
+    parts.extend(problem);
+    parts.extend(
+        parts
+            .is_empty()
+            .then(|| if is_active { "starting" } else { "no node is writing it" }.into()),
+    );
+    Some(format!("\nArchive: {}", parts.join("; ")))
 }
 
 fn describe(

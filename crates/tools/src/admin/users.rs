@@ -6,33 +6,26 @@
 use super::retry::RetryingClient;
 use super::{show_key, unexpected_reply};
 use crate::output;
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
 
 /// The rules of each user, by name.
 pub(super) type UserRules = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns the cluster's users as a Base64-encoded ACL file; names and patterns may be binary. If
+/// Returns the cluster's users as an ACL file; names and patterns may be binary. If
 /// the cluster refuses to list them, prints a warning and returns `None`.
-pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<String>, String> {
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, String> {
     let file = list(client)?.inspect_err(|refusal| {
         output::eprint_line(&format!("the backup omits the users: {refusal}"))
     });
-    Ok(file.ok().map(|file| BASE64_STANDARD.encode(file)))
-}
-
-/// Parses the result of [`dump`].
-pub(super) fn decode(users: &str) -> Result<UserRules, String> {
-    parse(&BASE64_STANDARD.decode(users).map_err(|error| format!("users: {error}"))?)
+    Ok(file.ok())
 }
 
 /// Creates the backup's users that the cluster lacks if `should_apply` is set, and otherwise lists
 /// them. Also lists the existing users that differ from the backup.
 pub(super) fn restore(
     client: &mut RetryingClient<'_>,
-    users: &str,
+    users: &[u8],
     should_apply: bool,
 ) -> Result<(), String> {
     let existing = match list(client)? {
@@ -40,7 +33,7 @@ pub(super) fn restore(
         Err(refusal) if should_apply => return Err(format!("users: {refusal}")),
         Err(_) => return Ok(()),
     };
-    for (name, rules) in decode(users)? {
+    for (name, rules) in parse(users)? {
         let user = format!("user '{}'", show_key(&name));
         let note = match existing.get(&name) {
             Some(own) if *own == rules => continue,
@@ -74,7 +67,8 @@ fn list(client: &mut RetryingClient<'_>) -> Result<Result<Vec<u8>, String>, Stri
     Ok(Ok(file))
 }
 
-fn parse(file: &[u8]) -> Result<UserRules, String> {
+/// Parses an ACL file.
+pub(super) fn parse(file: &[u8]) -> Result<UserRules, String> {
     let user = |line: &[u8]| match line.splitn(3, |byte| *byte == b' ').collect::<Vec<_>>()[..] {
         [b"user", name, rules] => Ok((name.to_vec(), rules.to_vec())),
         _ => Err("users: a line is not of the form `user NAME RULES`".to_owned()),

@@ -73,6 +73,7 @@ export class Overview {
       isEmpty && firstCommands(session),
       figures(overview, points.at(-1)?.cluster ?? {}),
       h("section.card", { key: "nodes", "aria-label": "Nodes" }, nodeTable(overview)),
+      archiveCard(overview),
       this.#charts(points, overview),
     ];
   }
@@ -191,6 +192,21 @@ function figures({ nodes, partitions, keys }, latest) {
     figure("Memory", format.bytes(used), format.plural(keys, "key")),
     figure("Throughput", format.rate(latest.commands), `errors ${format.rate(latest.errors)}`),
     figure("Latency, p99", format.micros(latest.p99_us), `p50 ${format.micros(latest.p50_us)}`),
+  );
+}
+
+function archiveCard({ nodes }) {
+  const archive = nodes.find((node) => node.status?.archive)?.status.archive;
+  if (!archive) return null;
+  const { newest, gaps, problem } = archive;
+  return card(
+    { title: "Archive" },
+    h(
+      "p.note",
+      newest ? `Restorable up to ${format.time(newest)}. ` : "Nothing is restorable yet. ",
+      gaps > 0 && `The history has ${format.plural(gaps, "gap")}. `,
+      problem && h("b.warn", `New writes are not restorable: ${problem}.`),
+    ),
   );
 }
 

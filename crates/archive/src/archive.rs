@@ -1,0 +1,229 @@
+//! The objects of one archive: their names, and how to find, read and write them.
+
+use crate::codec::{ArchiveKey, Codec};
+use crate::error::{ArchiveError, Result};
+use crate::manifest::{Blob, Manifest, Segment};
+use crate::store::{LOG, SNAPSHOTS, Store};
+use bytes::Bytes;
+use quorate_base::ids::PartitionId;
+
+/// The empty object whose envelope has the archive's id.
+pub(crate) const OWNER: &str = "owner";
+
+/// The number of segments in one folder. A week has 600,000 segments, yet two listings find the newest.
+pub(crate) const FOLDER_SEGMENTS: u64 = 1_000;
+
+/// The usual size in bytes of a part of a [`Blob`].
+pub const PART_BYTES: usize = 4 << 20;
+
+/// Returns the name of a segment.
+pub fn segment_name(sequence: u64) -> String {
+    format!("{LOG}/{:07}/{sequence:010}", sequence / FOLDER_SEGMENTS)
+}
+
+/// Returns the number with which the last component of a name starts.
+pub(crate) fn number_of(name: &str) -> Option<u64> {
+    name.rsplit('/').next()?.split('-').next()?.parse().ok()
+}
+
+impl Blob {
+    /// Names an empty blob that is begun at a segment. `attempt` must differ between the attempts to store it.
+    pub fn new(sequence: u64, partition: PartitionId, attempt: u64) -> Blob {
+        Blob {
+            folder: format!("{SNAPSHOTS}/{sequence:010}-{partition}-{attempt}"),
+            parts: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Returns the name of a part.
+    pub fn part(&self, number: u32) -> String {
+        format!("{}/{number}", self.folder)
+    }
+}
+
+/// An open archive or backup. All methods fail if the store does, or if an object is missing or damaged.
+pub struct Archive {
+    pub(crate) store: Box<dyn Store>,
+    pub(crate) codec: Codec,
+}
+
+impl Archive {
+    /// Opens an existing archive for reading.
+    pub async fn open(store: Box<dyn Store>, key: Option<ArchiveKey>) -> Result<Archive> {
+        let mut archive = Archive::new(store, Codec { id: 0, key });
+        // Every object has the id, so the loss of one small object does not lose the archive.
+        let mut opened = Ok(());
+        for name in
+            [OWNER.to_owned(), segment_name(archive.last_sequence().await?.ok_or_else(no_backup)?)]
+        {
+            opened = archive.store.get(&name).await.and_then(|object| {
+                archive.codec.id = Codec::id_of(&object);
+                archive.codec.open(&name, &object).map(drop)
+            });
+            if !opened.as_ref().is_err_and(ArchiveError::is_loss) {
+                break;
+            }
+        }
+        opened.map(|()| archive)
+    }
+
+    /// Prepares to write. [`Archive::claim`] must follow.
+    pub fn new(store: Box<dyn Store>, codec: Codec) -> Archive {
+        Archive { store, codec }
+    }
+
+    /// Makes the archive ours for good, unless it belongs to another cluster or backup. Returns whether it had no owner.
+    pub async fn claim(&self) -> Result<bool> {
+        let is_new = match self.store.get(OWNER).await {
+            Err(ArchiveError::Missing(_)) => true,
+            owner => self.check_owner(&owner?).map(|()| false)?,
+        };
+        // The object exists by the second attempt, which shows whether the store refuses to overwrite it.
+        for _ in 0..2 {
+            match self.store.create(OWNER, self.codec.seal(OWNER, &[])?).await {
+                Err(ArchiveError::Exists(_)) => {
+                    return self.check_owner(&self.store.get(OWNER).await?).map(|()| is_new);
+                }
+                created => created?,
+            }
+        }
+        Err(ArchiveError::Usage("the store overwrites objects despite If-None-Match: use one that supports conditional writes".into()))
+    }
+
+    fn check_owner(&self, object: &[u8]) -> Result<()> {
+        if Codec::id_of(object) != self.codec.id {
+            return Err(ArchiveError::Usage(
+                "the archive belongs to another cluster: give this cluster a new location".into(),
+            ));
+        }
+        self.codec.open(OWNER, object).map(drop)
+    }
+
+    /// Returns whether the location has no objects, of an archive or of anything else.
+    pub async fn is_empty(&self) -> Result<bool> {
+        Ok(self.store.list("").await?.is_empty())
+    }
+
+    /// Gives up a claim under which no segment was stored, and deletes its blobs.
+    pub async fn abandon(&self) -> Result<()> {
+        self.delete_blobs(|_| true).await?;
+        self.store.delete(&[OWNER.into()]).await
+    }
+
+    /// Deletes the blobs whose folders are selected.
+    pub async fn delete_blobs(&self, is_selected: impl Fn(&str) -> bool) -> Result<()> {
+        for folder in self.store.list(SNAPSHOTS).await?.iter().filter(|folder| is_selected(folder))
+        {
+            self.store.delete(&self.store.list(folder).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the newest segment.
+    pub async fn last_sequence(&self) -> Result<Option<u64>> {
+        for folder in
+            self.store.list(LOG).await?.iter().rev().filter(|folder| number_of(folder).is_some())
+        {
+            if let last @ Some(_) =
+                self.store.list(folder).await?.iter().filter_map(|name| number_of(name)).max()
+            {
+                return Ok(last);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the content of an object.
+    pub async fn read(&self, name: &str) -> Result<Vec<u8>> {
+        self.codec.open(name, &self.store.get(name).await?)
+    }
+
+    /// Reads a segment.
+    pub async fn segment(&self, sequence: u64) -> Result<Segment> {
+        let name = segment_name(sequence);
+        let segment: Segment = rmp_serde::from_slice(&self.read(&name).await?)
+            .map_err(|error| ArchiveError::damaged(&name, error))?;
+        let Manifest { mark, newest, oldest, earlier_events, .. } = segment.manifest;
+        match mark.sequence == sequence
+            && oldest <= sequence
+            && earlier_events < Some(sequence)
+            && newest.is_none_or(|(cut, _)| cut <= sequence)
+        {
+            true => Ok(segment),
+            false => Err(ArchiveError::damaged(&name, "it refers to a later segment")),
+        }
+    }
+
+    /// Reads a segment's manifest.
+    pub async fn manifest(&self, sequence: u64) -> Result<Manifest> {
+        Ok(self.segment(sequence).await?.manifest)
+    }
+
+    /// Returns the last manifest from `low` up to the segment `high` that `is_early`, by binary search.
+    pub(crate) async fn search(
+        &self,
+        mut low: Manifest,
+        mut high: u64,
+        is_early: impl Fn(&Manifest) -> bool,
+    ) -> Result<Manifest> {
+        let mut loss = None;
+        while low.mark.sequence < high {
+            let middle = high - (high - low.mark.sequence) / 2;
+            // A lost segment matters only if it might be the result.
+            let (found, skipped) = self.first_readable(middle..=high).await?;
+            match found.filter(&is_early) {
+                Some(manifest) => low = manifest,
+                None => (high, loss) = (middle - 1, skipped),
+            }
+        }
+        loss.map_or(Ok(low), Err)
+    }
+
+    /// Returns the first manifest among `sequences` that is not lost, and the first loss.
+    pub(crate) async fn first_readable(
+        &self,
+        sequences: impl Iterator<Item = u64>,
+    ) -> Result<(Option<Manifest>, Option<ArchiveError>)> {
+        let mut loss = None;
+        for sequence in sequences.take(FOLDER_SEGMENTS as usize) {
+            match self.manifest(sequence).await {
+                Err(error) if error.is_loss() => loss = loss.or(Some(error)),
+                manifest => return Ok((Some(manifest?), loss)),
+            }
+        }
+        Ok((None, loss))
+    }
+
+    /// Returns the name and the object of a segment, for [`Archive::create`].
+    pub fn seal_segment(&self, segment: Segment) -> Result<(String, Bytes)> {
+        let name = segment_name(segment.manifest.mark.sequence);
+        let content =
+            rmp_serde::to_vec(&segment).map_err(|error| ArchiveError::damaged(&name, error))?;
+        drop(segment);
+        self.codec.seal(&name, &content).map(|object| (name, object))
+    }
+
+    /// Adds a part to a blob. Returns its name and its object, for [`Archive::create`].
+    pub fn seal_part(&self, blob: &mut Blob, content: &[u8]) -> Result<(String, Bytes)> {
+        let name = blob.part(blob.parts);
+        (blob.parts, blob.bytes) = (blob.parts + 1, blob.bytes + content.len() as u64);
+        self.codec.seal(&name, content).map(|object| (name, object))
+    }
+
+    /// Stores a new object. Succeeds if the same bytes are there already, because an earlier reply may have been lost.
+    pub async fn create(&self, (name, object): &(String, Bytes)) -> Result<()> {
+        match self.store.create(name, object.clone()).await {
+            Err(ArchiveError::Exists(_)) if self.store.get(name).await? == object => Ok(()),
+            created => created,
+        }
+    }
+}
+
+/// Returns the error for a location without a restorable moment.
+pub(crate) fn no_backup() -> ArchiveError {
+    ArchiveError::Usage(
+        "the location has no complete backup: check the path, or wait for the first snapshots"
+            .into(),
+    )
+}

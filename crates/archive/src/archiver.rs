@@ -1,0 +1,499 @@
+//! The archiver, which copies a running cluster into its archive.
+//!
+//! Three loops share one task: one stores a segment about once a second, one stores snapshots, and one deletes old
+//! objects. A slow snapshot therefore never delays the log.
+//!
+//! The newest segment is the archiver's only durable state, so any node can take over. If a deposed archiver still
+//! runs, both try to create the same segment. Either version is correct, and the loser starts again from the winner's.
+
+use crate::archive::{Archive, OWNER, PART_BYTES};
+use crate::error::{ArchiveError, Result};
+use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Segment, Upload};
+use crate::retention;
+use crate::source::{ChunkRequest, Request, Response, Scope, Source};
+use bytes::Bytes;
+use futures::future::{join_all, try_join3};
+use quorate_base::archive::ArchiveStatus;
+use quorate_base::ids::{PartitionId, TableSet};
+use quorate_partition::tail::{EntryRun, LogEnd};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// The interval between two cuts.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest and the longest wait for the locks of a cut. Writers queue behind a waiting cut, so the wait doubles
+/// only if cuts keep failing, for example on slow disks. The attempts then become rarer by the same factor.
+const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(800);
+
+/// The timeouts for the end of a log, and for entries or a chunk of a snapshot.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a leader may report a log that ends before the archive's. A deposed leader does so briefly. Any other has lost
+/// committed entries.
+const BEHIND_MAX: Duration = Duration::from_secs(5);
+
+/// The number of partitions whose entries are requested at once.
+const READS_MAX: usize = 8;
+
+/// The longest period that a restore replays after a snapshot, unless the retention is shorter.
+const SNAPSHOT_SPAN_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The longest interval between two searches for objects to delete.
+const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(600);
+
+/// The fixed inputs of an archiver.
+#[derive(Clone, Debug)]
+pub struct ArchiverSetup {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The seed of the cluster's key hashes.
+    pub hash_seed: u64,
+    /// The partition with the catalog, if it has a log.
+    pub catalog: Option<PartitionId>,
+    /// How long each moment stays restorable.
+    pub retention: Duration,
+    /// The size in bytes at which a segment is stored without waiting for the next cut.
+    pub segment_bytes: usize,
+}
+
+/// Archives a cluster until the future is dropped.
+///
+/// # Errors
+/// Fails if the archive cannot be opened, or if another archiver has advanced it. The caller should then start again.
+pub async fn run(
+    archive: &Archive,
+    source: &dyn Source,
+    setup: &ArchiverSetup,
+    status: &watch::Sender<ArchiveStatus>,
+) -> Result<Infallible> {
+    let is_new = archive.claim().await?;
+    let mut draft = Manifest {
+        cluster: setup.cluster.clone(),
+        hash_seed: setup.hash_seed,
+        ..Manifest::default()
+    };
+    if let Some(sequence) = archive.last_sequence().await? {
+        let last = archive.manifest(sequence).await?;
+        // Someone has emptied the archive while it was in use, so the remaining segments lack their snapshots.
+        draft = if is_new { Manifest { mark: last.mark, ..draft } } else { last };
+        draft.advance();
+    }
+    draft.catalog = setup.catalog.map_or(Catalog::None, Catalog::Partition);
+    status.send_modify(|status| {
+        (status.newest, status.gaps) = (draft.newest.map(|(_, time)| time), draft.gaps)
+    });
+    let archiver = Archiver {
+        archive,
+        source,
+        setup,
+        status,
+        started: (Instant::now(), draft.mark.uptime),
+        stored_oldest: Cell::new(draft.newest.map(|_| draft.oldest)),
+        draft: RefCell::new(draft),
+        uploads: RefCell::default(),
+    };
+    let log = LogWriter {
+        archiver: &archiver,
+        runs: Vec::new(),
+        behind: BTreeMap::new(),
+        scope: Scope::new(),
+        lock_wait: LOCK_WAIT_MIN,
+        next_lock: Instant::now(),
+    };
+    Ok(try_join3(log.run(), archiver.store_snapshots(), archiver.delete_old_objects()).await?.0)
+}
+
+/// The state that the three loops share.
+struct Archiver<'a> {
+    archive: &'a Archive,
+    source: &'a dyn Source,
+    setup: &'a ArchiverSetup,
+    status: &'a watch::Sender<ArchiveStatus>,
+    /// The start of this archiver, and the archive's uptime then.
+    started: (Instant, u64),
+    /// The manifest of the next segment.
+    draft: RefCell<Manifest>,
+    /// The oldest cut according to the last stored manifest.
+    stored_oldest: Cell<Option<u64>>,
+    uploads: RefCell<BTreeMap<PartitionId, Upload>>,
+}
+
+impl Archiver<'_> {
+    fn report(&self, problem: String) {
+        self.status.send_modify(|status| status.problem = Some(problem));
+    }
+
+    /// Stores an object, and retries for as long as the store is unavailable.
+    async fn create(&self, object: (String, Bytes)) -> Result<()> {
+        loop {
+            match self.archive.create(&object).await {
+                Err(ArchiveError::Unavailable(problem)) => self.report(problem),
+                created => return created,
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn store_snapshots(&self) -> Result<Infallible> {
+        let span_ms = (self.setup.retention / 2).min(SNAPSHOT_SPAN_MAX).as_millis() as u64;
+        loop {
+            sleep(INTERVAL / 2).await;
+            let mut tried = BTreeSet::new();
+            let mut next = || {
+                self.draft
+                    .borrow()
+                    .due_snapshots(span_ms)
+                    .into_iter()
+                    .find(|id| !self.uploads.borrow().contains_key(id) && tried.insert(*id))
+            };
+            while let Some(id) = next() {
+                let (since, index) = {
+                    let draft = self.draft.borrow();
+                    (draft.mark, draft.chains.0[&id].end.position.index)
+                };
+                self.uploads.borrow_mut().insert(id, Upload { since, stored: None });
+                let stored = self
+                    .store_snapshot(id, index, Blob::new(since.sequence, id, self.source.now().0))
+                    .await?;
+                // The upload is gone if the chain has lost entries meanwhile.
+                let mut uploads = self.uploads.borrow_mut();
+                if uploads.remove(&id).is_some() && stored.is_some() {
+                    uploads.insert(id, Upload { since, stored });
+                }
+            }
+        }
+    }
+
+    /// Copies a snapshot that includes the entry `index` from the leader's disk. Returns `None` if that node fails.
+    async fn store_snapshot(
+        &self,
+        id: PartitionId,
+        index: u64,
+        mut blob: Blob,
+    ) -> Result<Option<(Blob, u64)>> {
+        let Some(&node) = self.source.replicas(id).first() else { return Ok(None) };
+        let (mut request, mut part, begun) =
+            (ChunkRequest { index, offset: 0 }, Vec::new(), Instant::now());
+        while self.uploads.borrow().contains_key(&id) {
+            let (index, chunk) =
+                match timeout(READ_TIMEOUT, self.source.send(node, id, Request::Snapshot(request)))
+                    .await
+                {
+                    Ok(Some(Response::Chunk(index, chunk))) => (index, chunk),
+                    Ok(Some(Response::Pending))
+                        if self.source.replicas(id).first() == Some(&node) =>
+                    {
+                        sleep((begun.elapsed() / 4).clamp(INTERVAL / 100, INTERVAL)).await;
+                        continue;
+                    }
+                    _ => break,
+                };
+            request = ChunkRequest { index, offset: request.offset + chunk.len() as u64 };
+            part.extend_from_slice(&chunk);
+            if chunk.is_empty() || part.len() >= PART_BYTES.min(self.setup.segment_bytes) {
+                let object = self.archive.seal_part(&mut blob, &std::mem::take(&mut part))?;
+                self.create(object).await?;
+            }
+            if chunk.is_empty() {
+                return Ok(Some((blob, index)));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn delete_old_objects(&self) -> Result<Infallible> {
+        let mut cleaned = None;
+        loop {
+            sleep((self.setup.retention / 8).min(CLEANUP_INTERVAL_MAX)).await;
+            if let Err(error) = self.archive.read(OWNER).await
+                && error.is_loss()
+            {
+                return Err(error);
+            }
+            if let Err(error) = self.expire(&mut cleaned).await {
+                log::warn!(target: "archive", "cannot delete old objects: {error}");
+            }
+        }
+    }
+
+    /// Deletes the objects before the stored oldest cut, unless that cut is `cleaned`, and proposes a later one.
+    async fn expire(&self, cleaned: &mut Option<u64>) -> Result<()> {
+        let (Some(sequence), now) = (self.stored_oldest.get(), self.draft.borrow().mark) else {
+            return Ok(());
+        };
+        let Some(uptime) = now.uptime.checked_sub(self.setup.retention.as_millis() as u64) else {
+            return Ok(());
+        };
+        let last =
+            self.archive.last_sequence().await?.unwrap_or(0).min(now.sequence.saturating_sub(1));
+        let (Some(oldest), _) = self.archive.first_readable(sequence..=last).await? else {
+            return Ok(());
+        };
+        if *cleaned != Some(sequence) && oldest.mark.sequence == sequence {
+            retention::delete_before(self.archive, &oldest).await?;
+            *cleaned = Some(sequence);
+        }
+        let needed = retention::oldest_needed(self.archive, oldest, last, uptime).await?;
+        self.draft.borrow_mut().oldest = needed.max(sequence);
+        Ok(())
+    }
+}
+
+/// The ends of some partitions' logs.
+type Ends = BTreeMap<PartitionId, LogEnd>;
+
+/// The loop that stores the segments.
+struct LogWriter<'a> {
+    archiver: &'a Archiver<'a>,
+    /// The entries of the next segment.
+    runs: Vec<(PartitionId, EntryRun)>,
+    /// The partitions whose leaders report a shorter log than the archive has, each with the time of the first report.
+    behind: BTreeMap<PartitionId, Instant>,
+    /// The partitions of the last cut, or none if the chains have moved on since.
+    scope: Scope,
+    lock_wait: Duration,
+    next_lock: Instant,
+}
+
+impl LogWriter<'_> {
+    async fn run(mut self) -> Result<Infallible> {
+        let Archiver { draft, started: (started, uptime), setup, .. } = self.archiver;
+        loop {
+            let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
+            draft.borrow_mut().mark.uptime =
+                uptime.saturating_add(started.elapsed().as_millis() as u64);
+            self.round().await?;
+            // The replicas keep only so many entries, so a bulk load needs shorter rounds.
+            let is_busy = draft.borrow().mark.volume - volume > setup.segment_bytes as u64 / 2;
+            sleep_until(begun + if is_busy { INTERVAL / 4 } else { INTERVAL }).await;
+        }
+    }
+
+    /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing has changed.
+    async fn round(&mut self) -> Result<()> {
+        let Archiver { source, draft, uploads, stored_oldest, .. } = self.archiver;
+        let scope = source.scope();
+        let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
+        let (mut ends, mut time) = (self.poll(&strong).await, source.now());
+        // The logs of unchanged partitions still end at the last cut, and a lone partition is always at a cut.
+        let is_unchanged = scope == self.scope && self.has_reached(&ends);
+        let mut is_cut = is_unchanged
+            || scope.values().filter(|one| one.is_serving).count() == 1
+            || strong.is_empty();
+        if !is_cut
+            && ends.len() == strong.len()
+            && let Some(locked) = self.lock(&strong).await
+        {
+            (ends, time, is_cut) =
+                (strong.iter().copied().zip(locked).collect(), source.now(), true);
+        }
+        is_cut &= scope == source.scope();
+        ends.extend(self.poll(&others).await);
+
+        let has_snapshot = uploads
+            .borrow()
+            .iter()
+            .any(|(id, upload)| upload.stored.is_some() && ends.contains_key(id));
+        let has_expired = stored_oldest.get().is_some_and(|oldest| oldest != draft.borrow().oldest);
+        let has_work = !is_unchanged || !self.has_reached(&ends) || has_snapshot || has_expired;
+        if has_work {
+            self.scope.clear();
+            self.copy_logs(&scope, &mut ends).await?;
+        }
+        let absent = strong.iter().find(|id| ends.get(id).is_none_or(|end| end.is_sealed));
+        if let Some(id) = absent {
+            self.archiver.report(format!("partition {id} is unavailable"));
+        }
+        if absent.is_some() || !is_cut {
+            return if self.runs.is_empty() { Ok(()) } else { self.store_segment().await };
+        }
+        if has_work {
+            draft.borrow_mut().cut(
+                time,
+                TableSet::from_iter(scope.values().flat_map(|one| one.tables.iter())),
+                &mut uploads.borrow_mut(),
+            );
+            self.store_segment().await?;
+            self.scope = scope;
+        }
+        let draft = draft.borrow();
+        match draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
+            true => drop(self.archiver.status.send_replace(ArchiveStatus {
+                is_active: true,
+                newest: Some(time),
+                gaps: draft.gaps,
+                problem: None,
+            })),
+            false => self.archiver.report("snapshots are being uploaded".into()),
+        }
+        Ok(())
+    }
+
+    fn has_reached(&self, ends: &Ends) -> bool {
+        let draft = self.archiver.draft.borrow();
+        ends.iter().all(|(id, end)| draft.chains.0.get(id).is_some_and(|chain| chain.end == *end))
+    }
+
+    /// Returns the ends that the leaders of these partitions report, without any lock.
+    async fn poll(&self, partitions: &[PartitionId]) -> Ends {
+        let source = self.archiver.source;
+        let poll = async |id: &PartitionId| match timeout(
+            POLL_TIMEOUT,
+            source.send(*source.replicas(*id).first()?, *id, Request::End),
+        )
+        .await
+        {
+            Ok(Some(Response::End(end))) => Some((*id, end)),
+            _ => None,
+        };
+        join_all(partitions.iter().map(poll)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the ends of these partitions at one instant, unless the last attempt was too recent.
+    async fn lock(&mut self, partitions: &[PartitionId]) -> Option<Vec<LogEnd>> {
+        if Instant::now() < self.next_lock {
+            return None;
+        }
+        let ends = self.archiver.source.cut(partitions, self.lock_wait).await;
+        self.next_lock =
+            Instant::now() + if ends.is_some() { INTERVAL * 3 / 4 } else { self.lock_wait * 10 };
+        self.lock_wait = if ends.is_some() { self.lock_wait * 7 / 8 } else { self.lock_wait * 2 }
+            .clamp(LOCK_WAIT_MIN, LOCK_WAIT_MAX);
+        if ends.is_none() {
+            self.archiver.report(
+                "a long transaction or a slow disk keeps the partitions from being locked together"
+                    .into(),
+            );
+        }
+        ends
+    }
+
+    /// Extends the chains to `ends`, and removes the ends that could not be reached.
+    async fn copy_logs(&mut self, scope: &Scope, ends: &mut Ends) -> Result<()> {
+        let Archiver { draft, setup, .. } = self.archiver;
+        for (id, one) in scope.iter().filter(|(id, _)| ends.contains_key(id)) {
+            let end = LogEnd { eventual: ends[id].eventual, ..LogEnd::default() };
+            let new = Chain {
+                slots: one.slots,
+                tables: one.tables,
+                base: Base::Missing,
+                since: None,
+                end,
+            };
+            draft.borrow_mut().chains.0.entry(*id).or_insert(new).tables = one.tables;
+        }
+        let mut open: Vec<_> = ends.keys().copied().collect();
+        while !open.is_empty() {
+            if self.runs.iter().map(|(_, run)| run.bytes.len()).sum::<usize>()
+                >= setup.segment_bytes
+            {
+                self.store_segment().await?;
+            }
+            let wave: Vec<_> = open.drain(..READS_MAX.min(open.len())).collect();
+            let responses = join_all(wave.iter().map(|id| self.read(*id, &ends[id]))).await;
+            for (id, response) in wave.into_iter().zip(responses) {
+                match response.and_then(|response| self.accept(id, response, &ends[&id])) {
+                    Some(true) => {}
+                    Some(false) => open.push(id),
+                    None => drop(ends.remove(&id)),
+                }
+            }
+        }
+        // A deleted parent must stay until all of its children have chains that refer to it.
+        let mut draft = draft.borrow_mut();
+        if scope
+            .iter()
+            .all(|(id, one)| !one.is_in_cuts || ends.get(id).is_some_and(|end| !end.is_sealed))
+        {
+            draft.chains.retain(scope.keys().copied().collect());
+        }
+        Ok(())
+    }
+
+    /// Requests a chain's next entries from each replica in turn, because a new leader may have started from a snapshot.
+    /// Returns `None` if the leader is unreachable.
+    async fn read(&self, id: PartitionId, end: &LogEnd) -> Option<Response> {
+        let (source, start) =
+            (self.archiver.source, self.archiver.draft.borrow().chains.0.get(&id)?.end.position);
+        let nodes = if start.index < end.position.index { source.replicas(id) } else { Vec::new() };
+        for (nth, node) in nodes.into_iter().enumerate() {
+            match timeout(
+                READ_TIMEOUT,
+                source.send(node, id, Request::Entries(start, end.position.index)),
+            )
+            .await
+            {
+                Ok(Some(Response::Entries(run, parents)))
+                    if run.start == start && run.iter().next().is_some() =>
+                {
+                    return Some(Response::Entries(run, parents));
+                }
+                Ok(None) | Err(_) if nth == 0 => return None,
+                _ => {}
+            }
+        }
+        Some(Response::Nothing)
+    }
+
+    /// Adds a response to a chain. Returns whether the chain has reached `end`, or `None` if it cannot in this round.
+    fn accept(&mut self, id: PartitionId, response: Response, end: &LogEnd) -> Option<bool> {
+        let mut draft = self.archiver.draft.borrow_mut();
+        let chain = draft.chains.0.get_mut(&id)?;
+        let behind_since = self.behind.remove(&id).unwrap_or_else(Instant::now);
+        if let Response::Entries(run, parents) = response {
+            if run.start.index == 0 {
+                chain.base = Base::Parents(parents);
+            }
+            draft.append(id, &run);
+            self.runs.push((id, run));
+            return Some(false);
+        }
+        if chain.end.position == end.position {
+            chain.end = end.clone();
+        } else if chain.end.position.index > end.position.index
+            && behind_since.elapsed() < BEHIND_MAX
+        {
+            self.behind.insert(id, behind_since);
+            return None;
+        } else {
+            if !matches!(chain.base, Base::Missing) {
+                let index = chain.end.position.index;
+                log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
+            }
+            draft.skip(id, end);
+            self.archiver.uploads.borrow_mut().remove(&id);
+        }
+        Some(true)
+    }
+
+    /// Stores the open segment, and lets the replicas free its entries.
+    async fn store_segment(&mut self) -> Result<()> {
+        let Archiver { archive, source, draft, uploads, stored_oldest, .. } = self.archiver;
+        let uploading_since = uploads.borrow().values().map(|upload| upload.since.sequence).min();
+        let manifest = Manifest { uploading_since, ..draft.borrow().clone() };
+        let end_of = |id: &PartitionId| Some((*id, manifest.chains.0.get(id)?.end.position.index));
+        let stored: BTreeMap<_, _> = self.runs.iter().filter_map(|(id, _)| end_of(id)).collect();
+        let oldest = manifest.newest.map(|_| manifest.oldest);
+        draft.borrow_mut().advance();
+        self.archiver
+            .create(
+                archive.seal_segment(Segment { manifest, runs: std::mem::take(&mut self.runs) })?,
+            )
+            .await?;
+        stored_oldest.set(oldest);
+        for (id, index) in stored {
+            source
+                .replicas(id)
+                .into_iter()
+                .for_each(|node| drop(source.send(node, id, Request::Release(index))));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+//! The envelope of every object: compression, a checksum, and optional encryption.
+//!
+//! ```text
+//! | "QRAR" | version, 1 | is encrypted, 1 | archive id, 8 | salt, 16 | length, 4 | LZ4 block | tag, 16 | CRC-32, 4 |
+//!                                                                    '----- AES-256-GCM ---------------'
+//! ```
+//!
+//! Only an encrypted object has a tag, and a salt that is not zero. Its key is derived from the operator's key and the
+//! random salt with HKDF (RFC 5869), so no nonce repeats under one key. The checksum and the tag also cover the object's name.
+//! An object that was copied to another name, or from another archive, is therefore rejected.
+
+use crate::error::{ArchiveError, Result};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
+use aws_lc_rs::error::Unspecified;
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
+use bytes::Bytes;
+
+const MAGIC: &[u8; 4] = b"QRAR";
+const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 30;
+const ID: std::ops::Range<usize> = 6..14;
+
+/// The shortest key in bytes. The key is not stretched, so a password would be easy to guess.
+const KEY_BYTES_MIN: usize = 32;
+
+/// The highest compression ratio of LZ4. It keeps a damaged length from claiming much memory.
+const RATIO_MAX: usize = 255;
+
+/// The operator's encryption key.
+#[derive(Clone, Debug)]
+pub struct ArchiveKey(Prk);
+
+impl ArchiveKey {
+    /// Accepts the contents of a key file.
+    ///
+    /// # Errors
+    /// Fails if they are too short.
+    pub fn new(secret: &[u8]) -> Result<ArchiveKey> {
+        if secret.len() < KEY_BYTES_MIN {
+            return Err(ArchiveError::Usage(format!(
+                "the archive's key has fewer than {KEY_BYTES_MIN} bytes: create one with `openssl rand -hex 32`"
+            )));
+        }
+        Ok(ArchiveKey(Salt::new(HKDF_SHA256, MAGIC).extract(secret)))
+    }
+
+    fn of_object(&self, header: &[u8]) -> std::result::Result<(LessSafeKey, Nonce), Unspecified> {
+        Ok((
+            LessSafeKey::new(self.0.expand(&[header], &AES_256_GCM)?.into()),
+            Nonce::assume_unique_for_key([0; 12]),
+        ))
+    }
+}
+
+/// The encoder and decoder of one archive's objects.
+#[derive(Clone, Debug)]
+pub struct Codec {
+    /// The id of the cluster, or the random id of a manual backup.
+    pub id: u64,
+    /// The key, if the archive is encrypted.
+    pub key: Option<ArchiveKey>,
+}
+
+impl Codec {
+    /// Returns the id that an object claims to have.
+    pub fn id_of(object: &[u8]) -> u64 {
+        object.get(ID).and_then(|id| id.try_into().ok()).map_or(0, u64::from_le_bytes)
+    }
+
+    /// Wraps up to 4 GiB of content.
+    ///
+    /// # Errors
+    /// Fails if the system has no source of random numbers.
+    pub fn seal(&self, name: &str, content: &[u8]) -> Result<Bytes> {
+        let mut object =
+            [MAGIC, &[VERSION, self.key.is_some().into()][..], &self.id.to_le_bytes(), &[0; 16]]
+                .concat();
+        let mut body = lz4_flex::compress_prepend_size(content);
+        if let Some(key) = &self.key {
+            aws_lc_rs::rand::fill(&mut object[ID.end..])
+                .and_then(|()| key.of_object(&object))
+                .and_then(|(key, nonce)| {
+                    key.seal_in_place_append_tag(nonce, Aad::from(name), &mut body)
+                })
+                .map_err(|_| ArchiveError::Unavailable(format!("{name} cannot be encrypted")))?;
+        }
+        object.reserve_exact(body.len() + 4);
+        object.extend_from_slice(&body);
+        object.extend(checksum(name, &object));
+        Ok(object.into())
+    }
+
+    /// Returns an object's content.
+    ///
+    /// # Errors
+    /// Fails if the object is damaged or foreign, or needs another key.
+    pub fn open(&self, name: &str, object: &[u8]) -> Result<Vec<u8>> {
+        let damaged = |problem| ArchiveError::damaged(name, problem);
+        let usage = |problem| ArchiveError::Usage(format!("{name} {problem}"));
+        let intact = object
+            .split_last_chunk()
+            .filter(|(rest, sum)| checksum(name, rest) == **sum && rest.starts_with(MAGIC));
+        let (header, mut body) = intact
+            .and_then(|(rest, _)| rest.split_at_checked(HEADER_BYTES))
+            .ok_or_else(|| damaged("checksum mismatch"))?;
+        if header[4] != VERSION {
+            return Err(usage("has an unsupported format: upgrade Quorate"));
+        }
+        if Codec::id_of(header) != self.id {
+            return Err(damaged("it belongs to another archive"));
+        }
+        let mut plain;
+        match (&self.key, header[5]) {
+            (None, 0) => {}
+            (None, _) => return Err(usage("is encrypted: pass its key file")),
+            (Some(_), 0) => {
+                return Err(usage("is not encrypted: omit the key file, or use a new location"));
+            }
+            (Some(key), _) => {
+                plain = body.to_vec();
+                body = key
+                    .of_object(header)
+                    .and_then(|(key, nonce)| key.open_in_place(nonce, Aad::from(name), &mut plain))
+                    .map_err(|_| usage("cannot be decrypted: check the key file"))?;
+            }
+        }
+        let sized = lz4_flex::block::uncompressed_size(body)
+            .ok()
+            .filter(|(bytes, _)| bytes / RATIO_MAX <= body.len());
+        sized
+            .and_then(|(bytes, block)| lz4_flex::decompress(block, bytes).ok())
+            .ok_or_else(|| damaged("invalid compression"))
+    }
+}
+
+fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
+    let mut hasher = crc32fast::Hasher::new_with_initial(crc32fast::hash(name.as_bytes()));
+    hasher.update(bytes);
+    hasher.finalize().to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_needs_its_name_archive_and_key() {
+        let codec = |id, key: Option<u8>| Codec {
+            id,
+            key: key.map(|byte| ArchiveKey::new(&[byte; 32]).unwrap()),
+        };
+        for (key, other_keys) in [(None, [Some(1), Some(2)]), (Some(1), [None, Some(2)])] {
+            let object = codec(7, key).seal("a", b"secret").unwrap();
+            assert_eq!(codec(7, key).open("a", &object).unwrap(), b"secret");
+            assert_eq!(object.windows(6).any(|bytes| bytes == b"secret"), key.is_none());
+            assert!(
+                codec(7, key).open("b", &object).is_err()
+                    && codec(8, key).open("a", &object).is_err()
+            );
+            assert!(other_keys.iter().all(|other| codec(7, *other).open("a", &object).is_err()));
+            assert!((0..object.len()).all(|end| codec(7, key).open("a", &object[..end]).is_err()));
+        }
+    }
+
+    #[test]
+    fn encryption_detects_a_renamed_object_with_a_valid_checksum() {
+        let codec = Codec { id: 7, key: ArchiveKey::new(&[1; 32]).ok() };
+        let mut object = codec.seal("a", b"secret").unwrap().to_vec();
+        object.truncate(object.len() - 4);
+        object.extend(checksum("b", &object));
+        assert!(codec.open("b", &object).unwrap_err().to_string().contains("cannot be decrypted"));
+    }
+}

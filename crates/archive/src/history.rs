@@ -1,0 +1,174 @@
+//! The restorable moments of an archive, and the choice of one.
+
+use crate::archive::{Archive, no_backup};
+use crate::error::{ArchiveError, Result};
+use crate::landmarks::Landmark;
+use crate::manifest::{Catalog, Chains, Manifest};
+use crate::time;
+use quorate_base::ids::{Millis, PartitionId, TableSet};
+use quorate_partition::tail::LogEnd;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+/// One state of the cluster, with the recipe for it.
+#[derive(Clone, Debug)]
+pub struct Moment {
+    /// The time of the state.
+    pub time: Millis,
+    /// The number and the command of the landmark that follows it, if it was chosen that way.
+    pub landmark: Option<(u64, String)>,
+    /// The tables that can be restored.
+    pub tables: TableSet,
+    /// The tables that the archive had at that time. A landmark such as `FLUSHDB` may cover only some of them.
+    pub archived: TableSet,
+    /// The manifest of the last segment that is needed, with chains that end at the moment.
+    pub manifest: Manifest,
+    /// The partitions with the keys. The other chains are their ancestors, and the catalog.
+    pub(crate) partitions: BTreeSet<PartitionId>,
+}
+
+impl Moment {
+    /// Returns the cut of a segment, if it has a restorable one.
+    pub fn of_cut(manifest: Manifest) -> Option<Moment> {
+        Some(Moment::new(manifest.time()?, manifest.chains.serving(), manifest))
+    }
+
+    /// Returns the state just before a landmark of this manifest.
+    pub fn before(manifest: &Manifest, number: u64, landmark: &Landmark) -> Moment {
+        let mut chains: Chains = manifest.events.chains.clone();
+        for (id, &position) in &landmark.positions {
+            chains.0.entry(*id).and_modify(|chain| {
+                chain.end = LogEnd { position, eventual: chain.end.eventual, ..LogEnd::default() }
+            });
+        }
+        let partitions =
+            chains.serving().into_iter().filter(|id| landmark.positions.contains_key(id)).collect();
+        let moment =
+            Moment::new(landmark.time, partitions, Manifest { chains, ..manifest.clone() });
+        Moment { landmark: Some((number, landmark.command.clone())), ..moment }
+    }
+
+    fn new(time: Millis, partitions: BTreeSet<PartitionId>, manifest: Manifest) -> Moment {
+        let tables = manifest.chains.tables_of(&partitions);
+        let archived = manifest.chains.0.values().flat_map(|chain| chain.tables.iter()).collect();
+        Moment { time, landmark: None, tables, archived, manifest, partitions }
+            .restricted_to(tables)
+    }
+
+    /// Leaves out the partitions that have none of these tables.
+    pub fn restricted_to(mut self, tables: TableSet) -> Moment {
+        let Manifest { chains, catalog, .. } = &mut self.manifest;
+        self.tables = self.tables.iter().filter(|table| tables.contains(*table)).collect();
+        self.partitions
+            .retain(|id| self.tables.iter().any(|table| chains.0[id].tables.contains(table)));
+        let catalog = match catalog {
+            Catalog::Partition(id) => chains.restorable().take(id),
+            _ => None,
+        };
+        chains.retain(self.partitions.iter().copied().chain(catalog).collect());
+        self
+    }
+}
+
+/// An archive as of its newest readable segment. All methods fail if an object that they need is lost.
+pub struct History<'a> {
+    pub(crate) archive: &'a Archive,
+    pub(crate) head: Manifest,
+    /// The error of a newer segment.
+    pub(crate) loss: Option<ArchiveError>,
+}
+
+impl<'a> History<'a> {
+    /// Finds the newest segment.
+    pub async fn read(archive: &'a Archive) -> Result<History<'a>> {
+        let last = archive.last_sequence().await?.ok_or_else(no_backup)?;
+        match archive.first_readable((0..=last).rev()).await? {
+            (Some(head), loss) if head.newest.is_some() => Ok(History { archive, head, loss }),
+            (_, loss) => Err(loss.unwrap_or_else(no_backup)),
+        }
+    }
+
+    /// Returns the newest cut.
+    pub async fn newest(&self) -> Result<Moment> {
+        self.loss.clone().map_or(Ok(()), Err)?;
+        self.cut_of(&self.head).await
+    }
+
+    /// Returns the oldest cut that is retained and readable.
+    pub async fn oldest(&self) -> Result<Manifest> {
+        let (oldest, loss) =
+            self.archive.first_readable(self.head.oldest..=self.head.mark.sequence).await?;
+        oldest.ok_or_else(|| loss.unwrap_or_else(no_backup))
+    }
+
+    /// Returns the last cut at or before a time.
+    pub async fn at(&self, time: Millis) -> Result<Moment> {
+        let time_of = |manifest: &Manifest| manifest.newest.map_or(Millis(0), |(_, time)| time);
+        if time > time_of(&self.head) {
+            return self.newest().await;
+        }
+        let oldest = self.oldest().await?;
+        if time < time_of(&oldest) {
+            return Err(ArchiveError::Usage(format!(
+                "the oldest restorable time is {}",
+                time::format(time_of(&oldest))
+            )));
+        }
+        // A cut at exactly that time is the result even if the next segment is lost.
+        let exact =
+            std::cell::RefCell::new(Some(oldest.clone()).filter(|oldest| time_of(oldest) == time));
+        let is_early = |manifest: &Manifest| {
+            if time_of(manifest) == time {
+                exact.replace(Some(manifest.clone()));
+            }
+            time_of(manifest) <= time
+        };
+        let found = self.archive.search(oldest, self.head.mark.sequence, is_early).await;
+        self.cut_of(&found.or_else(|error| exact.take().ok_or(error))?).await
+    }
+
+    /// Returns the state just before the newest landmark that `is_wanted`, given its number.
+    pub async fn before(
+        &self,
+        is_wanted: impl Fn(u64, &Landmark) -> bool,
+    ) -> Result<Option<Moment>> {
+        self.visit_events(|manifest| {
+            match manifest
+                .events
+                .landmarks
+                .iter()
+                .rfind(|(number, landmark)| is_wanted(*number, landmark))
+            {
+                Some((number, landmark)) => {
+                    ControlFlow::Break(Moment::before(manifest, *number, landmark))
+                }
+                None => ControlFlow::Continue(()),
+            }
+        })
+        .await
+    }
+
+    /// Visits the retained manifests that have events, newest first, until `visit` breaks.
+    pub async fn visit_events<T>(
+        &self,
+        mut visit: impl FnMut(&Manifest) -> ControlFlow<T>,
+    ) -> Result<Option<T>> {
+        let mut next = Some(self.head.mark.sequence);
+        // The landmarks of the oldest cut precede it, so retention may have deleted their objects.
+        while let Some(sequence) =
+            next.filter(|sequence| *sequence > self.head.oldest || self.head.oldest == 0)
+        {
+            let manifest = self.archive.manifest(sequence).await?;
+            if let ControlFlow::Break(found) = visit(&manifest) {
+                return Ok(Some(found));
+            }
+            next = manifest.earlier_events;
+        }
+        Ok(None)
+    }
+
+    async fn cut_of(&self, manifest: &Manifest) -> Result<Moment> {
+        let (sequence, _) = manifest.newest.ok_or_else(no_backup)?;
+        Moment::of_cut(self.archive.manifest(sequence).await?).ok_or_else(no_backup)
+    }
+}

@@ -1,0 +1,111 @@
+//! Landmarks: commands such as `FLUSHALL`, before which an operator may want to restore.
+//!
+//! The cut before a flush can be a second older than the flush. But the flush locks all of its partitions, so its
+//! place in their logs is itself a cut. A restore to that place has every write that was acknowledged before the flush.
+//!
+//! | The command runs in | Its place is |
+//! | --- | --- |
+//! | One partition | Just before its entry. The entry may hold half of a script's writes before the command. |
+//! | Several partitions | Just after each prepare, where it holds the lock and has changed nothing. It must commit later, because an aborted attempt may not have held all locks at once. |
+
+use quorate_base::ids::{Millis, PartitionId, TxnId};
+use quorate_batch::{BatchRef, Layout};
+use quorate_commands::spec::effects::landmark;
+use quorate_partition::record::{Entry, Section};
+use quorate_partition::tail::LogPosition;
+use quorate_txn::protocol::{Decision, Prepared};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The most landmarks between two cuts. The first ones are kept, because they precede the most data.
+const LANDMARKS_MAX: usize = 64;
+
+/// A command that has replaced whole tables.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Landmark {
+    /// The command, such as `FLUSHDB 3`.
+    pub command: String,
+    /// The time at which it was logged.
+    pub time: Millis,
+    /// The state of its partitions just before it.
+    pub positions: BTreeMap<PartitionId, LogPosition>,
+    txn: Option<TxnId>,
+    is_committed: bool,
+}
+
+/// The landmarks in the entries since the last cut.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LandmarkFinder(Vec<Landmark>);
+
+impl LandmarkFinder {
+    /// Searches the entry that leads from the position `before` to `after`. Returns `None` if it has no sections.
+    pub(crate) fn scan(
+        &mut self,
+        id: PartitionId,
+        [before, after]: [LogPosition; 2],
+        data: &[u8],
+        layout: &mut Layout,
+    ) -> Option<()> {
+        let find = |ops: BatchRef<'_>| ops.iter().find_map(|op| landmark(&op));
+        let mut entry = Entry::read(data).ok()?;
+        while let Some(section) = entry.next_section().ok()? {
+            let (command, txn) = match section {
+                Section::Runs(ops) => (find(ops.decode(layout).ok()?), None),
+                Section::Part(part) => {
+                    let is_sole = part.head.voters == 1 && part.participants().count() == 1;
+                    (find(part.ops.decode(layout).ok()?), (!is_sole).then_some(part.head.txn))
+                }
+                Section::Prepare(prepare, _) => match &prepare.work {
+                    Prepared::Whole(ops, _) => (
+                        find(ops.as_batch_ref()),
+                        (!prepare.is_single_partition()).then_some(prepare.txn),
+                    ),
+                    _ => continue,
+                },
+                Section::CommitMarkers(markers) => {
+                    markers.iter().for_each(|(txn, decision)| self.decide(txn, decision));
+                    continue;
+                }
+                // A logged abort can lose to an earlier vote.
+                Section::Decide(txn, Decision::Commit) => {
+                    self.decide(txn, Decision::Commit);
+                    continue;
+                }
+                _ => continue,
+            };
+            let Some(command) = command else { continue };
+            let position = if txn.is_some() { after } else { before };
+            if let Some(known) = self.0.iter_mut().find(|known| txn.is_some() && known.txn == txn) {
+                known.positions.entry(id).or_insert(position);
+            } else if self.0.len() < LANDMARKS_MAX {
+                self.0.push(Landmark {
+                    command,
+                    time: after.timestamp,
+                    positions: [(id, position)].into(),
+                    txn,
+                    is_committed: txn.is_none(),
+                });
+            }
+        }
+        Some(())
+    }
+
+    /// Records the outcome of a transaction.
+    pub(crate) fn decide(&mut self, txn: TxnId, decision: Decision) {
+        let Some(at) =
+            self.0.iter().position(|known| known.txn == Some(txn) && !known.is_committed)
+        else {
+            return;
+        };
+        match decision {
+            Decision::Commit => self.0[at].is_committed = true,
+            Decision::Abort => drop(self.0.remove(at)),
+        }
+    }
+
+    /// Returns the committed landmarks, oldest first. At a cut, no other one can still hold its locks.
+    pub(crate) fn take(&mut self) -> Vec<Landmark> {
+        self.0.sort_by_key(|landmark| landmark.time);
+        self.0.drain(..).filter(|landmark| landmark.is_committed).collect()
+    }
+}

@@ -1,0 +1,38 @@
+//! Backups and the continuous archive: snapshots and the log between them, in object storage.
+//!
+//! About once a second, one node takes a *cut*: the ends of all partitions' logs at one instant. It stores the new
+//! entries in a *segment*, together with a *manifest* that tells how to rebuild each partition at that cut.
+//!
+//! ```text
+//! owner                              the id of the only cluster that may write here
+//! snapshots/0000000007-4-17990/0     partition 4 at entry 90, in parts
+//! log/0000000/0000000007             entries 81 to 95 of partition 4, and those of the other partitions
+//! log/0000000/0000000008             entries 96 to 99; manifest: "partition 4 is that snapshot, then up to entry 99"
+//! ```
+//!
+//! A restore picks a manifest, loads the snapshots and replays the entries. A manual backup is an archive with one
+//! segment and no entries. No object is ever overwritten, so two writers cannot both continue from the same segment.
+//!
+//! | Task | Module |
+//! | --- | --- |
+//! | Reaching S3, Google, Azure or a directory | [`store`] |
+//! | Names, compression, checksums and encryption | [`archive`], [`codec`] |
+//! | Deciding what a segment contains | [`manifest`], [`landmarks`] |
+//! | Writing continuously, and deleting old objects | [`archiver`], [`source`], [`retention`] |
+//! | Choosing a moment, rebuilding it, and checking all objects | [`history`], [`replay`], [`verify`] |
+
+#![forbid(unsafe_code)]
+
+pub mod archive;
+pub mod archiver;
+pub mod codec;
+pub mod error;
+pub mod history;
+pub mod landmarks;
+pub mod manifest;
+pub mod replay;
+mod retention;
+pub mod source;
+pub mod store;
+pub mod time;
+pub mod verify;

@@ -1,0 +1,369 @@
+//! The manifest, which describes the archive as of one segment. This module makes the archiver's decisions, and
+//! does no I/O.
+//!
+//! Each partition has a *chain*: a base, and the unbroken log from that base to the chain's end. A partition that a
+//! split or merge has created needs no snapshot at first, because its parents' chains are its base:
+//!
+//! ```text
+//! partition 0    snapshot at 90 ── entries 91..130, with the seal ─┬─▶ partition 1    entries 1..7
+//!                                                                  └─▶ partition 2    entries 1..4
+//! ```
+
+use crate::landmarks::{Landmark, LandmarkFinder};
+use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::slots::SlotRange;
+use quorate_partition::tail::{EntryRun, LogEnd};
+use quorate_txn::protocol::Decision;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The time in ms between a write and the next cut from which that period counts as a gap.
+const GAP_MS: u64 = 10_000;
+
+/// A restore replays at most about this many bytes of log, or twice the size of the snapshots if that is more.
+const REPLAY_BYTES: u64 = 256 << 20;
+
+/// The contents of an object in the folder `log`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Segment {
+    /// The state after the entries.
+    pub manifest: Manifest,
+    /// The entries since the previous segment. Those of one partition are in order.
+    pub runs: Vec<(PartitionId, EntryRun)>,
+}
+
+/// A place in the archive's log, in three units.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// The number of the segment.
+    pub sequence: u64,
+    /// The time in ms for which archivers have run. Retention uses it, so that a wrong date deletes nothing.
+    pub uptime: u64,
+    /// The bytes of all entries so far.
+    pub volume: u64,
+}
+
+/// The state of the archive after one segment.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The seed of the key hashes in the entries.
+    pub hash_seed: u64,
+    /// This segment's place.
+    pub mark: Mark,
+    /// The segment and the time of the newest restorable cut. These times always increase.
+    pub newest: Option<(u64, Millis)>,
+    /// The segment of the oldest cut that is retained.
+    pub oldest: u64,
+    /// The partitions.
+    pub chains: Chains,
+    /// The source of the users, functions and settings.
+    pub catalog: Catalog,
+    /// The segment at which the oldest unused snapshot was begun. Retention must spare it and the log after it.
+    pub uploading_since: Option<u64>,
+    /// The landmarks and the gap that this segment's cut has completed.
+    pub events: Events,
+    /// The latest earlier segment with events. These links let a reader list them without reading every segment.
+    pub earlier_events: Option<u64>,
+    /// The number of landmarks so far.
+    pub landmarks: u64,
+    /// The number of gaps so far.
+    pub gaps: u64,
+    /// The landmarks that await their cut.
+    pub finder: LandmarkFinder,
+    /// The time of the first write that no cut includes yet.
+    pub unrestorable_since: Option<Millis>,
+}
+
+/// The notable changes between two cuts.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Events {
+    /// The landmarks, each with its number.
+    pub landmarks: Vec<(u64, Landmark)>,
+    /// The chains from which the landmarks are restored. The cut's own may start with later snapshots.
+    pub chains: Chains,
+    /// A period that had writes and no restorable cut.
+    pub gap: Option<(Millis, Millis)>,
+}
+
+/// The place where an archive keeps the state that belongs to no table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub enum Catalog {
+    /// The cluster keeps that state only in memory.
+    #[default]
+    None,
+    /// It is in this partition, with the cluster map.
+    Partition(PartitionId),
+    /// A manual backup has requested it with commands, within the rights of its user.
+    Copied(Metadata),
+}
+
+/// The state that belongs to no table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Metadata {
+    /// The payload of `FUNCTION DUMP`, if there are libraries.
+    #[serde(with = "serde_bytes")]
+    pub functions: Option<Vec<u8>>,
+    /// The values that `CONFIG SET` has stored.
+    pub settings: BTreeMap<String, String>,
+    /// The users as an ACL file, if they are known.
+    #[serde(with = "serde_bytes")]
+    pub users: Option<Vec<u8>>,
+}
+
+/// A stream of bytes that is stored in numbered parts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    /// The folder of the parts.
+    pub folder: String,
+    /// The number of parts.
+    pub parts: u32,
+    /// The length of the stream before compression.
+    pub bytes: u64,
+}
+
+/// The state with which a chain starts.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Base {
+    /// Entries were lost, and no later snapshot is stored yet.
+    Missing,
+    /// The keys of these sealed partitions, which have lower ids. A partition without parents starts empty.
+    Parents(Vec<PartitionId>),
+    /// A replica's snapshot at this log index.
+    Snapshot(Blob, u64),
+    /// The [image](quorate_store::image) of a manual backup, with this number of keys. No log follows.
+    Image(Blob, u64),
+}
+
+/// The recipe for one partition.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Chain {
+    /// The partition's slots.
+    pub slots: SlotRange,
+    /// The partition's tables. There are none if only its catalog is archived.
+    pub tables: TableSet,
+    /// The initial state.
+    pub base: Base,
+    /// The first segment that may have entries after the base, or `None` if the chain has none.
+    pub since: Option<Mark>,
+    /// The final state.
+    pub end: LogEnd,
+}
+
+impl Chain {
+    /// Describes an image that was taken at `time`. The images of a backup always belong together, so each claims all slots.
+    pub fn of_image(blob: Blob, keys: u64, tables: TableSet, time: Millis) -> Chain {
+        let mut end = LogEnd::default();
+        end.position.timestamp = time;
+        Chain { slots: SlotRange::ALL, tables, base: Base::Image(blob, keys), since: None, end }
+    }
+
+    /// Returns the partitions whose keys are the base.
+    pub fn parents(&self) -> &[PartitionId] {
+        if let Base::Parents(parents) = &self.base { parents } else { &[] }
+    }
+
+    /// Returns the stored base.
+    pub fn blob(&self) -> Option<&Blob> {
+        match &self.base {
+            Base::Snapshot(blob, _) | Base::Image(blob, _) => Some(blob),
+            Base::Missing | Base::Parents(_) => None,
+        }
+    }
+}
+
+/// The chains of several partitions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Chains(pub BTreeMap<PartitionId, Chain>);
+
+impl Chains {
+    /// Returns the partitions that can be rebuilt.
+    pub fn restorable(&self) -> BTreeSet<PartitionId> {
+        let mut found = BTreeSet::new();
+        for (id, chain) in &self.0 {
+            let is_complete = |parent| found.contains(parent) && self.0[parent].end.is_sealed;
+            if !matches!(chain.base, Base::Missing) && chain.parents().iter().all(is_complete) {
+                found.insert(*id);
+            }
+        }
+        found
+    }
+
+    /// Returns the restorable partitions that have not passed their keys on.
+    pub fn serving(&self) -> BTreeSet<PartitionId> {
+        self.restorable()
+            .into_iter()
+            .filter(|id| !self.0[id].end.is_sealed && !self.0[id].tables.is_empty())
+            .collect()
+    }
+
+    /// Returns the tables for which these partitions have every slot. One replica of an eventual partition suffices.
+    pub fn tables_of(&self, partitions: &BTreeSet<PartitionId>) -> TableSet {
+        let is_covered = |table: &TableIndex| {
+            let chains = partitions
+                .iter()
+                .filter_map(|id| self.0.get(id))
+                .filter(|chain| chain.tables.contains(*table));
+            let next = |first: u32, slots: SlotRange| {
+                (u32::from(slots.first) == first && slots.first <= slots.last)
+                    .then_some(u32::from(slots.last) + 1)
+            };
+            BTreeSet::from_iter(chains.map(|chain| chain.slots)).into_iter().try_fold(0, next)
+                == Some(SlotRange::ALL.count().into())
+        };
+        TableIndex::all().filter(is_covered).collect()
+    }
+
+    /// Returns the first segment that any chain needs.
+    pub fn first_segment(&self) -> Option<u64> {
+        self.0.values().filter_map(|chain| Some(chain.since?.sequence)).min()
+    }
+
+    /// Drops all chains except those of the `wanted` partitions and their ancestors.
+    pub fn retain(&mut self, mut wanted: BTreeSet<PartitionId>) {
+        for (id, chain) in self.0.iter().rev() {
+            if wanted.contains(id) {
+                wanted.extend(chain.parents());
+            }
+        }
+        self.0.retain(|id, _| wanted.contains(id));
+    }
+
+    fn has_heir(&self, id: PartitionId) -> bool {
+        self.0.values().any(|chain| chain.parents().contains(&id))
+    }
+}
+
+/// A snapshot that is being stored, or that waits to become a base.
+#[derive(Clone, Debug)]
+pub(crate) struct Upload {
+    /// The open segment when the snapshot was requested. The snapshot includes all earlier segments.
+    pub(crate) since: Mark,
+    /// The snapshot and its log index, once it is stored.
+    pub(crate) stored: Option<(Blob, u64)>,
+}
+
+impl Manifest {
+    /// Returns the time of this segment's cut, if it has a restorable one.
+    pub fn time(&self) -> Option<Millis> {
+        self.newest.filter(|(sequence, _)| *sequence == self.mark.sequence).map(|(_, time)| time)
+    }
+
+    /// Turns the manifest of a stored segment into the draft for the next one.
+    pub(crate) fn advance(&mut self) {
+        let events = std::mem::take(&mut self.events);
+        if events.gap.is_some() || !events.landmarks.is_empty() {
+            self.earlier_events = Some(self.mark.sequence);
+        }
+        self.mark.sequence = self.mark.sequence.saturating_add(1);
+    }
+
+    /// Extends a chain with the entries that follow its end.
+    pub(crate) fn append(&mut self, id: PartitionId, run: &EntryRun) {
+        let (Some(chain), mut layout) = (self.chains.0.get_mut(&id), Default::default()) else {
+            return;
+        };
+        chain.since.get_or_insert(self.mark);
+        self.mark.volume = self.mark.volume.saturating_add(run.bytes.len() as u64);
+        for (position, data) in run.iter() {
+            let before = std::mem::replace(&mut chain.end.position, position);
+            if position.timestamp > before.timestamp {
+                self.unrestorable_since =
+                    self.unrestorable_since.into_iter().chain([position.timestamp]).min();
+            }
+            self.finder.scan(id, [before, position], data, &mut layout);
+        }
+    }
+
+    /// Moves a chain to `end`, although the entries up to there are lost. The chain then needs a snapshot.
+    pub(crate) fn skip(&mut self, id: PartitionId, end: &LogEnd) {
+        let Some(chain) = self.chains.0.get_mut(&id) else { return };
+        (chain.base, chain.since, chain.end) = (Base::Missing, None, end.clone());
+        if end.eventual.is_none() {
+            self.unrestorable_since = self.newest.map(|(_, time)| time);
+        }
+    }
+
+    /// Records that the chains end at a cut. It is restorable if they can rebuild the catalog and all `tables`.
+    pub(crate) fn cut(
+        &mut self,
+        time: Millis,
+        tables: TableSet,
+        uploads: &mut BTreeMap<PartitionId, Upload>,
+    ) {
+        for txn in self.chains.0.values().flat_map(|chain| &chain.end.committed) {
+            self.finder.decide(*txn, Decision::Commit);
+        }
+        for landmark in self.finder.take() {
+            self.landmarks = self.landmarks.saturating_add(1);
+            self.events.landmarks.push((self.landmarks, landmark));
+        }
+        if !self.events.landmarks.is_empty() {
+            self.events.chains = self.chains.clone();
+        }
+        uploads.retain(|id, upload| !self.rebase(*id, upload));
+        let lacks_catalog = matches!(self.catalog, Catalog::Partition(id) if !self.chains.restorable().contains(&id));
+        if lacks_catalog || self.chains.tables_of(&self.chains.serving()) != tables {
+            return;
+        }
+        let since = self.unrestorable_since.take();
+        let Some((_, previous)) = self.newest else {
+            (self.oldest, self.newest) = (self.mark.sequence, Some((self.mark.sequence, time)));
+            return;
+        };
+        let time = time.max(Millis(previous.0.saturating_add(1)));
+        self.events.gap = since
+            .map(|since| (since.max(previous), time))
+            .filter(|(since, _)| time.0.saturating_sub(since.0) > GAP_MS);
+        self.gaps = self.gaps.saturating_add(self.events.gap.is_some().into());
+        self.newest = Some((self.mark.sequence, time));
+    }
+
+    /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload is finished with.
+    fn rebase(&mut self, id: PartitionId, upload: &Upload) -> bool {
+        // A sealed partition's snapshot may lack the keys that its children still need.
+        let has_heir = self.chains.has_heir(id);
+        let Some(chain) = self.chains.0.get_mut(&id).filter(|_| !has_heir) else { return true };
+        let Some((blob, index)) =
+            upload.stored.clone().filter(|(_, index)| *index <= chain.end.position.index)
+        else {
+            return false;
+        };
+        (chain.base, chain.since) = (
+            Base::Snapshot(blob, index),
+            (index < chain.end.position.index).then_some(upload.since),
+        );
+        true
+    }
+
+    /// Returns the partitions that need a new snapshot, starting with those that cannot be restored. No chain's log
+    /// should span more than `span_ms`, because retention cannot delete a segment that a chain needs.
+    pub(crate) fn due_snapshots(&self, span_ms: u64) -> Vec<PartitionId> {
+        let stored = self
+            .chains
+            .0
+            .values()
+            .filter_map(Chain::blob)
+            .map(|blob| blob.bytes)
+            .fold(0, u64::saturating_add);
+        let is_long = |since: Mark| {
+            self.mark.uptime.saturating_sub(since.uptime) > span_ms
+                || self.mark.volume.saturating_sub(since.volume)
+                    > stored.saturating_mul(2).max(REPLAY_BYTES)
+        };
+        let restorable = self.chains.restorable();
+        let is_due = |(id, chain): &(&PartitionId, &Chain)| {
+            let is_catalog = matches!(self.catalog, Catalog::Partition(catalog) if catalog == **id);
+            (!chain.end.is_sealed || is_catalog && !self.chains.has_heir(**id))
+                && (!restorable.contains(id)
+                    || !chain.parents().is_empty()
+                    || chain.since.is_some_and(is_long))
+        };
+        let mut due: Vec<_> = self.chains.0.iter().filter(is_due).map(|(id, _)| *id).collect();
+        due.sort_by_key(|id| {
+            (restorable.contains(id), self.chains.0[id].since.map(|since| since.sequence))
+        });
+        due
+    }
+}

@@ -1,0 +1,44 @@
+//! The deletion of the objects that only expired moments need.
+//!
+//! It takes two steps, so that a crash never leaves a manifest that promises deleted data. The archiver first stores a
+//! manifest with a later [`oldest`](Manifest::oldest) cut. Only then does it delete anything.
+
+use crate::archive::{Archive, FOLDER_SEGMENTS, number_of};
+use crate::error::Result;
+use crate::manifest::{Chain, Manifest};
+use crate::store::LOG;
+
+/// Returns the segment of the cut that was the newest at the given uptime.
+pub(crate) async fn oldest_needed(
+    archive: &Archive,
+    oldest: Manifest,
+    last: u64,
+    uptime: u64,
+) -> Result<u64> {
+    let found = archive.search(oldest, last, |manifest| manifest.mark.uptime <= uptime).await?;
+    Ok(found.newest.map_or(0, |(sequence, _)| sequence))
+}
+
+/// Deletes the objects that neither the cut `oldest` nor any later one needs.
+pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Result<()> {
+    let settled = oldest.uploading_since.unwrap_or(u64::MAX).min(oldest.mark.sequence);
+    let is_before = |name: &str, end: u64| number_of(name).is_some_and(|number| number < end);
+    let is_used = |folder: &str| {
+        oldest.chains.0.values().filter_map(Chain::blob).any(|blob| blob.folder == folder)
+    };
+    archive.delete_blobs(|folder| is_before(folder, settled) && !is_used(folder)).await?;
+
+    let first = oldest.chains.first_segment().unwrap_or(u64::MAX).min(settled);
+    for folder in archive
+        .store
+        .list(LOG)
+        .await?
+        .iter()
+        .filter(|folder| is_before(folder, first.div_ceil(FOLDER_SEGMENTS)))
+    {
+        let mut names = archive.store.list(folder).await?;
+        names.retain(|name| is_before(name, first));
+        archive.store.delete(&names).await?;
+    }
+    Ok(())
+}

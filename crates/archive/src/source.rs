@@ -1,0 +1,136 @@
+//! The cluster as the archiver sees it, and the requests that its replicas answer.
+
+use futures::future::LocalBoxFuture;
+use quorate_base::class::Durability;
+use quorate_base::eviction::EvictionPolicy;
+use quorate_base::ids::{Millis, NodeId, PartitionId, TableSet};
+use quorate_base::schema::{Schema, Stage};
+use quorate_base::slots::SlotRange;
+use quorate_partition::tail::{EntryRun, LogEnd, LogPosition};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The size in bytes at which a replica stops adding entries to a response.
+pub const RESPONSE_BYTES: usize = 512 << 10;
+
+/// A request to one replica.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Returns the end of the log, if the replica leads.
+    End,
+    /// Returns entries after a position, up to an index.
+    Entries(LogPosition, u64),
+    /// Frees the entries up to this index, which are stored.
+    Release(u64),
+    /// Returns a chunk of a snapshot file. The chunks must be requested in order.
+    Snapshot(ChunkRequest),
+}
+
+/// A request for the next chunk of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkRequest {
+    /// At offset 0, the lowest acceptable log index. Afterwards, the snapshot's own.
+    pub index: u64,
+    /// The number of bytes received so far.
+    pub offset: u64,
+}
+
+/// A replica's response.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Response {
+    /// The end of the leader's log.
+    End(LogEnd),
+    /// At least one entry, and the partition's parents.
+    Entries(EntryRun, Vec<PartitionId>),
+    /// The snapshot's log index and its next chunk, which is empty at the end.
+    Chunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
+    /// The replica's snapshot is too old, and it is taking a new one.
+    Pending,
+    /// The replica has nothing to return.
+    Nothing,
+}
+
+/// Encodes a request or a response.
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    rmp_serde::to_vec(message).unwrap_or_default()
+}
+
+/// Decodes a request, a response or the reply to a cut.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    rmp_serde::from_slice(bytes).ok()
+}
+
+/// A partition that is archived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Archived {
+    /// The partition's slots.
+    pub slots: SlotRange,
+    /// Its tables, unless only its catalog is archived.
+    pub tables: TableSet,
+    /// Whether it serves strong tables, so that a cut must include it.
+    pub is_in_cuts: bool,
+    /// Whether it serves its slots.
+    pub is_serving: bool,
+}
+
+/// The partitions that are archived.
+pub type Scope = BTreeMap<PartitionId, Archived>;
+
+/// Returns a partition's tables, unless its keys are not worth archiving or have no log. A partition is a cache if all of
+/// its tables may evict any key.
+pub fn archived_tables(
+    schema: &Schema,
+    id: PartitionId,
+    includes_caches: bool,
+) -> Option<TableSet> {
+    let (class, tables) =
+        (schema.class_of(id)?, schema.tables_of(schema.range_of(schema.copies_of(id).next()?)));
+    let evicts = |table| {
+        matches!(
+            schema.options(table).eviction.unwrap_or(schema.eviction),
+            EvictionPolicy::AllKeys(_)
+        )
+    };
+    let is_cache = !class.is_eventual() && !tables.is_empty() && tables.iter().all(evicts);
+    (class.of_keys().durability != Durability::None && (includes_caches || !is_cache))
+        .then_some(tables)
+}
+
+/// Returns the partitions that the archiver must follow.
+pub fn scope(schema: &Schema, catalog: Option<PartitionId>, includes_caches: bool) -> Scope {
+    let extents = schema.extents().filter(|(_, extent)| extent.stage != Stage::Planned);
+    extents
+        .filter_map(|(id, extent)| {
+            let tables = archived_tables(schema, id, includes_caches).unwrap_or_default();
+            let is_serving = extent.stage == Stage::Serving && !tables.is_empty();
+            let is_in_cuts = is_serving && !schema.class_of(id)?.is_eventual();
+            (!tables.is_empty() || Some(id) == catalog)
+                .then_some((id, Archived { slots: extent.slots, tables, is_in_cuts, is_serving }))
+        })
+        .collect()
+}
+
+/// The archiver's access to its cluster.
+pub trait Source {
+    /// Returns the wall-clock time.
+    fn now(&self) -> Millis;
+    /// Returns the partitions to archive, according to the latest cluster map.
+    fn scope(&self) -> Scope;
+    /// Returns the nodes with a replica of a partition, starting with its leader.
+    fn replicas(&self, id: PartitionId) -> Vec<NodeId>;
+    /// Sends a request at once. The result is `None` if the node is unreachable.
+    fn send(
+        &self,
+        node: NodeId,
+        id: PartitionId,
+        request: Request,
+    ) -> LocalBoxFuture<'static, Option<Response>>;
+    /// Locks these partitions together, and returns the ends of their logs. Gives up after `wait`.
+    fn cut(
+        &self,
+        partitions: &[PartitionId],
+        wait: Duration,
+    ) -> LocalBoxFuture<'static, Option<Vec<LogEnd>>>;
+}

@@ -1,0 +1,195 @@
+//! Object storage. This is the only user of the `object_store` crate.
+
+use crate::error::{ArchiveError, Result};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::time::Duration;
+
+/// The folder of the segments.
+pub(crate) const LOG: &str = "log";
+/// The folder of the snapshots.
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still take effect.
+pub trait Store: Send + Sync {
+    /// Stores an object durably, or fails with [`ArchiveError::Exists`].
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>>;
+    /// Returns an object, or fails with [`ArchiveError::Missing`].
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>>;
+    /// Returns the full names of the objects and folders directly in a folder, in order.
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
+    /// Deletes these objects, if they exist.
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
+}
+
+/// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or an existing directory. Each cloud's usual
+/// environment variables and instance roles supply the credentials.
+///
+/// # Errors
+/// Fails if the URL or the variables are invalid. No request is sent yet.
+pub fn open(url: &str) -> Result<Box<dyn Store>> {
+    let invalid = |problem: String| ArchiveError::Usage(format!("{url}: {problem}"));
+    if let Some(directory) = directory(url) {
+        std::fs::metadata(directory).map_err(|error| invalid(error.to_string()))?;
+        let files = LocalFileSystem::new_with_prefix(directory)?
+            .with_fsync(true)
+            .with_automatic_cleanup(true);
+        return Ok(Box::new(Objects { store: Box::new(files), root: Path::default() }));
+    }
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (bucket, root) = rest.split_once('/').unwrap_or((rest, ""));
+    // The library would retry silently for three minutes.
+    let retry = RetryConfig {
+        max_retries: 4,
+        retry_timeout: Duration::from_secs(10),
+        ..RetryConfig::default()
+    };
+    let store: Box<dyn ObjectStore> = match scheme {
+        "s3" => Box::new(
+            AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build()?,
+        ),
+        "gs" => Box::new(
+            GoogleCloudStorageBuilder::from_env()
+                .with_bucket_name(bucket)
+                .with_retry(retry)
+                .build()?,
+        ),
+        "az" => Box::new(
+            MicrosoftAzureBuilder::from_env()
+                .with_container_name(bucket)
+                .with_retry(retry)
+                .build()?,
+        ),
+        _ => {
+            return Err(invalid(
+                "expected a directory, or a URL that starts with s3://, gs:// or az://".into(),
+            ));
+        }
+    };
+    Ok(Box::new(Objects {
+        store,
+        root: Path::parse(root).map_err(|error| invalid(error.to_string()))?,
+    }))
+}
+
+/// Checks a URL without creating or contacting anything.
+///
+/// # Errors
+/// As for [`open`].
+pub fn check(url: &str) -> Result<()> {
+    if directory(url).is_some() { Ok(()) } else { open(url).map(drop) }
+}
+
+/// Like [`open`], but first creates a missing directory. A new or empty one becomes readable only by its owner.
+///
+/// # Errors
+/// As for [`open`], or if the directory cannot be created.
+pub fn open_for_writing(url: &str) -> Result<Box<dyn Store>> {
+    if let Some(directory) = directory(url) {
+        let create = || {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            if std::fs::read_dir(directory)?.next().is_none() {
+                // A mounted volume may belong to another user, and then keeps its permissions.
+                let _ = std::fs::set_permissions(directory, PermissionsExt::from_mode(0o700));
+                std::fs::File::open(format!("{directory}/.."))
+                    .map_or(Ok(()), |parent| parent.sync_all())?;
+            }
+            Ok(())
+        };
+        create().map_err(|error: std::io::Error| {
+            ArchiveError::Unavailable(format!("{directory}: {error}"))
+        })?;
+    }
+    open(url)
+}
+
+/// Returns the directory that `url` names. A typo such as `s3:/bucket` must not keep a backup on this machine.
+fn directory(url: &str) -> Option<&str> {
+    let is_remote = url.split_once(":/").is_some_and(|(scheme, _)| !scheme.contains('/'));
+    url.strip_prefix("file://").or((!is_remote).then_some(url)).filter(|path| !path.is_empty())
+}
+
+struct Objects {
+    store: Box<dyn ObjectStore>,
+    root: Path,
+}
+
+impl Objects {
+    fn path(&self, name: &str) -> Path {
+        self.root.parts().chain(Path::from(name).parts()).collect()
+    }
+}
+
+impl Store for Objects {
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match self.store.put_opts(&self.path(name), bytes.into(), PutMode::Create.into()).await
+            {
+                Err(object_store::Error::AlreadyExists { .. }) => {
+                    Err(ArchiveError::Exists(name.into()))
+                }
+                result => Ok(result.map(drop)?),
+            }
+        })
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            match self.store.get(&self.path(name)).await {
+                Err(object_store::Error::NotFound { .. }) => {
+                    Err(ArchiveError::Missing(name.into()))
+                }
+                result => Ok(result?.bytes().await?),
+            }
+        })
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(async move {
+            let found = self.store.list_with_delimiter(Some(&self.path(folder))).await?;
+            let paths = found
+                .common_prefixes
+                .iter()
+                .chain(found.objects.iter().map(|object| &object.location));
+            let mut names: Vec<_> = paths
+                .filter_map(|path| {
+                    Some(Path::from_iter(path.prefix_match(&self.root)?).to_string())
+                })
+                .collect();
+            names.sort();
+            Ok(names)
+        })
+    }
+
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+        Box::pin(async move {
+            let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                    result?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl From<object_store::Error> for ArchiveError {
+    /// Drops the query of each URL in the message, because Azure's access tokens are passed there.
+    fn from(error: object_store::Error) -> ArchiveError {
+        let text = error.to_string();
+        let words = text.split_whitespace().map(|word| {
+            word.split_once('?').filter(|(url, _)| url.contains("://")).map_or(word, |(url, _)| url)
+        });
+        ArchiveError::Unavailable(words.take(100).collect::<Vec<_>>().join(" "))
+    }
+}

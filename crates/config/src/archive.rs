@@ -1,0 +1,40 @@
+//! The settings of the continuous archive.
+
+use crate::yaml::{Field, YamlError};
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// Where and for how long a cluster archives itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchiveConfig {
+    /// A directory, or a URL such as `s3://bucket/path`.
+    pub url: String,
+    /// How long each moment stays restorable. Default: 7 days.
+    pub retention: Duration,
+    /// The file with the encryption key, if the archive is encrypted.
+    pub key_file: Option<PathBuf>,
+    /// Whether partitions that hold only caches are archived too. Default: false.
+    pub caches: bool,
+}
+
+impl ArchiveConfig {
+    pub(crate) fn read(field: Field<'_>) -> Result<ArchiveConfig, YamlError> {
+        let section = field.section(&["url", "retention", "key_file", "caches"])?;
+        Ok(ArchiveConfig {
+            url: section
+                .require("url", "give a directory, or a URL such as s3://bucket/path")?
+                .text()?
+                .to_owned(),
+            retention: section.get("retention").map_or(Ok(7 * DAY), |field| {
+                field.duration(Duration::from_secs(10)..=3650 * DAY)
+            })?,
+            key_file: section
+                .get("key_file")
+                .map(|field| field.text().map(PathBuf::from))
+                .transpose()?,
+            caches: section.get("caches").map_or(Ok(false), |field| field.flag())?,
+        })
+    }
+}

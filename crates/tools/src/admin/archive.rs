@@ -1,0 +1,281 @@
+//! The tool's access to a backup or an archive: choosing a moment, reading its keys, and listing the history.
+
+use super::progress::{Unit, reporter};
+use super::show;
+use crate::output;
+use clap::Args;
+use quorate_archive::archive::Archive;
+use quorate_archive::codec::ArchiveKey;
+use quorate_archive::error::ArchiveError;
+use quorate_archive::history::{History, Moment};
+use quorate_archive::replay::{Contents, Image};
+use quorate_archive::verify::{Findings, verify};
+use quorate_archive::{store, time};
+use quorate_base::ids::{Millis, TableIndex, TableSet};
+use quorate_commands::stats::runs;
+use quorate_config::Secret;
+use quorate_store::image::ImageStream;
+use quorate_store::image::merged::MergedReplicas;
+use quorate_store::pages::PagedItem;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use tokio::runtime::Runtime;
+
+/// The most lost objects that an error names.
+const LOSSES_SHOWN: usize = 20;
+
+// The place of a backup or an archive. These structs have no doc comments, because clap would use them as the
+// descriptions of the subcommands.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Location {
+    /// Directory, or URL that starts with s3://, gs:// or az://
+    #[arg(value_name = "LOCATION")]
+    pub url: String,
+    /// File with the encryption key
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct MomentChoice {
+    /// Use the state at this time, such as 2027-01-01T12:00:05Z [default: the newest]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text).ok_or("expected a time with a zone, such as 2027-01-01T12:00:05Z"))]
+    at: Option<Millis>,
+    /// Use the state just before a landmark: its number in `admin history`, or flushall, flushdb or swapdb for the latest
+    #[arg(long, value_name = "LANDMARK", conflicts_with = "at")]
+    before: Option<String>,
+}
+
+impl MomentChoice {
+    /// Returns whether the choice means the same state tomorrow.
+    pub(super) fn is_fixed(&self) -> bool {
+        self.at.is_some() || self.before.as_ref().is_some_and(|name| name.parse::<u64>().is_ok())
+    }
+
+    async fn find(&self, history: &History<'_>) -> Result<Moment, ArchiveError> {
+        let Some(name) = &self.before else {
+            return match self.at {
+                Some(time) => history.at(time).await,
+                None => history.newest().await,
+            };
+        };
+        let found = history.before(|number, landmark| {
+            *name == number.to_string()
+                || landmark
+                    .command
+                    .split(' ')
+                    .next()
+                    .is_some_and(|verb| verb.eq_ignore_ascii_case(name))
+        });
+        found.await?.ok_or_else(|| ArchiveError::Usage(format!("the archive has no landmark '{name}': see `admin history`; a new one appears within seconds")))
+    }
+}
+
+impl Location {
+    pub(super) fn key(&self) -> Result<Option<ArchiveKey>, String> {
+        let Some(file) = self.key_file.clone() else { return Ok(None) };
+        Ok(Some(ArchiveKey::new(&Secret::File(file).read().map_err(|error| error.to_string())?)?))
+    }
+
+    pub(super) fn open(&self) -> Result<OpenArchive, String> {
+        let runtime = runtime()?;
+        let archive = runtime.block_on(Archive::open(store::open(&self.url)?, self.key()?))?;
+        Ok(OpenArchive { runtime, archive })
+    }
+}
+
+/// Returns a runtime for the requests to a store.
+pub(super) fn runtime() -> Result<Runtime, String> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| error.to_string())
+}
+
+/// Returns a phrase such as ` without tables 1-2, 4`, which is empty if the set has all tables.
+pub(super) fn describe_omitted(tables: TableSet) -> String {
+    let omitted = runs(
+        TableIndex::all()
+            .filter(|table| !tables.contains(*table))
+            .map(|table| table.index() as u16),
+    );
+    if omitted.is_empty() { omitted } else { format!(" without tables {omitted}") }
+}
+
+/// A backup or an archive, for blocking code.
+pub(super) struct OpenArchive {
+    runtime: Runtime,
+    archive: Archive,
+}
+
+impl OpenArchive {
+    /// Prints the restorable range, and the newest `count` landmarks and gaps.
+    pub(super) fn show_history(&self, count: usize) -> Result<(), String> {
+        let mut lines = Vec::new();
+        let (oldest, newest, is_cut_short) = self.run(async {
+            let history = History::read(&self.archive).await?;
+            let stopped = history
+                .visit_events(|manifest| {
+                    let gap = manifest.events.gap.map(|(from, to)| {
+                        format!("{:>8}  {}  until {}", "gap", time::format(from), time::format(to))
+                    });
+                    let landmarks = manifest.events.landmarks.iter().rev();
+                    lines.extend(
+                        landmarks
+                            .map(|(number, one)| {
+                                format!("{number:>8}  {}  {}", time::format(one.time), one.command)
+                            })
+                            .chain(gap),
+                    );
+                    if lines.len() > count {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                })
+                .await?;
+            Ok((
+                history.oldest().await?.newest.unwrap_or_default().1,
+                history.newest().await?,
+                stopped.is_some(),
+            ))
+        })?;
+        let (cluster, without) = (&newest.manifest.cluster, describe_omitted(newest.tables));
+        show(&format!(
+            "cluster '{cluster}'{without} is restorable from {} to {}",
+            time::format(oldest),
+            time::format(newest.time)
+        ))?;
+        lines.truncate(count);
+        lines.extend(is_cut_short.then(|| "     ...  --count lists earlier ones".to_owned()));
+        lines.extend((!lines.is_empty()).then(|| format!("\nLANDMARK  {:24}  COMMAND", "TIME")));
+        lines.iter().rev().try_for_each(|line| show(line))
+    }
+
+    /// Checks all retained objects. An error names the lost ones, and the last time that needs none of them.
+    pub(super) fn check_objects(&self) -> Result<(), String> {
+        let Findings { losses, last_restorable } = self.runtime.block_on(async {
+            verify(&History::read(&self.archive).await?, &mut reporter("checking", Unit::Objects))
+                .await
+        })?;
+        if losses.is_empty() {
+            return Ok(());
+        }
+        let mut parts: Vec<_> = losses.iter().take(LOSSES_SHOWN).map(ToString::to_string).collect();
+        parts.extend(
+            (losses.len() > LOSSES_SHOWN)
+                .then(|| format!("{} objects are lost in all", losses.len())),
+        );
+        parts.push(last_restorable.map_or("no time is restorable".into(), |last| {
+            format!("the last restorable time is {}", time::format(last))
+        }));
+        Err(parts.join("; "))
+    }
+
+    /// Rebuilds the chosen moment. `wanted` are the tables that the operator has named, if any.
+    pub(super) fn rebuild(
+        self,
+        choice: &MomentChoice,
+        wanted: Option<TableSet>,
+    ) -> Result<Rebuilt, String> {
+        let moment = self.run(async { choice.find(&History::read(&self.archive).await?).await })?;
+        let (wanted, at) = (wanted.unwrap_or(moment.archived), time::format(moment.time));
+        if let Some(table) = wanted.iter().find(|table| !moment.tables.contains(*table)) {
+            return Err(match moment.archived.contains(table) {
+                true => format!(
+                    "the landmark has no exact position in table {table}: leave that table out, or use --at {at} for the last earlier cut"
+                ),
+                false => format!("the backup does not include table {table}"),
+            });
+        }
+        let before = moment
+            .landmark
+            .as_ref()
+            .map(|(number, command)| format!(", just before {command} (landmark {number})"));
+        output::eprint_line(&format!("reading the state of {at}{}", before.unwrap_or_default()));
+        let moment = moment.restricted_to(wanted);
+        let contents = self.run(Contents::rebuild(
+            &self.archive,
+            &moment,
+            &mut reporter("replaying", Unit::Objects),
+        ))?;
+        Ok(Rebuilt { source: self, moment, contents })
+    }
+
+    /// Runs a read. If it meets a lost object, finds out what is still restorable.
+    fn run<T>(&self, read: impl Future<Output = Result<T, ArchiveError>>) -> Result<T, String> {
+        self.runtime.block_on(read).map_err(|error| {
+            error.is_loss().then(|| self.check_objects().err()).flatten().unwrap_or(error.into())
+        })
+    }
+}
+
+/// The keys of one moment.
+pub(super) struct Rebuilt {
+    source: OpenArchive,
+    pub moment: Moment,
+    pub contents: Contents,
+}
+
+impl Rebuilt {
+    /// Returns the number of keys. A key of an eventual table counts once per replica.
+    pub(super) fn keys(&self) -> u64 {
+        self.contents.images.iter().map(|image| image.keys).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the option that chooses this moment again.
+    pub(super) fn option(&self) -> String {
+        match &self.moment.landmark {
+            Some((number, _)) => format!("--before {number}"),
+            None => format!("--at {}", time::format(self.moment.time)),
+        }
+    }
+
+    /// Returns a part of an image, or `None` after the last one.
+    pub(super) fn part(&self, image: &Image, number: u32) -> Result<Option<Vec<u8>>, String> {
+        self.source.run(self.contents.part(&self.source.archive, image, number))
+    }
+
+    /// Passes an image's keys to `put`, until that fails. Returns the finished decoder.
+    pub(super) fn read(
+        &self,
+        image: &Image,
+        put: &mut dyn FnMut(PagedItem<'_>) -> Result<(), String>,
+    ) -> Result<ImageStream, String> {
+        let damaged = |problem: &str| {
+            format!("the image of partition {} is damaged: {problem}", image.partition)
+        };
+        let (mut stream, mut keys) = (ImageStream::default(), 0);
+        for number in 0.. {
+            let (Some(part), mut result) = (self.part(image, number)?, Ok(())) else { break };
+            stream.push(&part);
+            stream
+                .decode(usize::MAX, &mut |item| {
+                    keys += 1;
+                    if result.is_ok() {
+                        result = put(item);
+                    }
+                })
+                .map_err(|problem| damaged(&problem))?;
+            result?;
+        }
+        if stream.is_complete() && keys == image.keys {
+            Ok(stream)
+        } else {
+            Err(damaged("it is incomplete"))
+        }
+    }
+
+    /// Merges the images with these numbers, which are the replicas of one eventual partition.
+    pub(super) fn merge(&self, numbers: &[usize]) -> Result<MergedReplicas, String> {
+        let mut merged = MergedReplicas::default();
+        for image in numbers.iter().map(|number| &self.contents.images[*number]) {
+            let invalid =
+                || format!("the image of partition {} has an invalid record", image.partition);
+            let stream =
+                self.read(image, &mut |item| merged.add(item).then_some(()).ok_or_else(invalid))?;
+            merged.end_image(&stream.watermark().ok_or_else(invalid)?.watermark);
+        }
+        Ok(merged)
+    }
+}

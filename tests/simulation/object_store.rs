@@ -1,0 +1,124 @@
+//! A faulty object store. It keeps its objects in a real directory, so that the `admin` tool can read them.
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use quorate_archive::error::{ArchiveError, Result};
+use quorate_archive::store::Store;
+use std::cell::RefCell;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// The behaviour of the store in the current run.
+#[derive(Default)]
+pub struct StoreState {
+    /// Whether every request fails.
+    pub is_down: bool,
+    /// The percentage of requests that fail, lose their reply, or take seconds.
+    pub fault_percent: u8,
+    /// The number of requests so far.
+    pub requests: u64,
+    directory: Option<TempDir>,
+}
+
+thread_local! {
+    /// Each run has a thread of its own.
+    static STATE: RefCell<StoreState> = RefCell::default();
+}
+
+pub fn with_store<T>(access: impl FnOnce(&mut StoreState) -> T) -> T {
+    STATE.with_borrow_mut(access)
+}
+
+/// Returns the directory that stands for a URL.
+pub fn directory(url: &str) -> PathBuf {
+    with_store(|state| {
+        state.directory.get_or_insert_with(|| TempDir::new().unwrap()).path().join(url)
+    })
+}
+
+/// Opens the store for a node.
+pub fn open(url: &str) -> Result<Box<dyn Store>> {
+    Ok(Box::new(Directory { root: directory(url), is_faulty: true }))
+}
+
+/// Opens the store for a checker, whose requests succeed at once.
+pub fn inspect(url: &str) -> Box<dyn Store> {
+    Box::new(Directory { root: directory(url), is_faulty: false })
+}
+
+struct Directory {
+    root: PathBuf,
+    is_faulty: bool,
+}
+
+impl Directory {
+    async fn serve<T>(&self, request: impl FnOnce() -> Result<T>) -> Result<T> {
+        if !self.is_faulty {
+            return request();
+        }
+        let (mut rng, percent) = with_store(|state| {
+            state.requests += 1;
+            (fastrand::Rng::with_seed(state.requests), state.fault_percent)
+        });
+        let fault = (rng.u8(..100) < percent).then(|| rng.u8(..3));
+        tokio::time::sleep(Duration::from_millis(
+            rng.u64(1..if fault == Some(0) { 4_000 } else { 30 }),
+        ))
+        .await;
+        let failed = || ArchiveError::Unavailable("the store is down".into());
+        if fault == Some(1) || with_store(|state| state.is_down) {
+            return Err(failed());
+        }
+        let result = request();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        if fault == Some(2) { Err(failed()) } else { result }
+    }
+}
+
+impl Store for Directory {
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
+        let path = self.root.join(name);
+        self.serve(move || {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            (!path.exists())
+                .then(|| fs::write(&path, bytes).unwrap())
+                .ok_or(ArchiveError::Exists(name.into()))
+        })
+        .boxed()
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
+        self.serve(move || {
+            fs::read(self.root.join(name))
+                .map(Bytes::from)
+                .map_err(|_| ArchiveError::Missing(name.into()))
+        })
+        .boxed()
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        self.serve(move || {
+            let entries = fs::read_dir(self.root.join(folder)).into_iter().flatten();
+            let mut names: Vec<_> = entries
+                .map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display()))
+                .collect();
+            names.sort();
+            Ok(names)
+        })
+        .boxed()
+    }
+
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        self.serve(|| {
+            for path in names.iter().map(|name| self.root.join(name)) {
+                let _ =
+                    fs::remove_file(&path).and_then(|()| fs::remove_dir(path.parent().unwrap()));
+            }
+            Ok(())
+        })
+        .boxed()
+    }
+}

@@ -1,0 +1,298 @@
+//! The continuous archive, and restores from it through the `admin` tool.
+
+use super::backups::{start_afresh, write_filler};
+use crate::object_store::{directory, with_store};
+use crate::scripted::{Cluster, Setup, TIMEOUT, seconds};
+use quorate_archive::archive::segment_name;
+use quorate_base::archive::ArchiveStatus;
+use std::fs;
+
+const ARCHIVE: &str = "archive: { url: a }";
+
+/// Runs a story on one partition, and on several.
+fn on_both_layouts(story: impl Fn(&Cluster) + Send + Sync) {
+    for partitions in ["partitions: 1", "partitions: 6"] {
+        Setup::new().with(ARCHIVE).with(partitions).run(&story);
+    }
+}
+
+fn command(verb: &str, options: &str) -> String {
+    format!("{verb} {} {options}", directory("a").display()).trim().to_owned()
+}
+
+fn status(cluster: &Cluster) -> ArchiveStatus {
+    let running = cluster.ids().into_iter().filter(|id| cluster.is_running(*id));
+    let reports = running.filter_map(|id| {
+        serde_json::from_value::<ArchiveStatus>(cluster.status(id)?["archive"].take()).ok()
+    });
+    reports.max_by_key(|one| (one.is_active, one.newest)).unwrap_or_default()
+}
+
+/// Waits until all writes so far are restorable, and returns the option that selects this state.
+fn archived(cluster: &Cluster) -> String {
+    let mut newest = status(cluster).newest;
+    // The first new cut may have begun before the last write.
+    for _ in 0..2 {
+        newest = cluster.wait_for("the archive advances", TIMEOUT, || {
+            Some(status(cluster).newest).filter(|time| *time > newest)
+        });
+    }
+    format!("--at {}", quorate_archive::time::format(newest.unwrap()))
+}
+
+/// Restores table 0 into table 9, and returns the reply of a command there.
+#[track_caller]
+fn query_at(cluster: &Cluster, moment: &str, line: &str) -> String {
+    cluster.admin(&command("restore", &format!("{moment} --db 0 --map-db 0:9")));
+    cluster.connect_to_table(2, 9).pipeline(&[line, "FLUSHDB"]).remove(0)
+}
+
+#[test]
+fn flush_is_undone_with_every_write_before_it() {
+    on_both_layouts(|cluster| {
+        let flushes: [(&str, &[&str]); 4] = [
+            ("flushall", &["FLUSHALL"]),
+            ("flushdb", &["MULTI", "INCR a", "FLUSHDB", "EXEC"]),
+            ("flushall", &["EVAL redis.call('incr','a');redis.call('flushall') 0"]),
+            ("swapdb", &["SWAPDB 0 5"]),
+        ];
+        for (round, (landmark, flush)) in (1..).zip(flushes) {
+            let mut client = cluster.connect(2);
+            client.exec(&["INCR a", "INCR b", "INCR c"]);
+            client.pipeline(flush);
+            client.call("SET later 1");
+            archived(cluster);
+            cluster.admin(&command("restore", &format!("--before {landmark} --db 0 --map-db 0:9")));
+            assert_eq!(client.call("SWAPDB 0 9"), "OK");
+            assert_eq!(
+                client.call("MGET a b c later"),
+                format!(r#"["{round}" "{round}" "{round}" nil]"#)
+            );
+            cluster.admin_fails(
+                &command("restore", "--before 1 --db 0 --map-db 0:9"),
+                "table 9 holds 1 keys",
+            );
+            client.pipeline(&["SELECT 9", "DEL later"]);
+        }
+        let history = cluster.admin(&command("history", ""));
+        assert!(
+            ["FLUSHALL", "FLUSHDB 0", "SWAPDB 0 5", "LOAD"]
+                .iter()
+                .all(|name| history.contains(name)),
+            "{history}"
+        );
+    });
+}
+
+#[test]
+fn lost_site_is_restored_and_the_new_cluster_cannot_write_to_the_archive() {
+    let eventual =
+        |replicas| format!("tables: [{{ index: 1, mode: eventual, replicas: {replicas} }}]");
+    Setup::new().with(ARCHIVE).with("partitions: 3").with(&eventual(3)).run(|cluster| {
+        let mut client = cluster.connect(1);
+        client.call_words(&[
+            "FUNCTION",
+            "LOAD",
+            "#!lua name=l\nredis.register_function('f', function() return 7 end)",
+        ]);
+        client.pipeline(&[
+            "ACL SETUSER app on >pw ~* +@all",
+            "CONFIG SET maxclients 77",
+            "MSET a 1 b 2",
+            "SELECT 1",
+            "SET kept 1",
+            "SET gone 1",
+            "DEL gone",
+        ]);
+        archived(cluster);
+        start_afresh(cluster, &[1], &format!("partitions: 2\n{}\n{ARCHIVE}", eventual(1)));
+        cluster.wait_for_log(1, &["belongs to another cluster"]);
+        cluster.admin(&command("restore", "--users --settings"));
+        let replies = cluster.connect(1).pipeline(&[
+            "AUTH app pw",
+            "FCALL f 0",
+            "CONFIG GET maxclients",
+            "EXISTS a b",
+            "SELECT 1",
+            "KEYS *",
+        ]);
+        assert_eq!(replies, ["OK", "7", r#"["maxclients" "77"]"#, "2", "OK", r#"["kept"]"#]);
+    });
+}
+
+/// The store is down during the changes, so no partition but the last ones ever gets a snapshot into it.
+#[test]
+fn moments_amid_splits_and_merges_have_all_keys() {
+    for is_down in [false, true] {
+        Setup::elastic().with(ARCHIVE).run(|cluster| {
+            write_filler(cluster, 100, 10);
+            let mut moments = vec![(archived(cluster), 100)];
+            with_store(|store| store.is_down = is_down);
+            for (keys, change) in (101..).zip(["split 0", "split 2", "merge 1 3"]) {
+                cluster.admin(&format!("partitions {change}"));
+                write_filler(cluster, keys, 10);
+                moments.extend((!is_down).then(|| (archived(cluster), keys)));
+            }
+            cluster.call(1, "FLUSHALL");
+            with_store(|store| store.is_down = false);
+            moments.extend([(archived(cluster), 0), ("--before flushall".into(), 103)]);
+            moments.iter().for_each(|(moment, keys)| {
+                assert_eq!(query_at(cluster, moment, "DBSIZE"), keys.to_string())
+            });
+        });
+    }
+}
+
+#[test]
+fn failovers_and_a_full_restart_lose_no_entry() {
+    on_both_layouts(|cluster| {
+        for id in 1..=3 {
+            let other = id % 3 + 1;
+            cluster.call(other, "INCR n");
+            cluster.isolate(&[id]);
+            cluster.advance(seconds(3));
+            assert_eq!(cluster.call(other, "MSET a 1 b 2"), "OK");
+            archived(cluster);
+            cluster.heal();
+            cluster.advance(seconds(5));
+        }
+        assert_eq!(cluster.connect(1).pipeline(&["INCR n", "FLUSHALL"]), ["4", "OK"]);
+        cluster.cut_power(&[1, 2, 3]);
+        cluster.start_all();
+        archived(cluster);
+        assert_eq!(query_at(cluster, "--before flushall", "GET n"), "\"4\"");
+        assert_eq!(status(cluster).gaps, 0);
+        assert!((1..=3).all(|id| !cluster.log(id).contains("starting again from a snapshot")));
+    });
+}
+
+#[test]
+fn long_outage_blocks_no_write_and_leaves_a_gap() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").with("process_memory: 256MiB").run(
+        |cluster| {
+            cluster.call(1, "SET a 1");
+            let before = archived(cluster);
+            with_store(|store| store.is_down = true);
+            cluster.call(1, "SET a 2");
+            cluster.advance(seconds(15));
+            (0..40).for_each(|_| write_filler(cluster, 20, 50_000));
+            assert!(cluster.admin("status").contains("the store is down"));
+            with_store(|store| store.is_down = false);
+            let after = archived(cluster);
+            assert!(cluster.log(1).contains("starting again from a snapshot"));
+            assert!(
+                status(cluster).gaps == 1 && cluster.admin(&command("history", "")).contains("gap")
+            );
+            assert_eq!(
+                [before, after].map(|moment| query_at(cluster, &moment, "DBSIZE")),
+                ["1", "21"]
+            );
+        },
+    );
+}
+
+#[test]
+fn retention_deletes_old_objects_and_keeps_the_snapshots_that_later_cuts_need() {
+    Setup::new().with("archive: { url: a, retention: 20s }").with("partitions: 3").run(|cluster| {
+        write_filler(cluster, 30, 10);
+        let moments: Vec<_> = (0..35)
+            .map(|_| {
+                cluster.call(1, "INCR n");
+                archived(cluster)
+            })
+            .collect();
+        assert!(!directory("a").join(segment_name(5)).exists());
+        assert!(fs::read_dir(directory("a/snapshots")).unwrap().count() <= 7);
+        assert_eq!(query_at(cluster, &moments[26], "GET n"), "\"27\"");
+        assert_eq!(query_at(cluster, &moments[28], "DBSIZE"), "31");
+        cluster.admin_fails(&command("restore", &moments[10]), "the oldest restorable time");
+        cluster.admin(&command("verify-backup", ""));
+    });
+}
+
+#[test]
+fn idle_cluster_sends_no_requests_and_a_wrong_date_deletes_nothing() {
+    Setup::new().with("archive: { url: a, retention: 10m }").with("partitions: 3").run(|cluster| {
+        let moments = [1, 2].map(|n| {
+            cluster.call(1, &format!("MSET a {n} b {n}"));
+            archived(cluster)
+        });
+        cluster.advance(seconds(5));
+        let before = with_store(|store| store.requests);
+        cluster.advance(seconds(30));
+        assert_eq!(with_store(|store| store.requests), before);
+        (1..=3).for_each(|id| cluster.shift_clock(id, 3_600_000));
+        cluster.call(1, "SET a 3");
+        cluster.advance(seconds(130));
+        assert_eq!(query_at(cluster, &moments[0], "GET a"), "\"1\"");
+    });
+}
+
+#[test]
+fn lost_object_is_named_with_the_last_restorable_time() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let write = || {
+            cluster.call(1, "INCR n");
+            archived(cluster);
+        };
+        write();
+        let name = segment_name(fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64);
+        (0..4).for_each(|_| write());
+        let path = directory("a").join(&name);
+        fs::copy(directory("a").join(segment_name(0)), &path).unwrap();
+        cluster.admin_fails(&command("verify-backup", ""), &format!("{name} is damaged"));
+        fs::remove_file(path).unwrap();
+        let error = cluster.admin_fails(
+            &command("restore", "--force"),
+            &format!("{name} is missing; the last restorable time is"),
+        );
+        assert_eq!(
+            query_at(
+                cluster,
+                &format!("--at {}", error.split_whitespace().last().unwrap()),
+                "GET n"
+            ),
+            "\"1\""
+        );
+    });
+}
+
+#[test]
+fn selected_and_expired_keys_are_restored_on_request() {
+    Setup::new().with(ARCHIVE).with("partitions: 2").run(|cluster| {
+        cluster.connect(1).pipeline(&["SET user:1 x EX 10", "SET user:2 y", "SET other z"]);
+        let moment = archived(cluster) + " --match user:*";
+        cluster.advance(seconds(10));
+        assert_eq!(query_at(cluster, &moment, "KEYS *"), r#"["user:2"]"#);
+        assert_eq!(
+            query_at(cluster, &format!("{moment} --drop-ttls"), "MGET user:1 user:2 other"),
+            r#"["x" "y" nil]"#
+        );
+    });
+}
+
+#[test]
+fn archive_starts_from_snapshots_under_transactions_and_leaves_out_caches() {
+    Setup::new()
+        .with("partitions: 3")
+        .with("tables: [{ index: 1, eviction: allkeys-lru, placement: cache }]")
+        .run(|cluster| {
+            write_filler(cluster, 30, 10);
+            cluster.admin("snapshot");
+            cluster.advance(seconds(2));
+            cluster.set_yaml(&format!("{}\n{ARCHIVE}", cluster.yaml()));
+            with_store(|store| store.is_down = true);
+            cluster.kill_all(&[1, 2, 3]);
+            cluster.start_all();
+            let keys = cluster.keys_everywhere("k");
+            let load = cluster.start_load(&keys, &keys);
+            with_store(|store| store.is_down = false);
+            let moment = archived(cluster);
+            assert_eq!(load.finish(), [""; 0]);
+            let values = query_at(cluster, &moment, &crate::scripted::mget(&keys));
+            let values: Vec<_> = values.trim_matches(['[', ']']).split(' ').collect();
+            assert_eq!(values, [values[0]; 3]);
+            assert_eq!(query_at(cluster, &moment, "DBSIZE"), "33");
+            assert!(cluster.admin(&command("history", "")).contains("without tables 1 "));
+        });
+}
