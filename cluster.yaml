@@ -118,6 +118,11 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   rate: 16MiB             # bytes per second that each node sends, and that it receives
 #   rebuild_after: 300s     # time after which the replicas of a dead node are rebuilt elsewhere
 
+# Continuous backup, from which `admin restore` can bring back any second.
+# archive:
+#   url: s3://bucket/path   # or gs://, az://, or a directory that all nodes share
+#   retention: 7d
+
 # Worker threads per node. The default is the number of cores minus one, and at least one.
 # threads: 1
 

@@ -6,9 +6,16 @@
 //! unchanged, and with its checksums repaired. The second pass exercises malformed data that has a
 //! valid checksum.
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use quorate::net::frame;
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
+use quorate_archive::archive::Archive;
+use quorate_archive::codec::Codec;
+use quorate_archive::error::ArchiveError;
+use quorate_archive::history::History;
+use quorate_archive::replay::Contents;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TxnId};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Layout, OpHead};
@@ -609,4 +616,60 @@ pub fn handshakes(data: &[u8]) {
         // A cluster without a secret parses the hello frame without authentication.
         drop(frame::first(&mut rest.to_vec()));
     }
+}
+
+const CODEC: Codec = Codec { id: 1, key: None };
+
+/// A store in which segment 0 has this content, in a valid envelope.
+struct OneSegment(Vec<u8>);
+
+type Stored<'a, T> = BoxFuture<'a, Result<T, ArchiveError>>;
+
+impl quorate_archive::store::Store for OneSegment {
+    fn get<'a>(&'a self, name: &'a str) -> Stored<'a, bytes::Bytes> {
+        async move {
+            if name.starts_with("log") {
+                CODEC.seal(name, &self.0)
+            } else {
+                Err(ArchiveError::Missing(name.into()))
+            }
+        }
+        .boxed()
+    }
+
+    fn list<'a>(&'a self, _: &'a str) -> Stored<'a, Vec<String>> {
+        async { Ok(vec!["0".into()]) }.boxed()
+    }
+
+    fn create<'a>(&'a self, _: &'a str, _: bytes::Bytes) -> Stored<'a, ()> {
+        unreachable!("a restore writes nothing")
+    }
+
+    fn delete<'a>(&'a self, _: &'a [String]) -> Stored<'a, ()> {
+        unreachable!("a restore deletes nothing")
+    }
+}
+
+/// Rebuilds the newest moment of an archive with one segment, and returns its number of keys.
+pub fn restore_segment(data: &[u8]) -> Result<u64, ArchiveError> {
+    let archive = Archive::new(Box::new(OneSegment(data.to_vec())), CODEC);
+    let restore = async {
+        let history = History::read(&archive).await?;
+        quorate_archive::verify::verify(&history, &mut |_, _| {}).await?;
+        let moment = history.before(|_, _| true).await?.unwrap_or(history.newest().await?);
+        let contents = Contents::rebuild(&archive, &moment, &mut |_, _| {}).await?;
+        Ok(contents.images.iter().map(|image| image.keys).fold(0, u64::saturating_add))
+    };
+    let mut restore = std::pin::pin!(restore);
+    // The store never waits, but a buffered stream may yield.
+    loop {
+        if let Some(result) = restore.as_mut().now_or_never() {
+            return result;
+        }
+    }
+}
+
+/// No object of an archive makes a restore panic.
+pub fn archives(data: &[u8]) {
+    let _ = (CODEC.open("log", data), restore_segment(data));
 }

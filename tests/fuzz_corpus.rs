@@ -11,11 +11,14 @@ mod checks;
 
 use checks::{HASHER, HEADER_BYTES, MemoryDisk, PARTITION};
 use quorate::net::frame;
+use quorate_archive::manifest::{Base, Catalog, Chain, Manifest, Mark, Segment};
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_base::slots::SlotRange;
 use quorate_batch::{Batch, OpHead};
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{EntryWriter, OutcomeMarker};
 use quorate_partition::replica::{ApplyResults, Replica};
+use quorate_partition::tail::{EntryRun, LogEnd, LogPosition};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::packed::intset::IntSetMut;
 use quorate_store::packed::{Element, PackedMut};
@@ -56,6 +59,12 @@ fn run(target: &str, check: fn(&[u8])) {
 #[test]
 fn requests_corpus_passes() {
     run("requests", checks::requests);
+}
+
+#[test]
+fn archives_corpus_passes() {
+    assert_eq!(checks::restore_segment(&archived_segment()), Ok(2));
+    run("archives", checks::archives);
 }
 
 #[test]
@@ -255,6 +264,30 @@ fn frames(packets: &[Packet]) -> Vec<u8> {
 }
 
 /// Returns a packet that wakes two blocked clients.
+fn archived_segment() -> Vec<u8> {
+    let (data, mut run) = (entry("set a 1\nrpush b 2"), EntryRun::default());
+    let position = LogPosition {
+        index: 1,
+        term: 1,
+        timestamp: replica(std::slice::from_ref(&data)).last_timestamp(),
+    };
+    run.push(position, &data);
+    let chain = Chain {
+        slots: SlotRange::ALL,
+        tables: TableIndex::all().collect(),
+        base: Base::Parents(Vec::new()),
+        since: Some(Mark::default()),
+        end: LogEnd { position, ..LogEnd::default() },
+    };
+    let mut manifest = Manifest {
+        newest: Some((0, Millis(1))),
+        catalog: Catalog::Partition(PARTITION),
+        ..Manifest::default()
+    };
+    manifest.chains.0.insert(PARTITION, chain);
+    rmp_serde::to_vec(&Segment { manifest, runs: vec![(PARTITION, run)] }).unwrap()
+}
+
 fn wake_packet() -> Packet {
     let waiter = |client| Waiter { node: NodeId(2), worker: 1, client, call: 3, key: 0 };
     Packet::Wake(vec![waiter(7), waiter(u64::MAX)])
@@ -302,6 +335,7 @@ fn samples() -> Vec<Sample> {
     };
     let twice = |stream: Vec<u8>| [&stream[..], &stream[5..]].concat();
     vec![
+        ("archives", "segment", archived_segment()),
         ("frames", "woken", frames(&[wake_packet()])),
         (
             "frames",

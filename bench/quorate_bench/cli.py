@@ -14,7 +14,7 @@ from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
 SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "leader", "eventual",
-               "cache", "cores", "amplification", "migrate", "resize", "splits", "keys", "chat",
+               "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "keys", "chat",
                "instructions",
                "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)

@@ -44,13 +44,16 @@ serviceMonitor:
   enabled: false
   labels: {}
 
-backup:
-  # A cron schedule, such as "0 3 * * *". An empty one disables backups.
-  schedule: ""
-  # The PersistentVolumeClaim that receives them.
+archive:
+  # The continuous archive, such as s3://bucket/shop. An empty URL and claim disable it.
+  url: ""
+  # Instead of a URL, the name of a ReadWriteMany claim that all pods share.
   claim: ""
-  # The number of backups to keep.
-  keep: 7
-  timeoutSeconds: 14400
-  resources:
-    requests: { cpu: 500m, memory: 256Mi }
+  retention: 7d
+  # Whether to encrypt the archive with the key `archive-key` of `authSecret`.
+  encrypted: false
+  # The name of a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  credentialsSecret: ""
+
+# The pods' service account, which can give them a cloud identity instead of `credentialsSecret`.
+serviceAccountName: default

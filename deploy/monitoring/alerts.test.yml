@@ -385,3 +385,30 @@ tests:
             exp_annotations:
               summary: The certificate of a is valid for less than 3 days.
               runbook_url: docs/operating/runbooks.md#a-certificate-expires
+
+  - interval: 1m
+    input_series:
+      - series: quorate_archive_restorable_timestamp_seconds{job="quorate",instance="a"}
+        values: 0+60x10 600+0x70
+      - series: quorate_archive_restorable_timestamp_seconds{job="quorate",instance="b"}
+        values: 0+0x80
+      - series: quorate_archive_gaps{job="quorate",instance="a"}
+        values: 3+0x10 4+0x70
+    alert_rule_test:
+      - { alertname: QuorateArchiveBehind, eval_time: 13m, exp_alerts: [] }
+      - { alertname: QuorateArchiveGap, eval_time: 10m, exp_alerts: [] }
+      - { alertname: QuorateArchiveGap, eval_time: 75m, exp_alerts: [] }
+      - alertname: QuorateArchiveBehind
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: warning }
+            exp_annotations:
+              summary: The archive lacks the writes of the last minutes.
+              runbook_url: docs/operating/runbooks.md#the-archive-is-behind
+      - alertname: QuorateArchiveGap
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: warning }
+            exp_annotations:
+              summary: Some times in the last hour cannot be restored.
+              runbook_url: docs/operating/runbooks.md#the-archive-is-behind

@@ -171,6 +171,21 @@ groups:
           summary: '{{ $labels.instance }} has used more than 90% of its client connections.'
           runbook_url: docs/operating/runbooks.md#connections-run-out
 
+      - alert: QuorateArchiveBehind
+        expr: time() - max by (job) (quorate_archive_restorable_timestamp_seconds) > 120
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The archive lacks the writes of the last minutes.
+          runbook_url: docs/operating/runbooks.md#the-archive-is-behind
+
+      - alert: QuorateArchiveGap
+        expr: max by (job) (quorate_archive_gaps) > min by (job) (min_over_time(quorate_archive_gaps[1h]))
+        labels: { severity: warning }
+        annotations:
+          summary: Some times in the last hour cannot be restored.
+          runbook_url: docs/operating/runbooks.md#the-archive-is-behind
+
       # For daily backups. Remove "> 0" to be alerted before the first backup too.
       - alert: QuorateBackupOverdue
         expr: time() - (max by (job) (quorate_last_backup_timestamp_seconds) > 0) > 26 * 3600

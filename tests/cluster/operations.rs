@@ -78,3 +78,48 @@ fn backup_and_restore_work_during_splits_and_merges() {
     }
     changes.join().expect("the splits and merges succeed");
 }
+
+/// Each transaction moves money and queues a job. The archive is encrypted, and in a real directory.
+#[test]
+fn archive_outlives_kills_splits_and_all_disks() {
+    let dir = tempfile::TempDir::new().expect("a temporary directory");
+    let [url, key, rdb] =
+        ["archive", "key", "dump.rdb"].map(|name| format!("{}/{name}", dir.path().display()));
+    std::fs::write(&key, [b'k'; 32]).expect("a file");
+    let mut cluster =
+        Cluster::start_elastic(&format!("archive: {{ url: {url}, key_file: {key} }}\n"));
+    let mut client = cluster.connect(2);
+    let transfer = ["MULTI", "DECR a", "INCR b", "RPUSH jobs x", "EXEC"].map(String::from);
+    let changes = std::thread::spawn(cluster.repartitioner());
+    while !changes.is_finished() {
+        client.pipeline(&transfer);
+    }
+    changes.join().expect("the splits and merges succeed");
+    for id in [1, 3] {
+        cluster.kill(id);
+        (0..20).for_each(|_| drop(client.pipeline(&transfer)));
+        cluster.spawn(id);
+        cluster.wait_ready(id);
+    }
+    let query = ["MGET a b", "LLEN jobs"].map(String::from);
+    let expected = client.pipeline(&query);
+    eventually("the last write is archived", TIMEOUT, || {
+        client.call("SET last 1");
+        admin(&cluster, &["verify-backup", &url, "--key-file", &key])
+            .1
+            .contains("intact: 4 keys")
+            .then_some(())
+    });
+    drop(cluster);
+
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
+    assert!(admin(&cluster, &["restore", &url]).2.contains("is encrypted"));
+    admin_ok(&cluster, &["restore", &url, "--key-file", &key]);
+    assert_eq!(cluster.connect(1).pipeline(&query), expected);
+
+    admin_ok(&cluster, &["export", &rdb, "--archive", &url, "--key-file", &key]);
+    assert_eq!(cluster.connect(1).call("FLUSHALL"), "OK");
+    admin_ok(&cluster, &["import", &rdb]);
+    assert_eq!(cluster.connect(1).pipeline(&query), expected);
+}

@@ -86,6 +86,9 @@ class PageTest(unittest.TestCase):
     def test_standalone(self):
         self.check("docs/start/standalone.md")
 
+    def test_recovery(self):
+        self.check("docs/operating/recovery.md")
+
     def test_caching(self):
         self.check("docs/using/caching.md")
 

@@ -18,9 +18,10 @@ import yaml
 CHART = Path(__file__).parents[2] / "deploy/helm"
 BINARY = Path(os.environ["QUORATE_BINARY"]).resolve()
 DOMAIN = "shop-peers.default.svc"
-PASSWORDS = {"admin-password": "a" * 32, "metrics-password": "m" * 32, "peer-secret": "p" * 32}
+PASSWORDS = {"admin-password": "a" * 32, "metrics-password": "m" * 32, "peer-secret": "p" * 32,
+             "archive-key": "k" * 32}
 VALUES = {"image": "quorate:test", "authSecret": "auth", "serviceMonitor": {"enabled": True},
-          "backup": {"schedule": "@daily", "claim": "backups", "keep": 1},
+          "archive": {"claim": "archive", "encrypted": True},
           "config": {"partitions": 12}}
 PODS_MAX = 5
 
@@ -150,7 +151,7 @@ def test_services_and_the_disruption_budget_select_the_pods():
     ({"nodes": 2}, "at least `founders`"),
     ({"founders": 1}, "at least 3 `founders`"),
     ({"authSecret": ""}, "set `authSecret`"),
-    ({"backup": {"schedule": "@daily", "claim": "backups", "keep": 0}}, "at least 1"),
+    ({"archive": {"url": "/var/lib/quorate"}}, "URL of object storage"),
 ])
 def test_unsafe_values_are_refused(values, error):
     with pytest.raises(AssertionError, match=error):
@@ -199,11 +200,8 @@ def test_pods_form_a_cluster_that_scales_and_is_backed_up(cluster, scheme):
     assert members() == {"1", "2", "3", "14"}
     assert cluster.get(0, scheme, "/tables/0/keys/a", *admin) == "1"
 
-    job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    for address in (100, 101):
-        assert cluster.start(job, "backup", address).wait(60) == 0
-    (backup,) = (cluster.directory / "backups").iterdir()
-    run(BINARY, "admin", "verify-backup", backup)
+    archive, key = cluster.directory / "archive/quorate", cluster.directory / "auth/archive-key"
+    assert "intact: 1 keys" in run(BINARY, "admin", "verify-backup", archive, "--key-file", key)
 
     if scheme == "https":
         while cluster.pods:
@@ -212,4 +210,3 @@ def test_pods_form_a_cluster_that_scales_and_is_backed_up(cluster, scheme):
             pod.wait()
         mutual = VALUES["config"] | {"tls": {"client_certificates": True}}
         cluster.install(render(**values, nodes=4, nodeIds={"3": 14}, formed=True, config=mutual))
-        assert cluster.start(job, "backup", 102).wait(90) == 0

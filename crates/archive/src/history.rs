@@ -2,7 +2,7 @@
 
 use crate::archive::{Archive, no_backup};
 use crate::error::{ArchiveError, Result};
-use crate::landmarks::Landmark;
+use crate::landmarks::{EntryPrefix, Landmark};
 use crate::manifest::{Catalog, Chains, Manifest};
 use crate::time;
 use quorate_base::ids::{Millis, PartitionId, TableSet};
@@ -25,6 +25,8 @@ pub struct Moment {
     pub manifest: Manifest,
     /// The partitions with the keys. The other chains are their ancestors, and the catalog.
     pub(crate) partitions: BTreeSet<PartitionId>,
+    /// The part of the next entry that also belongs to the moment, which then has one partition.
+    pub(crate) prefix: Option<EntryPrefix>,
 }
 
 impl Moment {
@@ -45,13 +47,17 @@ impl Moment {
             chains.serving().into_iter().filter(|id| landmark.positions.contains_key(id)).collect();
         let moment =
             Moment::new(landmark.time, partitions, Manifest { chains, ..manifest.clone() });
-        Moment { landmark: Some((number, landmark.command.clone())), ..moment }
+        Moment {
+            landmark: Some((number, landmark.command.clone())),
+            prefix: landmark.prefix,
+            ..moment
+        }
     }
 
     fn new(time: Millis, partitions: BTreeSet<PartitionId>, manifest: Manifest) -> Moment {
         let tables = manifest.chains.tables_of(&partitions);
         let archived = manifest.chains.0.values().flat_map(|chain| chain.tables.iter()).collect();
-        Moment { time, landmark: None, tables, archived, manifest, partitions }
+        Moment { time, landmark: None, prefix: None, tables, archived, manifest, partitions }
             .restricted_to(tables)
     }
 

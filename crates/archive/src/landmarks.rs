@@ -5,13 +5,15 @@
 //!
 //! | The command runs in | Its place is |
 //! | --- | --- |
-//! | One partition | Just before its entry. The entry may hold half of a script's writes before the command. |
+//! | One partition | Inside its entry, just before the command, or before the transaction or script that contains it. |
 //! | Several partitions | Just after each prepare, where it holds the lock and has changed nothing. It must commit later, because an aborted attempt may not have held all locks at once. |
 
 use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_batch::{BatchRef, Layout};
+use quorate_commands::Redis;
 use quorate_commands::spec::effects::landmark;
-use quorate_partition::record::{Entry, Section};
+use quorate_partition::record::{Entry, EntryWriter, Section};
+use quorate_partition::replica::Replica;
 use quorate_partition::tail::LogPosition;
 use quorate_txn::protocol::{Decision, Prepared};
 use serde::{Deserialize, Serialize};
@@ -29,8 +31,40 @@ pub struct Landmark {
     pub time: Millis,
     /// The state of its partitions just before it.
     pub positions: BTreeMap<PartitionId, LogPosition>,
+    /// If the command ran in one partition, the writes that precede it in its own entry.
+    pub(crate) prefix: Option<EntryPrefix>,
     txn: Option<TxnId>,
     is_committed: bool,
+}
+
+/// The first part of an entry: its sections before a byte offset, and the first operations of the next section.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct EntryPrefix {
+    offset: usize,
+    ops: usize,
+}
+
+impl EntryPrefix {
+    /// Applies this part of an entry. Returns `None` if the entry has no such part.
+    pub(crate) fn apply(self, replica: &mut Replica<Redis>, data: &[u8]) -> Option<()> {
+        replica.apply_entry(data.get(..self.offset)?, false, &mut Default::default()).ok()?;
+        let mut entry = Entry::read(data).ok()?;
+        while entry.at() < self.offset {
+            entry.next_section().ok()??;
+        }
+        if let Section::Runs(ops) = entry.next_section().ok()?? {
+            let mut writer = EntryWriter::new();
+            ops.decode(&mut Layout::default())
+                .ok()?
+                .iter()
+                .take(self.ops)
+                .for_each(|op| writer.run(&op));
+            replica
+                .apply_entry(&writer.take(replica.last_timestamp()), false, &mut Default::default())
+                .ok()?;
+        }
+        Some(())
+    }
 }
 
 /// The landmarks in the entries since the last cut.
@@ -46,9 +80,11 @@ impl LandmarkFinder {
         data: &[u8],
         layout: &mut Layout,
     ) -> Option<()> {
-        let find = |ops: BatchRef<'_>| ops.iter().find_map(|op| landmark(&op));
+        let find = |ops: BatchRef<'_>| {
+            ops.iter().enumerate().find_map(|(at, op)| Some((landmark(&op)?, at)))
+        };
         let mut entry = Entry::read(data).ok()?;
-        while let Some(section) = entry.next_section().ok()? {
+        while let (offset, Some(section)) = (entry.at(), entry.next_section().ok()?) {
             let (command, txn) = match section {
                 Section::Runs(ops) => (find(ops.decode(layout).ok()?), None),
                 Section::Part(part) => {
@@ -73,7 +109,7 @@ impl LandmarkFinder {
                 }
                 _ => continue,
             };
-            let Some(command) = command else { continue };
+            let Some((command, ops)) = command else { continue };
             let position = if txn.is_some() { after } else { before };
             if let Some(known) = self.0.iter_mut().find(|known| txn.is_some() && known.txn == txn) {
                 known.positions.entry(id).or_insert(position);
@@ -82,6 +118,7 @@ impl LandmarkFinder {
                     command,
                     time: after.timestamp,
                     positions: [(id, position)].into(),
+                    prefix: txn.is_none().then_some(EntryPrefix { offset, ops }),
                     txn,
                     is_committed: txn.is_none(),
                 });

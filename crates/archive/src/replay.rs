@@ -7,6 +7,7 @@
 use crate::archive::{Archive, segment_name};
 use crate::error::{ArchiveError, Result};
 use crate::history::Moment;
+use crate::landmarks::EntryPrefix;
 use crate::manifest::{Base, Blob, Catalog, Chain, Metadata};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -140,10 +141,11 @@ impl Contents {
                     (Replica::inherit(id, hasher, parts), 0)
                 }
             };
+            let prefix = moment.prefix.filter(|_| moment.partitions.contains(&id));
             if contents.replay(
                 archive,
                 &mut replica,
-                (index, chain),
+                (index, chain, prefix),
                 logs.remove(&id).unwrap_or_default(),
             )? != (chain.end.position.index, chain.end.position.timestamp)
             {
@@ -197,7 +199,7 @@ impl Contents {
         &self,
         archive: &Archive,
         replica: &mut Replica<Redis>,
-        (mut index, chain): (u64, &Chain),
+        (mut index, chain, prefix): (u64, &Chain, Option<EntryPrefix>),
         log: Vec<SavedRun>,
     ) -> Result<(u64, Millis)> {
         if let Some((group, rules)) = chain.end.eventual {
@@ -208,11 +210,11 @@ impl Contents {
         for (sequence, start, extent) in log {
             let (run, mut before) = (EntryRun { start, bytes: self.load(archive, extent)? }, start);
             let damaged = |problem: String| ArchiveError::damaged(&segment_name(sequence), problem);
-            for (position, data) in
-                run.iter().take_while(|(position, _)| position.index <= chain.end.position.index)
-            {
+            for (position, data) in run.iter() {
                 let before = std::mem::replace(&mut before, position);
-                if position.index <= index {
+                if position.index <= index
+                    || position.index > chain.end.position.index && prefix.is_none()
+                {
                     continue;
                 }
                 if before.index != index
@@ -222,6 +224,12 @@ impl Contents {
                         "entry {} does not follow entry {index}",
                         position.index
                     )));
+                }
+                if let Some(prefix) = prefix.filter(|_| index == chain.end.position.index) {
+                    prefix
+                        .apply(replica, data)
+                        .ok_or_else(|| damaged("a landmark is outside its entry".into()))?;
+                    return Ok((index, before.timestamp));
                 }
                 if !data.is_empty() {
                     replica

@@ -10,7 +10,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 
 /// The folder of the segments.
@@ -42,7 +42,11 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
         let files = LocalFileSystem::new_with_prefix(directory)?
             .with_fsync(true)
             .with_automatic_cleanup(true);
-        return Ok(Box::new(Objects { store: Box::new(files), root: Path::default() }));
+        return Ok(Box::new(Objects {
+            directory: Some(directory.into()),
+            store: Box::new(files),
+            root: Path::default(),
+        }));
     }
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (bucket, root) = rest.split_once('/').unwrap_or((rest, ""));
@@ -75,6 +79,7 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
         }
     };
     Ok(Box::new(Objects {
+        directory: None,
         store,
         root: Path::parse(root).map_err(|error| invalid(error.to_string()))?,
     }))
@@ -88,21 +93,16 @@ pub fn check(url: &str) -> Result<()> {
     if directory(url).is_some() { Ok(()) } else { open(url).map(drop) }
 }
 
-/// Like [`open`], but first creates a missing directory. A new or empty one becomes readable only by its owner.
+/// Like [`open`], but first creates a missing directory.
 ///
 /// # Errors
 /// As for [`open`], or if the directory cannot be created.
 pub fn open_for_writing(url: &str) -> Result<Box<dyn Store>> {
     if let Some(directory) = directory(url) {
         let create = || {
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-            if std::fs::read_dir(directory)?.next().is_none() {
-                // A mounted volume may belong to another user, and then keeps its permissions.
-                let _ = std::fs::set_permissions(directory, PermissionsExt::from_mode(0o700));
-                std::fs::File::open(format!("{directory}/.."))
-                    .map_or(Ok(()), |parent| parent.sync_all())?;
-            }
-            Ok(())
+            create_private(directory)?;
+            std::fs::File::open(format!("{directory}/.."))
+                .map_or(Ok(()), |parent| parent.sync_all())
         };
         create().map_err(|error: std::io::Error| {
             ArchiveError::Unavailable(format!("{directory}: {error}"))
@@ -117,7 +117,12 @@ fn directory(url: &str) -> Option<&str> {
     url.strip_prefix("file://").or((!is_remote).then_some(url)).filter(|path| !path.is_empty())
 }
 
+fn create_private(directory: &str) -> std::io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
+}
+
 struct Objects {
+    directory: Option<String>,
     store: Box<dyn ObjectStore>,
     root: Path,
 }
@@ -131,6 +136,14 @@ impl Objects {
 impl Store for Objects {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            // The library's files are readable by everyone, so the folders must protect them.
+            if let Some((directory, (folder, _))) =
+                self.directory.as_ref().zip(name.split_once('/'))
+            {
+                create_private(&format!("{directory}/{folder}"))
+                    .and_then(|()| std::fs::File::open(directory)?.sync_all())
+                    .map_err(|error| ArchiveError::Unavailable(format!("{directory}: {error}")))?;
+            }
             match self.store.put_opts(&self.path(name), bytes.into(), PutMode::Create.into()).await
             {
                 Err(object_store::Error::AlreadyExists { .. }) => {

@@ -9,7 +9,7 @@ app.kubernetes.io/component: node
 {{ .Release.Name }}-peers.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* The settings that the nodes' pods share with the backup's. */}}
+{{/* The settings that confine a pod. */}}
 {{- define "quorate.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false

@@ -17,6 +17,17 @@
 {{- if .Values.tlsSecret }}
 {{- $_ := set $config "tls" (dict "ca" "/run/quorate/tls/ca.crt" "cert" "/run/quorate/tls/tls.crt" "key" "/run/quorate/tls/tls.key") }}
 {{- end }}
+{{- with .Values.archive }}
+{{- if and .url (or .claim (not (regexMatch "^(s3|gs|az)://" .url))) }}
+{{- fail "set either `archive.claim`, or `archive.url` to a URL of object storage" }}
+{{- end }}
+{{- if or .url .claim }}
+{{- $_ := set $config "archive" (dict "url" (.url | default "/var/lib/archive/quorate") "retention" .retention) }}
+{{- if .encrypted }}
+{{- $_ := set $config.archive "key_file" "/run/quorate/auth/archive-key" }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

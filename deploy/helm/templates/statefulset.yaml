@@ -17,6 +17,7 @@ spec:
       labels: {{- include "quorate.selector" . | nindent 8 }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
+      serviceAccountName: {{ .Values.serviceAccountName | quote }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -40,6 +41,11 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: PEER_DOMAIN, value: {{ include "quorate.peerDomain" . | quote }} }
             - { name: FOUNDERS, value: {{ .Values.founders | quote }} }
+            # A restore inside the pod needs a temporary file, and the root file system is read-only.
+            - { name: TMPDIR, value: /var/lib/quorate }
+          {{- with .Values.archive.credentialsSecret }}
+          envFrom: [{ secretRef: { name: {{ quote . }} } }]
+          {{- end }}
           ports:
             - { name: client, containerPort: 7001 }
             - { name: peer, containerPort: 7101 }
@@ -63,7 +69,13 @@ spec:
           volumeMounts:
             {{- include "quorate.mounts" . | nindent 12 }}
             - { name: data, mountPath: /var/lib/quorate }
+            {{- if .Values.archive.claim }}
+            - { name: archive, mountPath: /var/lib/archive }
+            {{- end }}
       volumes: {{- include "quorate.volumes" . | nindent 8 }}
+        {{- with .Values.archive.claim }}
+        - { name: archive, persistentVolumeClaim: { claimName: {{ quote . }} } }
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

@@ -53,13 +53,12 @@ fn flush_is_undone_with_every_write_before_it() {
         let flushes: [(&str, &[&str]); 4] = [
             ("flushall", &["FLUSHALL"]),
             ("flushdb", &["MULTI", "INCR a", "FLUSHDB", "EXEC"]),
-            ("flushall", &["EVAL redis.call('incr','a');redis.call('flushall') 0"]),
+            ("flushall", &["EVAL redis.call('incr','a');redis.call('flushall') 1 a"]),
             ("swapdb", &["SWAPDB 0 5"]),
         ];
         for (round, (landmark, flush)) in (1..).zip(flushes) {
             let mut client = cluster.connect(2);
-            client.exec(&["INCR a", "INCR b", "INCR c"]);
-            client.pipeline(flush);
+            client.pipeline(&[&["INCR a", "INCR b", "INCR c"], flush].concat());
             client.call("SET later 1");
             archived(cluster);
             cluster.admin(&command("restore", &format!("--before {landmark} --db 0 --map-db 0:9")));

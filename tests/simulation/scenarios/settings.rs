@@ -175,8 +175,11 @@ fn restore_creates_missing_users_and_leaves_existing_ones() {
 #[test]
 fn backup_is_private_and_can_be_verified_without_a_cluster() {
     with_backup_of_users(|cluster, backup, _| {
-        for file in fs::read_dir(backup).unwrap() {
-            assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o077, 0);
+        for folder in ["log", "snapshots"] {
+            assert_eq!(
+                fs::metadata(format!("{backup}/{folder}")).unwrap().permissions().mode() & 0o077,
+                0
+            );
         }
         cluster.kill_all(&[1, 2, 3]);
         let verify = format!("verify-backup {backup} --config absent");

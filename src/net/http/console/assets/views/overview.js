@@ -202,7 +202,7 @@ function archiveCard({ nodes }) {
   return card(
     { title: "Archive" },
     h(
-      "p.note",
+      "p.body",
       newest ? `Restorable up to ${format.time(newest)}. ` : "Nothing is restorable yet. ",
       gaps > 0 && `The history has ${format.plural(gaps, "gap")}. `,
       problem && h("b.warn", `New writes are not restorable: ${problem}.`),
