@@ -656,7 +656,8 @@ pub fn restore_segment(data: &[u8]) -> Result<u64, ArchiveError> {
     let restore = async {
         let history = History::read(&archive).await?;
         quorate_archive::verify::verify(&history, &mut |_, _| {}).await?;
-        let moment = history.before(|_, _| true).await?.unwrap_or(history.newest().await?);
+        let moment =
+            history.before("1").await.or(history.at(quorate_base::ids::Millis(1)).await)?;
         let contents = Contents::rebuild(&archive, &moment, &mut |_, _| {}).await?;
         Ok(contents.images.iter().map(|image| image.keys).fold(0, u64::saturating_add))
     };

@@ -1,14 +1,17 @@
 //! The task that runs the [archiver](quorate_archive::archiver) while this node leads the catalog. It has a thread of
 //! its own, because it compresses and encrypts.
 
+use super::catalog::query_catalog;
 use super::env::NodeEnv;
 use super::messages::coordinator::{BeginWithin, Start};
 use super::messages::execute::{Execute, ReplyTo};
 use super::router::Router;
+use crate::net::credentials::random;
 use futures::future::LocalBoxFuture;
 use quorate_archive::archive::Archive;
 use quorate_archive::archiver::{self, ArchiverSetup};
 use quorate_archive::codec::{ArchiveKey, Codec};
+use quorate_archive::error::ArchiveError;
 use quorate_archive::source::{self, Request, Response, Scope, Source};
 use quorate_base::archive::ArchiveStatus;
 use quorate_base::error::{Error, Result};
@@ -16,6 +19,7 @@ use quorate_base::ids::{ClusterId, Millis, NodeId, PartitionId};
 use quorate_batch::retry::WaitLimits;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::archive::{READ_LOG, cut};
+use quorate_commands::catalog::CatalogQuery;
 use quorate_config::{ArchiveConfig, Config, Secret};
 use quorate_partition::tail::LogEnd;
 use quorate_txn::protocol::TxnResult;
@@ -73,7 +77,9 @@ impl Archiver {
             while !self.leads() {
                 sleep(LEADER_CHECK).await;
             }
-            log::info!(target: "archive", "this node now archives the cluster to {}", self.config.url);
+            let kind = quorate_archive::store::directory(&self.config.url)
+                .map_or("", |_| "the local directory ");
+            log::info!(target: "archive", "this node is now the archiver, for {kind}{}", self.config.url);
             self.router.archive.send_modify(|status| status.is_active = true);
             tokio::select! {
                 biased;
@@ -169,6 +175,21 @@ impl Source for Archiver {
         }
         // An error of the link is a RESP error, which does not decode.
         Box::pin(async { source::decode(&outcome.await.ok()?.ok()?.1.bytes) })
+    }
+
+    fn renew_token(
+        &self,
+        previous: u64,
+    ) -> LocalBoxFuture<'_, std::result::Result<u64, ArchiveError>> {
+        Box::pin(async move {
+            let token = random().map_err(|error| ArchiveError::Unavailable(error.to_string()))?;
+            // A catalog without a log forgets its tokens.
+            let previous = self.catalog().map_or(0, |_| previous);
+            match query_catalog(&self.router, CatalogQuery::AddToken(previous, &token), |_| Some(())).await {
+Ok(Some(())) => Ok(u64::from_le_bytes(token)),
+Ok(None) => Err(ArchiveError::Usage("the archive belongs to another cluster with the same id: one was started from copied disks, or has lost data; give this cluster a new location".into())),
+Err(_) => Err(ArchiveError::Unavailable("the catalog is unavailable".into())) }
+        })
     }
 
     fn cut(

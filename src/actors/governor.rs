@@ -45,6 +45,8 @@ pub struct NodeMemory {
 
     /// The bytes of the Peers' buffers.
     pub peers: AtomicUsize,
+    /// The bytes of the entries that wait for the archive.
+    pub tails: AtomicUsize,
     /// The number of clients that were disconnected to free memory.
     pub evicted_clients: AtomicU64,
     /// The number of Buckets whose tables have reached a node's capacity.
@@ -56,7 +58,7 @@ pub struct NodeMemory {
 impl NodeMemory {
     /// Creates the counters of an empty node.
     pub fn new(process: Memory, node: Memory) -> NodeMemory {
-        let (version, clients, peers, evicted_clients, alarms, disk) = Default::default();
+        let (version, clients, peers, tails, evicted_clients, alarms, disk) = Default::default();
         let (counters, capacity) =
             ([const { AtomicUsize::new(0) }; COUNTERS], AtomicUsize::new(usize::MAX));
         NodeMemory {
@@ -67,6 +69,7 @@ impl NodeMemory {
             capacity,
             clients,
             peers,
+            tails,
             evicted_clients,
             alarms,
             disk,
@@ -118,7 +121,7 @@ impl NodeMemory {
     pub fn uses(&self, tables: u64, log: u64, resident: u64) -> MemoryUses {
         let [clients, peers] =
             [&self.clients, &self.peers].map(|bytes| bytes.load(Ordering::Relaxed) as u64);
-        let heap = meter::heap() as u64;
+        let (heap, log) = (meter::heap() as u64, log + self.tails.load(Ordering::Relaxed) as u64);
         MemoryUses {
             tables,
             clients: clients + meter::sockets() as u64,

@@ -41,6 +41,9 @@ const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 /// before they learned of the new leaders, and an exit would leave their outcome unknown.
 const HAND_OVER_GRACE: Duration = Duration::from_millis(200);
 
+/// The longest wait for the last writes to reach the archive.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A node's threads, apart from the service thread, on which it starts.
 #[derive(Clone, Debug)]
 pub struct ThreadLayout {
@@ -75,6 +78,7 @@ pub struct Node {
     metrics: Addr<Metrics>,
     users: Addr<UserStore>,
     formed: Option<oneshot::Receiver<()>>,
+    clock: fn() -> quorate_base::ids::Now,
 }
 
 impl Node {
@@ -113,6 +117,13 @@ impl Node {
         while self.connected.load(Ordering::Relaxed) > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             sleep(Duration::from_millis(5)).await;
         }
+        // If no other node has taken over the archive, the last writes would reach it only after a restart.
+        let (now, mut archive) = ((self.clock)().wall, self.router.archive.subscribe());
+        let _ = tokio::time::timeout(
+            ARCHIVE_TIMEOUT,
+            archive.wait_for(|status| !status.is_active || status.newest > Some(now)),
+        )
+        .await;
         if let Some(log) = &self.log {
             // If the actor has already stopped, it has nothing to flush.
             let _ = log.send(disk::Finish).await;

@@ -123,3 +123,35 @@ fn archive_outlives_kills_splits_and_all_disks() {
     admin_ok(&cluster, &["import", &rdb]);
     assert_eq!(cluster.connect(1).pipeline(&query), expected);
 }
+
+#[test]
+fn cluster_from_copied_disks_cannot_continue_the_archive() {
+    let (dir, mut cluster) =
+        (tempfile::TempDir::new().expect("a temporary directory"), Cluster::new(1));
+    let yaml = format!(
+        "{}archive: {{ url: {}/archive }}\n",
+        cluster.yaml(cluster.name(), 1),
+        dir.path().display()
+    );
+    cluster.write("cluster.yaml", &yaml);
+    let run_until_archived = |cluster: &mut Cluster| {
+        cluster.start_all();
+        let newest = || cluster.status(1)?["archive"]["newest"].as_u64();
+        let first = eventually("the archive is open", TIMEOUT, newest);
+        eventually("the archive advances", TIMEOUT, || newest().filter(|time| *time > first));
+        cluster.kill(1);
+    };
+    let (data, copy) = (cluster.data(1), cluster.data(1).with_extension("copy"));
+    run_until_archived(&mut cluster);
+    assert!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([&data, &copy])
+            .status()
+            .is_ok_and(|status| status.success())
+    );
+    run_until_archived(&mut cluster);
+    std::fs::remove_dir_all(&data).and_then(|()| std::fs::rename(copy, data)).expect("a directory");
+    cluster.start_all();
+    cluster.wait_log(1, &["another cluster with the same id"]);
+}

@@ -1,10 +1,10 @@
 """The continuous archive: its cost, its age, and the speed of a restore. Needs SeaweedFS's `weed`."""
 
+import json
 import os
 import re
 import shutil
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from ..load import Load
 from ..report import at_most
 from ..servers import SPREAD, SYNCED
 from ..suite import Suite, Versus, positive
-from ..system import Failure, wait_until
+from ..system import Failure, output_of, wait_until
 
 KEYS = 100_000
 URL = "s3://archive/bench"
@@ -28,14 +28,20 @@ def _start(bench, topology):
     parts = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = bench.fleet.reserve_ports("metricsPort", *parts)
     directory = bench.fleet.new_server(bench.ours).directory
+    identity = {"name": "bench", "credentials": [{"accessKey": "bench", "secretKey": "bench"}], "actions": ["Admin"]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
     store = bench.fleet.spawn("weed", [
         "weed", "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.port.iceberg=0",
-        "-master.volumeSizeLimitMB=1000", "-volume.max=100", f"-dir={directory}",
+        "-master.volumeSizeLimitMB=1000", "-volume.max=100", f"-dir={directory}", f"-s3.config={directory}/s3.json",
         *(f"-{name}={port}" for name, port in ports.items())], {"http": ports["metricsPort"]})
     endpoint = f"http://127.0.0.1:{ports['s3.port']}"
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    store.wait_ready(lambda: direct.open(urllib.request.Request(f"{endpoint}/archive", method="PUT")))
-    os.environ.update(AWS_ENDPOINT=endpoint, AWS_ALLOW_HTTP="true", AWS_SKIP_SIGNATURE="true", NO_PROXY="127.0.0.1")
+    store.wait_ready(lambda: output_of(["curl", "-fsS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "bench:bench",
+                                        "-X", "PUT", f"{endpoint}/archive"]))
+    # The user's own endpoint and credentials must not apply.
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        del os.environ[name]
+    os.environ.update(AWS_ENDPOINT=endpoint, AWS_ALLOW_HTTP="true", AWS_ACCESS_KEY_ID="bench",
+                      AWS_SECRET_ACCESS_KEY="bench", NO_PROXY="127.0.0.1")
     server = bench.fleet.start(bench.ours, replace(topology, extra=f"archive: {{ url: '{URL}' }}"))
     _wait_until_archived(server)
     return store, server
@@ -85,7 +91,7 @@ def age(bench):
         return {"age": max(ages), "requests": (requests() - before) / (time.monotonic() - start)}
 
     for name, load, most in (("idle", None, 0.1), ("one client", Load(clients=1, keys=KEYS), 5),
-                             ("MSET P=16", Load("mset", multi=2, pipeline=16, keys=KEYS), None)):
+                             ("MSET P=16", Load("multiput", multi=2, pipeline=16, keys=KEYS), None)):
         rounds = [observe(load) for _ in range(bench.options.rounds)]
         bench.report.add_rounds(name, {"age": "s", "requests": "per s"}, rounds,
                                 goals={"age": at_most(2), "requests": most and at_most(most)})

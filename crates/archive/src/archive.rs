@@ -16,6 +16,9 @@ pub(crate) const FOLDER_SEGMENTS: u64 = 1_000;
 /// The usual size in bytes of a part of a [`Blob`].
 pub const PART_BYTES: usize = 4 << 20;
 
+/// The room for a manifest in a segment's buffer, which saves copying that buffer as it grows.
+const MANIFEST_BYTES: usize = 64 << 10;
+
 /// Returns the name of a segment.
 pub fn segment_name(sequence: u64) -> String {
     format!("{LOG}/{:07}/{sequence:010}", sequence / FOLDER_SEGMENTS)
@@ -73,17 +76,17 @@ impl Archive {
         Archive { store, codec }
     }
 
-    /// Makes the archive ours for good, unless it belongs to another cluster or backup. Returns whether it had no owner.
-    pub async fn claim(&self) -> Result<bool> {
-        let is_new = match self.store.get(OWNER).await {
-            Err(ArchiveError::Missing(_)) => true,
-            owner => self.check_owner(&owner?).map(|()| false)?,
-        };
+    /// Makes the archive ours for good, unless it belongs to another cluster or backup.
+    pub async fn claim(&self) -> Result<()> {
+        // The segments still name their owner if that object is lost.
+        if let Some(sequence) = self.last_sequence().await? {
+            self.check_owner(&segment_name(sequence)).await?;
+        }
         // The object exists by the second attempt, which shows whether the store refuses to overwrite it.
         for _ in 0..2 {
             match self.store.create(OWNER, self.codec.seal(OWNER, &[])?).await {
                 Err(ArchiveError::Exists(_)) => {
-                    return self.check_owner(&self.store.get(OWNER).await?).map(|()| is_new);
+                    return self.check_owner(OWNER).await;
                 }
                 created => created?,
             }
@@ -91,13 +94,14 @@ impl Archive {
         Err(ArchiveError::Usage("the store overwrites objects despite If-None-Match: use one that supports conditional writes".into()))
     }
 
-    fn check_owner(&self, object: &[u8]) -> Result<()> {
+    async fn check_owner(&self, name: &str) -> Result<()> {
+        let object = &self.store.get(name).await?;
         if Codec::id_of(object) != self.codec.id {
             return Err(ArchiveError::Usage(
                 "the archive belongs to another cluster: give this cluster a new location".into(),
             ));
         }
-        self.codec.open(OWNER, object).map(drop)
+        self.codec.open(name, object).map(drop)
     }
 
     /// Returns whether the location has no objects, of an archive or of anything else.
@@ -134,6 +138,21 @@ impl Archive {
         Ok(None)
     }
 
+    /// Returns the first readable manifest in a range, even if all of the oldest objects have been deleted.
+    pub(crate) async fn oldest_manifest(&self, first: u64, last: u64) -> Result<Manifest> {
+        let folder = self
+            .store
+            .list(LOG)
+            .await?
+            .iter()
+            .filter_map(|folder| number_of(folder))
+            .min()
+            .unwrap_or(0);
+        let (oldest, loss) =
+            self.first_readable(first.max(folder.saturating_mul(FOLDER_SEGMENTS))..=last).await?;
+        oldest.ok_or_else(|| loss.unwrap_or_else(no_backup))
+    }
+
     /// Returns the content of an object.
     pub async fn read(&self, name: &str) -> Result<Vec<u8>> {
         self.codec.open(name, &self.store.get(name).await?)
@@ -144,9 +163,9 @@ impl Archive {
         let name = segment_name(sequence);
         let segment: Segment = rmp_serde::from_slice(&self.read(&name).await?)
             .map_err(|error| ArchiveError::damaged(&name, error))?;
-        let Manifest { mark, newest, oldest, earlier_events, .. } = segment.manifest;
+        let Manifest { mark, newest, oldest, era, earlier_events, .. } = segment.manifest;
         match mark.sequence == sequence
-            && oldest <= sequence
+            && oldest.max(era) <= sequence
             && earlier_events < Some(sequence)
             && newest.is_none_or(|(cut, _)| cut <= sequence)
         {
@@ -198,8 +217,11 @@ impl Archive {
     /// Returns the name and the object of a segment, for [`Archive::create`].
     pub fn seal_segment(&self, segment: Segment) -> Result<(String, Bytes)> {
         let name = segment_name(segment.manifest.mark.sequence);
-        let content =
-            rmp_serde::to_vec(&segment).map_err(|error| ArchiveError::damaged(&name, error))?;
+        let mut content = Vec::with_capacity(
+            segment.runs.iter().map(|(_, run)| run.bytes.len()).sum::<usize>() + MANIFEST_BYTES,
+        );
+        rmp_serde::encode::write(&mut content, &segment)
+            .map_err(|error| ArchiveError::damaged(&name, error))?;
         drop(segment);
         self.codec.seal(&name, &content).map(|object| (name, object))
     }

@@ -1,7 +1,7 @@
 //! The archiver, which copies a running cluster into its archive.
 //!
-//! Three loops share one task: one stores a segment about once a second, one stores snapshots, and one deletes old
-//! objects. A slow snapshot therefore never delays the log.
+//! Four loops share one task. They store a segment about once a second, store snapshots, check and delete
+//! objects, and renew the writer's token. A slow snapshot therefore never delays the log.
 //!
 //! The newest segment is the archiver's only durable state, so any node can take over. If a deposed archiver still
 //! runs, both try to create the same segment. Either version is correct, and the loser starts again from the winner's.
@@ -12,7 +12,7 @@ use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Segment, Upload};
 use crate::retention;
 use crate::source::{ChunkRequest, Request, Response, Scope, Source};
 use bytes::Bytes;
-use futures::future::{join_all, try_join3};
+use futures::future::{join_all, try_join4};
 use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{PartitionId, TableSet};
 use quorate_partition::tail::{EntryRun, LogEnd};
@@ -48,6 +48,12 @@ const SNAPSHOT_SPAN_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The longest interval between two searches for objects to delete.
 const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
+/// The number of cleanups between two checks for missing objects, which take a request for each snapshot.
+const CLEANUPS_PER_CHECK: u64 = 6;
+
+/// The interval between two tokens while the cluster has writes.
+const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The fixed inputs of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverSetup {
@@ -73,18 +79,17 @@ pub async fn run(
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
 ) -> Result<Infallible> {
-    let is_new = archive.claim().await?;
+    archive.claim().await?;
     let mut draft = Manifest {
         cluster: setup.cluster.clone(),
         hash_seed: setup.hash_seed,
         ..Manifest::default()
     };
     if let Some(sequence) = archive.last_sequence().await? {
-        let last = archive.manifest(sequence).await?;
-        // Someone has emptied the archive while it was in use, so the remaining segments lack their snapshots.
-        draft = if is_new { Manifest { mark: last.mark, ..draft } } else { last };
+        draft = archive.manifest(sequence).await?;
         draft.advance();
     }
+    draft.token = source.renew_token(draft.token).await?;
     draft.catalog = setup.catalog.map_or(Catalog::None, Catalog::Partition);
     status.send_modify(|status| {
         (status.newest, status.gaps) = (draft.newest.map(|(_, time)| time), draft.gaps)
@@ -95,7 +100,8 @@ pub async fn run(
         setup,
         status,
         started: (Instant::now(), draft.mark.uptime),
-        stored_oldest: Cell::new(draft.newest.map(|_| draft.oldest)),
+        stored: Cell::new(draft.newest.map(|_| (draft.oldest, draft.mark.sequence - 1))),
+        is_edited: Cell::new(false),
         draft: RefCell::new(draft),
         uploads: RefCell::default(),
     };
@@ -107,10 +113,17 @@ pub async fn run(
         lock_wait: LOCK_WAIT_MIN,
         next_lock: Instant::now(),
     };
-    Ok(try_join3(log.run(), archiver.store_snapshots(), archiver.delete_old_objects()).await?.0)
+    Ok(try_join4(
+        log.run(),
+        archiver.store_snapshots(),
+        archiver.maintain_objects(),
+        archiver.renew_tokens(),
+    )
+    .await?
+    .0)
 }
 
-/// The state that the three loops share.
+/// The state that the loops share.
 struct Archiver<'a> {
     archive: &'a Archive,
     source: &'a dyn Source,
@@ -120,12 +133,23 @@ struct Archiver<'a> {
     started: (Instant, u64),
     /// The manifest of the next segment.
     draft: RefCell<Manifest>,
-    /// The oldest cut according to the last stored manifest.
-    stored_oldest: Cell<Option<u64>>,
+    /// The oldest cut and the number of the last stored segment, once any cut is restorable.
+    stored: Cell<Option<(u64, u64)>>,
+    /// Whether the draft must be stored even if the cluster is idle.
+    is_edited: Cell<bool>,
     uploads: RefCell<BTreeMap<PartitionId, Upload>>,
 }
 
 impl Archiver<'_> {
+    fn span_ms(&self) -> u64 {
+        (self.setup.retention / 2).min(SNAPSHOT_SPAN_MAX).as_millis() as u64
+    }
+
+    fn edit(&self, change: impl FnOnce(&mut Manifest)) {
+        change(&mut self.draft.borrow_mut());
+        self.is_edited.set(true);
+    }
+
     fn report(&self, problem: String) {
         self.status.send_modify(|status| status.problem = Some(problem));
     }
@@ -142,7 +166,7 @@ impl Archiver<'_> {
     }
 
     async fn store_snapshots(&self) -> Result<Infallible> {
-        let span_ms = (self.setup.retention / 2).min(SNAPSHOT_SPAN_MAX).as_millis() as u64;
+        let span_ms = self.span_ms();
         loop {
             sleep(INTERVAL / 2).await;
             let mut tried = BTreeSet::new();
@@ -208,9 +232,36 @@ impl Archiver<'_> {
         Ok(None)
     }
 
-    async fn delete_old_objects(&self) -> Result<Infallible> {
-        let mut cleaned = None;
+    async fn renew_tokens(&self) -> Result<Infallible> {
         loop {
+            // The renewal is a write itself, and must not count as a reason for the next one.
+            sleep(2 * INTERVAL).await;
+            let volume = self.draft.borrow().mark.volume;
+            while self.draft.borrow().mark.volume == volume {
+                sleep(TOKEN_INTERVAL).await;
+            }
+            let previous = self.draft.borrow().token;
+            if let Ok(token) = self.source.renew_token(previous).await {
+                // A catalog with `durability: interval` must have synced the token before the archive depends on it.
+                sleep(2 * INTERVAL).await;
+                self.edit(|draft| draft.token = token);
+                // The catalog keeps only so many tokens, and must not forget the one in the newest segment.
+                let next = self.draft.borrow().mark.sequence;
+                while self.stored.get().is_none_or(|(_, last)| last < next) {
+                    sleep(INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    async fn maintain_objects(&self) -> Result<Infallible> {
+        let (mut cleaned, mut rounds) = (None, 0_u64);
+        loop {
+            if !rounds.is_multiple_of(CLEANUPS_PER_CHECK)
+                || self.replace_broken_chains().await.is_ok()
+            {
+                rounds += 1;
+            }
             sleep((self.setup.retention / 8).min(CLEANUP_INTERVAL_MAX)).await;
             if let Err(error) = self.archive.read(OWNER).await
                 && error.is_loss()
@@ -223,25 +274,41 @@ impl Archiver<'_> {
         }
     }
 
+    /// Starts the chains again that need an object which has disappeared from the store.
+    async fn replace_broken_chains(&self) -> Result<()> {
+        let (Some((_, last)), chains) = (self.stored.get(), self.draft.borrow().chains.clone())
+        else {
+            return Ok(());
+        };
+        for (id, name) in retention::broken_chains(self.archive, &chains, last).await? {
+            log::warn!(target: "archive", "partition {id}: {name} is missing; starting again from a snapshot");
+            let Some(end) = self.draft.borrow().chains.0.get(&id).map(|chain| chain.end.clone())
+            else {
+                continue;
+            };
+            self.edit(|draft| draft.skip(id, &end));
+            self.uploads.borrow_mut().remove(&id);
+        }
+        Ok(())
+    }
+
     /// Deletes the objects before the stored oldest cut, unless that cut is `cleaned`, and proposes a later one.
     async fn expire(&self, cleaned: &mut Option<u64>) -> Result<()> {
-        let (Some(sequence), now) = (self.stored_oldest.get(), self.draft.borrow().mark) else {
+        let (Some((sequence, last)), now) = (self.stored.get(), self.draft.borrow().mark) else {
             return Ok(());
         };
         let Some(uptime) = now.uptime.checked_sub(self.setup.retention.as_millis() as u64) else {
             return Ok(());
         };
-        let last =
-            self.archive.last_sequence().await?.unwrap_or(0).min(now.sequence.saturating_sub(1));
-        let (Some(oldest), _) = self.archive.first_readable(sequence..=last).await? else {
-            return Ok(());
-        };
+        let oldest = self.archive.oldest_manifest(sequence, last).await?;
         if *cleaned != Some(sequence) && oldest.mark.sequence == sequence {
             retention::delete_before(self.archive, &oldest).await?;
             *cleaned = Some(sequence);
         }
         let needed = retention::oldest_needed(self.archive, oldest, last, uptime).await?;
-        self.draft.borrow_mut().oldest = needed.max(sequence);
+        if needed > self.draft.borrow().oldest {
+            self.edit(|draft| draft.oldest = needed);
+        }
         Ok(())
     }
 }
@@ -278,10 +345,10 @@ impl LogWriter<'_> {
 
     /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing has changed.
     async fn round(&mut self) -> Result<()> {
-        let Archiver { source, draft, uploads, stored_oldest, .. } = self.archiver;
+        let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
         let scope = source.scope();
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
-        let (mut ends, mut time) = (self.poll(&strong).await, source.now());
+        let (mut time, mut ends) = (source.now(), self.poll(&strong).await);
         // The logs of unchanged partitions still end at the last cut, and a lone partition is always at a cut.
         let is_unchanged = scope == self.scope && self.has_reached(&ends);
         let mut is_cut = is_unchanged
@@ -301,8 +368,8 @@ impl LogWriter<'_> {
             .borrow()
             .iter()
             .any(|(id, upload)| upload.stored.is_some() && ends.contains_key(id));
-        let has_expired = stored_oldest.get().is_some_and(|oldest| oldest != draft.borrow().oldest);
-        let has_work = !is_unchanged || !self.has_reached(&ends) || has_snapshot || has_expired;
+
+        let has_work = !is_unchanged || !self.has_reached(&ends) || has_snapshot || is_edited.get();
         if has_work {
             self.scope.clear();
             self.copy_logs(&scope, &mut ends).await?;
@@ -315,23 +382,29 @@ impl LogWriter<'_> {
             return if self.runs.is_empty() { Ok(()) } else { self.store_segment().await };
         }
         if has_work {
+            let reached = ends.into_keys().collect();
+            is_edited.set(false);
+            draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
             draft.borrow_mut().cut(
                 time,
                 TableSet::from_iter(scope.values().flat_map(|one| one.tables.iter())),
+                &reached,
                 &mut uploads.borrow_mut(),
             );
             self.store_segment().await?;
             self.scope = scope;
         }
-        let draft = draft.borrow();
-        match draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
-            true => drop(self.archiver.status.send_replace(ArchiveStatus {
+        let mut draft = draft.borrow_mut();
+        if draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
+            draft.backlog.confirmed = time;
+            self.archiver.status.send_replace(ArchiveStatus {
                 is_active: true,
                 newest: Some(time),
                 gaps: draft.gaps,
                 problem: None,
-            })),
-            false => self.archiver.report("snapshots are being uploaded".into()),
+            });
+        } else {
+            self.archiver.report("snapshots are being uploaded".into());
         }
         Ok(())
     }
@@ -430,10 +503,10 @@ impl LogWriter<'_> {
             )
             .await
             {
-                Ok(Some(Response::Entries(run, parents)))
+                Ok(Some(Response::Entries(parents, run)))
                     if run.start == start && run.iter().next().is_some() =>
                 {
-                    return Some(Response::Entries(run, parents));
+                    return Some(Response::Entries(parents, run));
                 }
                 Ok(None) | Err(_) if nth == 0 => return None,
                 _ => {}
@@ -447,7 +520,7 @@ impl LogWriter<'_> {
         let mut draft = self.archiver.draft.borrow_mut();
         let chain = draft.chains.0.get_mut(&id)?;
         let behind_since = self.behind.remove(&id).unwrap_or_else(Instant::now);
-        if let Response::Entries(run, parents) = response {
+        if let Response::Entries(parents, run) = response {
             if run.start.index == 0 {
                 chain.base = Base::Parents(parents);
             }
@@ -475,19 +548,19 @@ impl LogWriter<'_> {
 
     /// Stores the open segment, and lets the replicas free its entries.
     async fn store_segment(&mut self) -> Result<()> {
-        let Archiver { archive, source, draft, uploads, stored_oldest, .. } = self.archiver;
+        let Archiver { archive, source, draft, uploads, .. } = self.archiver;
         let uploading_since = uploads.borrow().values().map(|upload| upload.since.sequence).min();
         let manifest = Manifest { uploading_since, ..draft.borrow().clone() };
         let end_of = |id: &PartitionId| Some((*id, manifest.chains.0.get(id)?.end.position.index));
         let stored: BTreeMap<_, _> = self.runs.iter().filter_map(|(id, _)| end_of(id)).collect();
-        let oldest = manifest.newest.map(|_| manifest.oldest);
+        let range = manifest.newest.map(|_| (manifest.oldest, manifest.mark.sequence));
         draft.borrow_mut().advance();
         self.archiver
             .create(
                 archive.seal_segment(Segment { manifest, runs: std::mem::take(&mut self.runs) })?,
             )
             .await?;
-        stored_oldest.set(oldest);
+        self.archiver.stored.set(range);
         for (id, index) in stored {
             source
                 .replicas(id)

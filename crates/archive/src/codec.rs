@@ -96,7 +96,7 @@ impl Codec {
     /// Fails if the object is damaged or foreign, or needs another key.
     pub fn open(&self, name: &str, object: &[u8]) -> Result<Vec<u8>> {
         let damaged = |problem| ArchiveError::damaged(name, problem);
-        let usage = |problem| ArchiveError::Usage(format!("{name} {problem}"));
+        let usage = |problem| ArchiveError::Usage(format!("the archive {problem} (object {name})"));
         let intact = object
             .split_last_chunk()
             .filter(|(rest, sum)| checksum(name, rest) == **sum && rest.starts_with(MAGIC));
@@ -112,7 +112,11 @@ impl Codec {
         let mut plain;
         match (&self.key, header[5]) {
             (None, 0) => {}
-            (None, _) => return Err(usage("is encrypted: pass its key file")),
+            (None, _) => {
+                return Err(usage(
+                    "is encrypted: name its key with --key-file or archive.key_file",
+                ));
+            }
             (Some(_), 0) => {
                 return Err(usage("is not encrypted: omit the key file, or use a new location"));
             }

@@ -102,56 +102,94 @@ impl<'a> History<'a> {
 
     /// Returns the oldest cut that is retained and readable.
     pub async fn oldest(&self) -> Result<Manifest> {
-        let (oldest, loss) =
-            self.archive.first_readable(self.head.oldest..=self.head.mark.sequence).await?;
-        oldest.ok_or_else(|| loss.unwrap_or_else(no_backup))
+        self.archive.oldest_manifest(self.head.oldest, self.head.mark.sequence).await
     }
 
-    /// Returns the last cut at or before a time.
+    /// Returns the last cut at or before a time. If the clock has gone back, each era may have one, and the closest is used.
     pub async fn at(&self, time: Millis) -> Result<Moment> {
-        let time_of = |manifest: &Manifest| manifest.newest.map_or(Millis(0), |(_, time)| time);
         if time > time_of(&self.head) {
-            return self.newest().await;
+            self.loss.clone().map_or(Ok(()), Err)?;
         }
-        let oldest = self.oldest().await?;
-        if time < time_of(&oldest) {
-            return Err(ArchiveError::Usage(format!(
+        let (oldest, mut last, mut best) =
+            (self.oldest().await?, self.head.clone(), None::<Manifest>);
+        loop {
+            let (era, is_oldest) = (last.era, last.era <= oldest.mark.sequence);
+            let first = if is_oldest { oldest.clone() } else { self.archive.manifest(era).await? };
+            if time_of(&first) <= time {
+                best = [self.search_era(first, last, time).await?]
+                    .into_iter()
+                    .chain(best)
+                    .max_by_key(time_of);
+            }
+            if is_oldest {
+                break;
+            }
+            last = self.archive.manifest(era - 1).await?;
+        }
+        let too_early = || {
+            ArchiveError::Usage(format!(
                 "the oldest restorable time is {}",
                 time::format(time_of(&oldest))
-            )));
+            ))
+        };
+        self.cut_of(&best.ok_or_else(too_early)?).await
+    }
+
+    async fn search_era(&self, first: Manifest, last: Manifest, time: Millis) -> Result<Manifest> {
+        if time_of(&last) <= time {
+            return Ok(last);
         }
         // A cut at exactly that time is the result even if the next segment is lost.
         let exact =
-            std::cell::RefCell::new(Some(oldest.clone()).filter(|oldest| time_of(oldest) == time));
+            std::cell::RefCell::new(Some(first.clone()).filter(|first| time_of(first) == time));
         let is_early = |manifest: &Manifest| {
             if time_of(manifest) == time {
                 exact.replace(Some(manifest.clone()));
             }
             time_of(manifest) <= time
         };
-        let found = self.archive.search(oldest, self.head.mark.sequence, is_early).await;
-        self.cut_of(&found.or_else(|error| exact.take().ok_or(error))?).await
+        self.archive
+            .search(first, last.mark.sequence, is_early)
+            .await
+            .or_else(|error| exact.take().ok_or(error))
     }
 
-    /// Returns the state just before the newest landmark that `is_wanted`, given its number.
-    pub async fn before(
-        &self,
-        is_wanted: impl Fn(u64, &Landmark) -> bool,
-    ) -> Result<Option<Moment>> {
+    /// Returns the state just before a landmark, given its number or the name of its command.
+    ///
+    /// A name must be unambiguous. "The latest `FLUSHALL`" could be that of `restore --force`, or one that a gap has hidden.
+    pub async fn before(&self, name: &str) -> Result<Moment> {
+        let (mut found, mut may_be_hidden, wanted) =
+            (Vec::new(), self.loss.is_some(), name.parse::<u64>().ok());
         self.visit_events(|manifest| {
-            match manifest
-                .events
-                .landmarks
-                .iter()
-                .rfind(|(number, landmark)| is_wanted(*number, landmark))
-            {
-                Some((number, landmark)) => {
-                    ControlFlow::Break(Moment::before(manifest, *number, landmark))
+            may_be_hidden |=
+                found.is_empty() && manifest.events.gap.is_some_and(|gap| gap.has_lost_entries);
+            for (number, landmark) in &manifest.events.landmarks {
+                if wanted == Some(*number)
+                    || landmark
+                        .command
+                        .split(' ')
+                        .next()
+                        .is_some_and(|verb| verb.eq_ignore_ascii_case(name))
+                {
+                    found.push(Moment::before(manifest, *number, landmark));
                 }
-                None => ControlFlow::Continue(()),
+            }
+            if found.len() > usize::from(wanted.is_none()) {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         })
-        .await
+        .await?;
+        match found.pop() {
+            Some(moment) if wanted.is_some() || found.is_empty() && !may_be_hidden => Ok(moment),
+            Some(_) => Err(ArchiveError::Usage(format!(
+                "'{name}' may mean several landmarks: give the number that `admin history` shows"
+            ))),
+            None => Err(ArchiveError::Usage(format!(
+                "the archive has no landmark '{name}': see `admin history`; a new one appears within seconds"
+            ))),
+        }
     }
 
     /// Visits the retained manifests that have events, newest first, until `visit` breaks.
@@ -177,4 +215,8 @@ impl<'a> History<'a> {
         let (sequence, _) = manifest.newest.ok_or_else(no_backup)?;
         Moment::of_cut(self.archive.manifest(sequence).await?).ok_or_else(no_backup)
     }
+}
+
+fn time_of(manifest: &Manifest) -> Millis {
+    manifest.newest.map_or(Millis(0), |(_, time)| time)
 }

@@ -11,7 +11,7 @@
 use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_batch::{BatchRef, Layout};
 use quorate_commands::Redis;
-use quorate_commands::spec::effects::landmark;
+use quorate_commands::spec::effects::{LOAD, landmark};
 use quorate_partition::record::{Entry, EntryWriter, Section};
 use quorate_partition::replica::Replica;
 use quorate_partition::tail::LogPosition;
@@ -21,6 +21,9 @@ use std::collections::BTreeMap;
 
 /// The most landmarks between two cuts. The first ones are kept, because they precede the most data.
 const LANDMARKS_MAX: usize = 64;
+
+/// A load raises the fence many times. Only the first after this many quiet ms is a landmark.
+const LOAD_PAUSE_MS: u64 = 60_000;
 
 /// A command that has replaced whole tables.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,7 +72,11 @@ impl EntryPrefix {
 
 /// The landmarks in the entries since the last cut.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LandmarkFinder(Vec<Landmark>);
+pub struct LandmarkFinder {
+    open: Vec<Landmark>,
+    /// The time of the last [`LOAD`], including those that were left out.
+    last_load: Option<Millis>,
+}
 
 impl LandmarkFinder {
     /// Searches the entry that leads from the position `before` to `after`. Returns `None` if it has no sections.
@@ -81,11 +88,15 @@ impl LandmarkFinder {
         layout: &mut Layout,
     ) -> Option<()> {
         let find = |ops: BatchRef<'_>| {
-            ops.iter().enumerate().find_map(|(at, op)| Some((landmark(&op)?, at)))
+            ops.iter()
+                .enumerate()
+                .filter_map(|(at, op)| Some((landmark(&op)?, at)))
+                .take(LANDMARKS_MAX)
+                .collect::<Vec<_>>()
         };
         let mut entry = Entry::read(data).ok()?;
         while let (offset, Some(section)) = (entry.at(), entry.next_section().ok()?) {
-            let (command, txn) = match section {
+            let (commands, txn) = match section {
                 Section::Runs(ops) => (find(ops.decode(layout).ok()?), None),
                 Section::Part(part) => {
                     let is_sole = part.head.voters == 1 && part.participants().count() == 1;
@@ -109,19 +120,24 @@ impl LandmarkFinder {
                 }
                 _ => continue,
             };
-            let Some((command, ops)) = command else { continue };
-            let position = if txn.is_some() { after } else { before };
-            if let Some(known) = self.0.iter_mut().find(|known| txn.is_some() && known.txn == txn) {
-                known.positions.entry(id).or_insert(position);
-            } else if self.0.len() < LANDMARKS_MAX {
-                self.0.push(Landmark {
-                    command,
-                    time: after.timestamp,
-                    positions: [(id, position)].into(),
-                    prefix: txn.is_none().then_some(EntryPrefix { offset, ops }),
-                    txn,
-                    is_committed: txn.is_none(),
-                });
+            for (command, ops) in commands {
+                let position = if txn.is_some() { after } else { before };
+                if let Some(known) = self
+                    .open
+                    .iter_mut()
+                    .find(|known| txn.is_some() && known.txn == txn && known.command == command)
+                {
+                    known.positions.entry(id).or_insert(position);
+                } else if self.open.len() < LANDMARKS_MAX {
+                    self.open.push(Landmark {
+                        command,
+                        time: after.timestamp,
+                        positions: [(id, position)].into(),
+                        prefix: txn.is_none().then_some(EntryPrefix { offset, ops }),
+                        txn,
+                        is_committed: txn.is_none(),
+                    });
+                }
             }
         }
         Some(())
@@ -129,20 +145,25 @@ impl LandmarkFinder {
 
     /// Records the outcome of a transaction.
     pub(crate) fn decide(&mut self, txn: TxnId, decision: Decision) {
-        let Some(at) =
-            self.0.iter().position(|known| known.txn == Some(txn) && !known.is_committed)
-        else {
-            return;
-        };
-        match decision {
-            Decision::Commit => self.0[at].is_committed = true,
-            Decision::Abort => drop(self.0.remove(at)),
-        }
+        self.open.retain_mut(|known| {
+            known.is_committed |= known.txn == Some(txn) && decision == Decision::Commit;
+            known.is_committed || known.txn != Some(txn)
+        });
     }
 
     /// Returns the committed landmarks, oldest first. At a cut, no other one can still hold its locks.
     pub(crate) fn take(&mut self) -> Vec<Landmark> {
-        self.0.sort_by_key(|landmark| landmark.time);
-        self.0.drain(..).filter(|landmark| landmark.is_committed).collect()
+        self.open.sort_by_key(|landmark| landmark.time);
+        let mut is_repeated = |one: &Landmark| {
+            one.command == LOAD
+                && self
+                    .last_load
+                    .replace(one.time)
+                    .is_some_and(|last| one.time.0.abs_diff(last.0) < LOAD_PAUSE_MS)
+        };
+        self.open
+            .drain(..)
+            .filter(|landmark| landmark.is_committed && !is_repeated(landmark))
+            .collect()
     }
 }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const GAP_MS: u64 = 10_000;
 
 /// A restore replays at most about this many bytes of log, or twice the size of the snapshots if that is more.
-const REPLAY_BYTES: u64 = 256 << 20;
+const REPLAY_BYTES: u64 = 1 << 30;
 
 /// The contents of an object in the folder `log`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -52,8 +52,12 @@ pub struct Manifest {
     pub hash_seed: u64,
     /// This segment's place.
     pub mark: Mark,
-    /// The segment and the time of the newest restorable cut. These times always increase.
+    /// The segment and the time of the newest restorable cut.
     pub newest: Option<(u64, Millis)>,
+    /// The first segment since the archiver's clock last went back. The times of cuts increase from there on.
+    pub era: u64,
+    /// The writer's [token](crate::source::Source::renew_token), or 0.
+    pub token: u64,
     /// The segment of the oldest cut that is retained.
     pub oldest: u64,
     /// The partitions.
@@ -72,8 +76,46 @@ pub struct Manifest {
     pub gaps: u64,
     /// The landmarks that await their cut.
     pub finder: LandmarkFinder,
-    /// The time of the first write that no cut includes yet.
-    pub unrestorable_since: Option<Millis>,
+    /// The writes that no restorable cut includes yet.
+    pub backlog: Backlog,
+}
+
+/// The period since the archive was last up to date.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Backlog {
+    /// The last time at which the newest cut was still the cluster's state.
+    pub(crate) confirmed: Millis,
+    first_write: Option<Millis>,
+    has_lost_entries: bool,
+}
+
+/// A period that had writes and no restorable cut.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Gap {
+    /// The start.
+    pub from: Millis,
+    /// The time of the next cut.
+    pub to: Millis,
+    /// Whether part of the log is missing, and with it any landmarks.
+    pub has_lost_entries: bool,
+}
+
+impl Backlog {
+    /// Returns the gap that a cut at the time `to` ends, if there is one.
+    fn gap(self, to: Millis) -> Option<Gap> {
+        let Backlog { confirmed, first_write, has_lost_entries } = self;
+        // An archiver that has just taken over does not know that the cluster was idle. The first write shows that.
+        let from = if has_lost_entries || first_write? > to {
+            confirmed
+        } else {
+            confirmed.max(first_write?)
+        };
+        (has_lost_entries || to.0.saturating_sub(from.0) > GAP_MS).then_some(Gap {
+            from,
+            to,
+            has_lost_entries,
+        })
+    }
 }
 
 /// The notable changes between two cuts.
@@ -83,8 +125,8 @@ pub struct Events {
     pub landmarks: Vec<(u64, Landmark)>,
     /// The chains from which the landmarks are restored. The cut's own may start with later snapshots.
     pub chains: Chains,
-    /// A period that had writes and no restorable cut.
-    pub gap: Option<(Millis, Millis)>,
+    /// The gap that the cut has ended.
+    pub gap: Option<Gap>,
 }
 
 /// The place where an archive keeps the state that belongs to no table.
@@ -230,6 +272,14 @@ impl Chains {
         self.0.retain(|id, _| wanted.contains(id));
     }
 
+    /// Returns the eventual partitions of which a `reached` replica can be rebuilt.
+    fn current_groups(&self, reached: &BTreeSet<PartitionId>) -> BTreeSet<PartitionId> {
+        self.restorable()
+            .intersection(reached)
+            .filter_map(|id| Some(self.0[id].end.eventual?.0))
+            .collect()
+    }
+
     fn has_heir(&self, id: PartitionId) -> bool {
         self.0.values().any(|chain| chain.parents().contains(&id))
     }
@@ -269,8 +319,8 @@ impl Manifest {
         for (position, data) in run.iter() {
             let before = std::mem::replace(&mut chain.end.position, position);
             if position.timestamp > before.timestamp {
-                self.unrestorable_since =
-                    self.unrestorable_since.into_iter().chain([position.timestamp]).min();
+                self.backlog.first_write =
+                    self.backlog.first_write.into_iter().chain([position.timestamp]).min();
             }
             self.finder.scan(id, [before, position], data, &mut layout);
         }
@@ -280,16 +330,16 @@ impl Manifest {
     pub(crate) fn skip(&mut self, id: PartitionId, end: &LogEnd) {
         let Some(chain) = self.chains.0.get_mut(&id) else { return };
         (chain.base, chain.since, chain.end) = (Base::Missing, None, end.clone());
-        if end.eventual.is_none() {
-            self.unrestorable_since = self.newest.map(|(_, time)| time);
-        }
+        self.backlog.has_lost_entries |= end.eventual.is_none();
     }
 
     /// Records that the chains end at a cut. It is restorable if they can rebuild the catalog and all `tables`.
+    /// Only the `reached` chains are up to date. The others are unreachable replicas of eventual tables.
     pub(crate) fn cut(
         &mut self,
         time: Millis,
         tables: TableSet,
+        reached: &BTreeSet<PartitionId>,
         uploads: &mut BTreeMap<PartitionId, Upload>,
     ) {
         for txn in self.chains.0.values().flat_map(|chain| &chain.end.committed) {
@@ -304,20 +354,42 @@ impl Manifest {
         }
         uploads.retain(|id, upload| !self.rebase(*id, upload));
         let lacks_catalog = matches!(self.catalog, Catalog::Partition(id) if !self.chains.restorable().contains(&id));
-        if lacks_catalog || self.chains.tables_of(&self.chains.serving()) != tables {
+        // An unreachable replica must not stand in for a newer one that has lost entries.
+        let current = self.chains.current_groups(reached);
+        let is_outdated = |chain: &Chain| {
+            matches!(chain.base, Base::Missing)
+                && chain.end.eventual.is_some_and(|(group, _)| !current.contains(&group))
+        };
+        if lacks_catalog
+            || self.chains.0.values().any(is_outdated)
+            || self.chains.tables_of(&self.chains.serving()) != tables
+        {
             return;
         }
-        let since = self.unrestorable_since.take();
-        let Some((_, previous)) = self.newest else {
-            (self.oldest, self.newest) = (self.mark.sequence, Some((self.mark.sequence, time)));
-            return;
-        };
-        let time = time.max(Millis(previous.0.saturating_add(1)));
-        self.events.gap = since
-            .map(|since| (since.max(previous), time))
-            .filter(|(since, _)| time.0.saturating_sub(since.0) > GAP_MS);
+        let backlog =
+            std::mem::replace(&mut self.backlog, Backlog { confirmed: time, ..Backlog::default() });
+        match self.newest {
+            None => self.oldest = self.mark.sequence,
+            Some((_, previous)) => {
+                self.events.gap = backlog.gap(time);
+                if time <= previous {
+                    self.era = self.mark.sequence;
+                }
+            }
+        }
         self.gaps = self.gaps.saturating_add(self.events.gap.is_some().into());
         self.newest = Some((self.mark.sequence, time));
+    }
+
+    /// Gives up the unreachable eventual replicas whose log spans more than `span_ms`, if another replica has their keys. They
+    /// can take no snapshot, so they would keep retention from deleting any later segment.
+    pub(crate) fn drop_stale_replicas(&mut self, reached: &BTreeSet<PartitionId>, span_ms: u64) {
+        let (current, uptime) = (self.chains.current_groups(reached), self.mark.uptime);
+        self.chains.0.retain(|id, chain| {
+            reached.contains(id)
+                || chain.end.eventual.is_none_or(|(group, _)| !current.contains(&group))
+                || chain.since.is_none_or(|since| uptime.saturating_sub(since.uptime) <= span_ms)
+        });
     }
 
     /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload is finished with.

@@ -1,12 +1,13 @@
-//! The deletion of the objects that only expired moments need.
+//! The deletion of the objects that only expired moments need, and the check that the newest moment still has its own.
 //!
 //! It takes two steps, so that a crash never leaves a manifest that promises deleted data. The archiver first stores a
 //! manifest with a later [`oldest`](Manifest::oldest) cut. Only then does it delete anything.
 
-use crate::archive::{Archive, FOLDER_SEGMENTS, number_of};
+use crate::archive::{Archive, FOLDER_SEGMENTS, number_of, segment_name};
 use crate::error::Result;
-use crate::manifest::{Chain, Manifest};
+use crate::manifest::{Chain, Chains, Manifest};
 use crate::store::LOG;
+use quorate_base::ids::PartitionId;
 
 /// Returns the segment of the cut that was the newest at the given uptime.
 pub(crate) async fn oldest_needed(
@@ -41,4 +42,36 @@ pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Resul
         archive.store.delete(&names).await?;
     }
     Ok(())
+}
+
+/// Returns the chains that need a missing object, each with that object. `last` is the newest stored segment.
+pub(crate) async fn broken_chains(
+    archive: &Archive,
+    chains: &Chains,
+    last: u64,
+) -> Result<Vec<(PartitionId, String)>> {
+    let (mut listed, mut lost) = (Vec::new(), None);
+    for sequence in (chains.first_segment().unwrap_or(u64::MAX)..=last).rev() {
+        let name = segment_name(sequence);
+        if listed.binary_search(&name).is_err() {
+            listed = archive.store.list(name.rsplit_once('/').unwrap_or_default().0).await?;
+        }
+        if listed.binary_search(&name).is_err() {
+            lost = Some(sequence);
+            break;
+        }
+    }
+    let mut broken = Vec::new();
+    for (id, chain) in &chains.0 {
+        let mut missing = lost
+            .filter(|lost| chain.since.is_some_and(|since| since.sequence <= *lost))
+            .map(segment_name);
+        if let Some(blob) = chain.blob()
+            && archive.store.list(&blob.folder).await?.len() < blob.parts as usize
+        {
+            missing = Some(blob.folder.clone());
+        }
+        broken.extend(missing.map(|name| (*id, name)));
+    }
+    Ok(broken)
 }

@@ -1,5 +1,6 @@
 //! The cluster as the archiver sees it, and the requests that its replicas answer.
 
+use crate::error::Result;
 use futures::future::LocalBoxFuture;
 use quorate_base::class::Durability;
 use quorate_base::eviction::EvictionPolicy;
@@ -42,8 +43,8 @@ pub struct ChunkRequest {
 pub enum Response {
     /// The end of the leader's log.
     End(LogEnd),
-    /// At least one entry, and the partition's parents.
-    Entries(EntryRun, Vec<PartitionId>),
+    /// The partition's parents, and at least one entry.
+    Entries(Vec<PartitionId>, EntryRun),
     /// The snapshot's log index and its next chunk, which is empty at the end.
     Chunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
     /// The replica's snapshot is too old, and it is taking a new one.
@@ -127,6 +128,11 @@ pub trait Source {
         id: PartitionId,
         request: Request,
     ) -> LocalBoxFuture<'static, Option<Response>>;
+    /// Commits a new random token to the catalog, and returns it. Fails unless `previous` is 0 or one of its recent tokens.
+    ///
+    /// A cluster that was started from copies of the disks has the same id as the original. It does not know the tokens that
+    /// the original has put into its manifests since, so it cannot continue them.
+    fn renew_token(&self, previous: u64) -> LocalBoxFuture<'_, Result<u64>>;
     /// Locks these partitions together, and returns the ends of their logs. Gives up after `wait`.
     fn cut(
         &self,

@@ -112,7 +112,7 @@ pub fn open_for_writing(url: &str) -> Result<Box<dyn Store>> {
 }
 
 /// Returns the directory that `url` names. A typo such as `s3:/bucket` must not keep a backup on this machine.
-fn directory(url: &str) -> Option<&str> {
+pub fn directory(url: &str) -> Option<&str> {
     let is_remote = url.split_once(":/").is_some_and(|(scheme, _)| !scheme.contains('/'));
     url.strip_prefix("file://").or((!is_remote).then_some(url)).filter(|path| !path.is_empty())
 }
@@ -140,6 +140,9 @@ impl Store for Objects {
             if let Some((directory, (folder, _))) =
                 self.directory.as_ref().zip(name.split_once('/'))
             {
+                if std::fs::exists(directory).is_ok_and(|exists| !exists) {
+                    return Err(ArchiveError::Missing(directory.clone()));
+                }
                 create_private(&format!("{directory}/{folder}"))
                     .and_then(|()| std::fs::File::open(directory)?.sync_all())
                     .map_err(|error| ArchiveError::Unavailable(format!("{directory}: {error}")))?;

@@ -51,6 +51,10 @@ const REVISION: &[u8] = b"revision";
 const MAP: &[u8] = b"map";
 const MAP_REVISION: &[u8] = b"map revision";
 
+/// The key of the archivers' recent tokens, newest first, and the number that it keeps.
+const TOKENS: &[u8] = b"tokens";
+const TOKENS_MAX: usize = 32;
+
 /// A request to the catalog. Each variant describes the `content` of its reply.
 #[derive(Clone, Copy, Debug)]
 pub enum CatalogQuery<'a> {
@@ -79,6 +83,8 @@ pub enum CatalogQuery<'a> {
     /// Stores the users if this revision is newer than the stored one. Returns the users that are
     /// stored afterwards.
     PutUsers(u64, &'a [u8]),
+    /// Records the archiver's new token, if its previous one is 0 or is still recorded. Only then has the reply content.
+    AddToken(u64, &'a [u8; 8]),
     /// Returns the cluster map if the stored revision is newer than this one.
     Map(u64),
     /// Stores the cluster map if this revision is newer than the stored one. Returns the map that is
@@ -130,6 +136,9 @@ impl CatalogQuery<'_> {
             CatalogQuery::Users(revision) => (codes::READ_CATALOG, USERS, padded(revision), b""),
             CatalogQuery::PutUsers(revision, text) => {
                 (codes::CHANGE_CATALOG, USERS, padded(revision), text)
+            }
+            CatalogQuery::AddToken(previous, token) => {
+                (codes::CHANGE_CATALOG, TOKENS, padded(previous), token)
             }
             CatalogQuery::Map(revision) => (codes::READ_CATALOG, MAP, padded(revision), b""),
             CatalogQuery::PutMap(revision, text) => {
@@ -199,6 +208,17 @@ fn change(call: &mut Call<'_>) -> CommandResult {
         b"swap" if catalog.version().0 == digest => {
             catalog.put(LIBRARIES, content);
             catalog.put(VERSION, &Sha::of(content).0);
+        }
+        TOKENS => {
+            let (previous, stored) = (revision(digest).to_le_bytes(), catalog.get(TOKENS));
+            is_done = previous == [0; 8] || stored.chunks(8).any(|token| token == previous);
+            if is_done {
+                // The previous token stays near the front, because the upload of the new one may fail.
+                let older = stored.chunks(8).filter(|token| *token != previous);
+                let tokens: Vec<_> =
+                    [content, &previous].into_iter().chain(older).take(TOKENS_MAX).collect();
+                catalog.put(TOKENS, &tokens.concat());
+            }
         }
         key @ (USERS | MAP) => {
             if revision(digest) > catalog.number(revision_key(key)) {

@@ -104,7 +104,10 @@ impl LogTail {
         {
             return None;
         }
-        let mut run = EntryRun { start, bytes: Vec::new() };
+        let mut run = EntryRun {
+            start,
+            bytes: Vec::with_capacity(self.bytes.min(bytes_max.saturating_add(RUN_BYTES))),
+        };
         for (position, data) in entries.take_while(|(position, _)| position.index <= last) {
             if run.bytes.len() >= bytes_max {
                 break;
@@ -153,6 +156,10 @@ impl LogTail {
         let mut run =
             self.runs.pop_back_if(fits).unwrap_or(EntryRun { start: self.end, bytes: Vec::new() });
         self.bytes -= run.bytes.capacity();
+        if run.bytes.is_empty() && !self.runs.is_empty() {
+            // A partition that has filled one run will probably fill the next.
+            run.bytes.reserve_exact(RUN_BYTES.max(data.len() + size_of::<LogPosition>()));
+        }
         run.push(position, data);
         (self.bytes, self.end) = (self.bytes + run.bytes.capacity(), position);
         self.runs.push_back(run);

@@ -17,7 +17,8 @@ impl Bucket {
     ) {
         let (id, request) = (batch.head(0).partition, source::decode(batch.op(0).args.get(0)));
         let respond = move |response: Response| {
-            replies.push(&source::encode(&response));
+            replies.bytes = source::encode(&response);
+            replies.end();
             answer.send(batch, replies);
         };
         let snapshot_store =
@@ -31,7 +32,7 @@ impl Bucket {
             Request::End if partition.is_led_here() => respond(Response::End(partition.log_end())),
             Request::Entries(start, last) => {
                 respond(match partition.tail().read(start, last, RESPONSE_BYTES) {
-                    Some(run) => Response::Entries(run, partition.replica().parents().to_vec()),
+                    Some(run) => Response::Entries(partition.replica().parents().to_vec(), run),
                     None => Response::Nothing,
                 })
             }

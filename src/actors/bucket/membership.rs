@@ -38,12 +38,11 @@ pub fn configure_core(
         let is_archived = |id: &PartitionId| {
             archived_tables(&map.schema, *id, archive.caches || *id == map.catalog).is_some()
         };
-        let bytes_max = Memory(config.node_memory as usize).part(TAILS_PART).min(TAILS_BYTES_MAX)
-            / config.threads.max(1);
+        let bytes_max = Memory(config.node_memory as usize).part(TAILS_PART).min(TAILS_BYTES_MAX);
         core.tails.configure(
             &mut core.partitions,
             map.schema.stored_ids().filter(is_archived).collect(),
-            bytes_max,
+            (bytes_max, config.threads),
         );
     }
 

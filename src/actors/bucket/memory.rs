@@ -10,6 +10,7 @@ use quorate_commands::settings::Settings;
 use quorate_partition::bucket::memory::{MemoryLimits, MemoryUsage, TableLimit};
 use quorate_sys::memory::{IdleDetector, release_free_memory};
 use quorate_wire::Packet;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The interval in ms between the reports of a node that has plenty of memory.
 const REPORT_MS: u64 = 1_000;
@@ -19,6 +20,8 @@ const REPORT_MS: u64 = 1_000;
 pub(super) struct MemoryMeter {
     /// The usage that this Bucket last added to the node's total.
     published: MemoryUsage,
+    /// This Bucket's part of the entries that wait for the archive, in bytes.
+    tails: usize,
     /// The version of the node's total on which the core's budget is based.
     version: u64,
     idle: IdleDetector,
@@ -42,7 +45,10 @@ impl Bucket {
 
     /// Updates this Bucket's contribution to the node's total.
     pub(super) fn measure_memory(&mut self) {
-        self.core.tails.enforce(&mut self.core.partitions);
+        let (all, before) = (&self.setup.memory.tails, self.memory.tails);
+        self.memory.tails =
+            self.core.tails.enforce(&mut self.core.partitions, all.load(Relaxed) - before);
+        all.fetch_add(self.memory.tails.wrapping_sub(before), Relaxed);
         self.core.memory.set_conditions(self.setup.memory.conditions());
         let usage = self.core.memory.measure(&mut self.core.partitions);
         self.setup.memory.update(&self.memory.published, &usage);

@@ -241,7 +241,16 @@ pub async fn start(
     actix_rt::spawn(router.memory.clone().govern(env));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
-    Ok(Node { router, connected, clients, log, metrics, users, formed: Some(formed) })
+    Ok(Node {
+        router,
+        connected,
+        clients,
+        log,
+        metrics,
+        users,
+        formed: Some(formed),
+        clock: env.clock,
+    })
 }
 
 /// Warns if the configuration file describes the cluster differently from the map.

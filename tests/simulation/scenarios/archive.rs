@@ -51,7 +51,7 @@ fn query_at(cluster: &Cluster, moment: &str, line: &str) -> String {
 fn flush_is_undone_with_every_write_before_it() {
     on_both_layouts(|cluster| {
         let flushes: [(&str, &[&str]); 4] = [
-            ("flushall", &["FLUSHALL"]),
+            ("flushall", &["SWAPDB 6 7", "FLUSHALL"]),
             ("flushdb", &["MULTI", "INCR a", "FLUSHDB", "EXEC"]),
             ("flushall", &["EVAL redis.call('incr','a');redis.call('flushall') 1 a"]),
             ("swapdb", &["SWAPDB 0 5"]),
@@ -61,6 +61,14 @@ fn flush_is_undone_with_every_write_before_it() {
             client.pipeline(&[&["INCR a", "INCR b", "INCR c"], flush].concat());
             client.call("SET later 1");
             archived(cluster);
+            let history = cluster.admin(&command("history", "")).to_lowercase();
+            let landmark = history
+                .lines()
+                .rfind(|line| line.contains(landmark))
+                .unwrap()
+                .split_whitespace()
+                .next()
+                .unwrap();
             cluster.admin(&command("restore", &format!("--before {landmark} --db 0 --map-db 0:9")));
             assert_eq!(client.call("SWAPDB 0 9"), "OK");
             assert_eq!(
@@ -73,7 +81,9 @@ fn flush_is_undone_with_every_write_before_it() {
             );
             client.pipeline(&["SELECT 9", "DEL later"]);
         }
+        cluster.admin_fails(&command("restore", "--before flushall --force"), "several landmarks");
         let history = cluster.admin(&command("history", ""));
+        assert_eq!(history.matches("LOAD").count(), 1);
         assert!(
             ["FLUSHALL", "FLUSHDB 0", "SWAPDB 0 5", "LOAD"]
                 .iter()
@@ -211,18 +221,22 @@ fn retention_deletes_old_objects_and_keeps_the_snapshots_that_later_cuts_need() 
 
 #[test]
 fn idle_cluster_sends_no_requests_and_a_wrong_date_deletes_nothing() {
-    Setup::new().with("archive: { url: a, retention: 10m }").with("partitions: 3").run(|cluster| {
+    Setup::new().with("archive: { url: a, retention: 12m }").with("partitions: 3").run(|cluster| {
         let moments = [1, 2].map(|n| {
             cluster.call(1, &format!("MSET a {n} b {n}"));
             archived(cluster)
         });
-        cluster.advance(seconds(5));
+        cluster.advance(seconds(38));
         let before = with_store(|store| store.requests);
         cluster.advance(seconds(30));
         assert_eq!(with_store(|store| store.requests), before);
         (1..=3).for_each(|id| cluster.shift_clock(id, 3_600_000));
         cluster.call(1, "SET a 3");
-        cluster.advance(seconds(130));
+        cluster.advance(seconds(115));
+        (1..=3).for_each(|id| cluster.shift_clock(id, -3_600_000));
+        cluster.call(1, "SET a 4");
+        cluster.advance(seconds(3));
+        assert_eq!(query_at(cluster, &archived(cluster), "GET a"), "\"4\"");
         assert_eq!(query_at(cluster, &moments[0], "GET a"), "\"1\"");
     });
 }
@@ -294,4 +308,59 @@ fn archive_starts_from_snapshots_under_transactions_and_leaves_out_caches() {
             assert_eq!(query_at(cluster, &moment, "DBSIZE"), "33");
             assert!(cluster.admin(&command("history", "")).contains("without tables 1 "));
         });
+}
+
+#[test]
+fn missing_objects_cause_new_snapshots_and_no_loss_of_history() {
+    Setup::new().with("archive: { url: a, retention: 80s }").with("partitions: 1").run(|cluster| {
+        let moments = [(); 3].map(|()| {
+            cluster.call(1, "INCR n");
+            archived(cluster)
+        });
+        let last = fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64 - 1;
+        cluster.call(1, "INCR n");
+        archived(cluster);
+        ["owner".into(), segment_name(last)]
+            .iter()
+            .for_each(|name| fs::remove_file(directory("a").join(name)).unwrap());
+        cluster.wait_for_log(1, &["is missing; starting again"]);
+        assert_eq!(query_at(cluster, &archived(cluster), "GET n"), "\"4\"");
+        assert_eq!(query_at(cluster, &moments[0], "GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn dead_eventual_replica_neither_stands_in_for_newer_ones_nor_stops_retention() {
+    let table = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 1 }]\npartitions: 1\nprocess_memory: 256MiB";
+    Setup::new().with("archive: { url: a, retention: 40s }").with(table).run(|cluster| {
+        let mut client = cluster.connect_to_table(1, 1);
+        client.call("SET x old");
+        archived(cluster);
+        cluster.kill(3);
+        with_store(|store| store.is_down = true);
+        client.call("SET x new");
+        cluster.advance(seconds(2));
+        (0..400).for_each(|_| drop(client.values(&[format!("SET k {}", "x".repeat(100_000))])));
+        with_store(|store| store.is_down = false);
+        let moment = archived(cluster);
+        assert!(cluster.log(1).contains("starting again from a snapshot"));
+        let file = directory("dump.rdb");
+        assert!(
+            cluster
+                .admin(&command(&format!("export {} --archive", file.display()), &moment))
+                .contains("exported 2 keys")
+        );
+        cluster.advance(seconds(90));
+        assert!(!directory("a").join(segment_name(2)).exists());
+    });
+}
+
+#[test]
+fn last_node_archives_its_writes_before_it_stops() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        archived(cluster);
+        cluster.call(1, "SET a 1");
+        cluster.stop(1);
+        assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
+    });
 }

@@ -90,6 +90,9 @@ pub(crate) fn push_postponement(
     push(effects, codes::EFFECT, (head, timestamp), args);
 }
 
+/// The [`landmark`] of a bulk load.
+pub const LOAD: &str = "LOAD";
+
 /// Describes an operation or effect that replaces whole tables, such as `FLUSHDB 3`. Returns `None` for all others.
 #[inline]
 pub fn landmark(op: &Op<'_>) -> Option<String> {
@@ -105,7 +108,7 @@ pub fn landmark(op: &Op<'_>) -> Option<String> {
         codes::FLUSHDB => Some(format!("FLUSHDB {}", op.head.table)),
         codes::SWAPDB => Some(format!("SWAPDB {} {}", table(0)?, table(1)?)),
         // An import, a copy and a restore each raise the fence.
-        codes::CLUSTER_FENCE => Some("LOAD".into()),
+        codes::CLUSTER_FENCE => Some(LOAD.into()),
         _ => None,
     }
 }

@@ -21,7 +21,7 @@ impl<M: StateMachine> Bucket<M> {
             partition.apply(entry, None, &mut results)?;
         }
         while partition.local.replica.run_background_step() {}
-        self.tails.enforce(&mut self.partitions);
+        self.tails.enforce(&mut self.partitions, usize::MAX);
         Ok(())
     }
 

@@ -11,18 +11,20 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 pub struct TailBudget {
     partitions: BTreeSet<PartitionId>,
+    /// The limit of the whole node, and the number of Buckets that share it.
     bytes_max: usize,
+    buckets: usize,
 }
 
 impl TailBudget {
-    /// Makes these partitions keep up to `bytes_max` bytes together.
+    /// Makes these partitions keep entries. The node's `buckets` may keep `bytes_max` bytes together.
     pub fn configure<M: StateMachine>(
         &mut self,
         all: &mut PartitionSet<M>,
         partitions: BTreeSet<PartitionId>,
-        bytes_max: usize,
+        (bytes_max, buckets): (usize, usize),
     ) {
-        *self = TailBudget { partitions, bytes_max };
+        *self = TailBudget { partitions, bytes_max, buckets: buckets.max(1) };
         all.iter_mut().for_each(|partition| self.admit(partition));
     }
 
@@ -35,18 +37,26 @@ impl TailBudget {
         partition.local.tail.is_enabled = self.partitions.contains(&partition.id());
     }
 
-    /// Shortens the longest tails until all fit. The archive gives way to clients once the node has no free memory.
-    pub fn enforce<M: StateMachine>(&self, all: &mut PartitionSet<M>) {
+    /// Shortens the longest tails until all fit beside the bytes that `others` hold, and returns their size. The archive
+    /// gives way to clients once the node has no free memory.
+    pub fn enforce<M: StateMachine>(&self, all: &mut PartitionSet<M>, others: usize) -> usize {
         if self.partitions.is_empty() {
-            return;
+            return 0;
         }
-        let mut bytes: usize = all.iter().map(|partition| partition.tail().bytes()).sum();
-        let bytes_max =
-            self.bytes_max.min(bytes.saturating_add_signed(meter::free()).max(self.bytes_max / 8));
+        let (mut bytes, share) = (
+            all.iter().map(|partition| partition.tail().bytes()).sum::<usize>(),
+            self.bytes_max / self.buckets,
+        );
+        let bytes_max = self
+            .bytes_max
+            .saturating_sub(others)
+            .max(share)
+            .min(bytes.saturating_add_signed(meter::free()).max(share / 8));
         while bytes > bytes_max
             && let Some(longest) = all.iter_mut().max_by_key(|partition| partition.tail().bytes())
         {
             bytes -= longest.local.tail.drop_oldest();
         }
+        bytes
     }
 }

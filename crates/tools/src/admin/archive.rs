@@ -8,6 +8,7 @@ use quorate_archive::archive::Archive;
 use quorate_archive::codec::ArchiveKey;
 use quorate_archive::error::ArchiveError;
 use quorate_archive::history::{History, Moment};
+use quorate_archive::manifest::Gap;
 use quorate_archive::replay::{Contents, Image};
 use quorate_archive::verify::{Findings, verify};
 use quorate_archive::{store, time};
@@ -17,12 +18,16 @@ use quorate_config::Secret;
 use quorate_store::image::ImageStream;
 use quorate_store::image::merged::MergedReplicas;
 use quorate_store::pages::PagedItem;
+use quorate_sys::clock::wall_clock;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use tokio::runtime::Runtime;
 
 /// The most lost objects that an error names.
 const LOSSES_SHOWN: usize = 20;
+
+/// The most ms by which a chosen time may be ahead of this machine's clock.
+const SKEW_MS: u64 = 60_000;
 
 // The place of a backup or an archive. These structs have no doc comments, because clap would use them as the
 // descriptions of the subcommands.
@@ -41,33 +46,41 @@ pub(super) struct MomentChoice {
     /// Use the state at this time, such as 2027-01-01T12:00:05Z [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text).ok_or("expected a time with a zone, such as 2027-01-01T12:00:05Z"))]
     at: Option<Millis>,
-    /// Use the state just before a landmark: its number in `admin history`, or flushall, flushdb or swapdb for the latest
+    /// Use the state just before a landmark: its number in `admin history`, or a command such as flushall if there is only one
     #[arg(long, value_name = "LANDMARK", conflicts_with = "at")]
     before: Option<String>,
 }
 
 impl MomentChoice {
-    /// Returns whether the choice means the same state tomorrow.
-    pub(super) fn is_fixed(&self) -> bool {
-        self.at.is_some() || self.before.as_ref().is_some_and(|name| name.parse::<u64>().is_ok())
+    /// Returns whether the operator has chosen no moment.
+    pub(super) fn is_newest(&self) -> bool {
+        self.at.is_none() && self.before.is_none()
+    }
+
+    /// Returns whether the choice means this moment, however the archive grows.
+    pub(super) fn is_fixed(&self, moment: &Moment) -> bool {
+        self.at == Some(moment.time) || self.before.is_some()
     }
 
     async fn find(&self, history: &History<'_>) -> Result<Moment, ArchiveError> {
-        let Some(name) = &self.before else {
-            return match self.at {
-                Some(time) => history.at(time).await,
-                None => history.newest().await,
-            };
+        let at = match (self.at, &self.before) {
+            (Some(at), _) => at,
+            (None, Some(name)) => return history.before(name).await,
+            (None, None) => return history.newest().await,
         };
-        let found = history.before(|number, landmark| {
-            *name == number.to_string()
-                || landmark
-                    .command
-                    .split(' ')
-                    .next()
-                    .is_some_and(|verb| verb.eq_ignore_ascii_case(name))
-        });
-        found.await?.ok_or_else(|| ArchiveError::Usage(format!("the archive has no landmark '{name}': see `admin history`; a new one appears within seconds")))
+        let (moment, now) = (history.at(at).await?, wall_clock());
+        if at.0 > moment.time.max(now).0.saturating_add(SKEW_MS) {
+            return Err(ArchiveError::Usage(format!(
+                "--at is in the future: it is {} now; check the zone",
+                time::format(now)
+            )));
+        }
+        if let seconds @ 3.. = at.0.saturating_sub(moment.time.0) / 1000 {
+            output::eprint_line(&format!(
+                "warning: the last cut is {seconds} s earlier: the cluster was idle, or the archive has a gap or is behind"
+            ));
+        }
+        Ok(moment)
     }
 }
 
@@ -116,7 +129,7 @@ impl OpenArchive {
             let history = History::read(&self.archive).await?;
             let stopped = history
                 .visit_events(|manifest| {
-                    let gap = manifest.events.gap.map(|(from, to)| {
+                    let gap = manifest.events.gap.map(|Gap { from, to, .. }| {
                         format!("{:>8}  {}  until {}", "gap", time::format(from), time::format(to))
                     });
                     let landmarks = manifest.events.landmarks.iter().rev();
@@ -172,14 +185,14 @@ impl OpenArchive {
         Err(parts.join("; "))
     }
 
-    /// Rebuilds the chosen moment. `wanted` are the tables that the operator has named, if any.
+    /// Rebuilds the chosen moment. `select` returns the wanted tables, given the archived ones.
     pub(super) fn rebuild(
         self,
         choice: &MomentChoice,
-        wanted: Option<TableSet>,
+        select: impl FnOnce(TableSet) -> TableSet,
     ) -> Result<Rebuilt, String> {
         let moment = self.run(async { choice.find(&History::read(&self.archive).await?).await })?;
-        let (wanted, at) = (wanted.unwrap_or(moment.archived), time::format(moment.time));
+        let (wanted, at) = (select(moment.archived), time::format(moment.time));
         if let Some(table) = wanted.iter().find(|table| !moment.tables.contains(*table)) {
             return Err(match moment.archived.contains(table) {
                 true => format!(

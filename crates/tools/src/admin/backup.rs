@@ -546,7 +546,7 @@ mod tests {
     }
 
     fn read(dir: &Path) -> Rebuilt {
-        at(dir).open().unwrap().rebuild(&Default::default(), None).unwrap()
+        at(dir).open().unwrap().rebuild(&Default::default(), |all| all).unwrap()
     }
 
     #[test]

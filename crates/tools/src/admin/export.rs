@@ -31,7 +31,7 @@ pub(super) struct ExportArgs {
     #[arg(value_parser = super::local_path())]
     file: PathBuf,
     /// Export from this backup or archive, without a cluster
-    #[arg(long, value_name = "LOCATION", conflicts_with = "skip_tables")]
+    #[arg(long, value_name = "LOCATION")]
     archive: Option<String>,
     /// File with the archive's encryption key
     #[arg(long, value_name = "FILE", requires = "archive")]
@@ -74,9 +74,14 @@ pub(super) fn run(
     }
     let (name, (export, file)) = match args.archive.clone() {
         Some(url) => {
-            let backup = Location { url, key_file: args.key_file.clone() }
-                .open()?
-                .rebuild(&args.choice, None)?;
+            let backup = Location { url, key_file: args.key_file.clone() }.open()?.rebuild(
+                &args.choice,
+                |all| {
+                    all.iter()
+                        .filter(|table| !args.skip_tables.contains(&u8::from(*table)))
+                        .collect()
+                },
+            )?;
             (backup.moment.manifest.cluster.clone(), convert_archive(&backup, args)?)
         }
         None => {

@@ -84,7 +84,7 @@ pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), S
     let archive = location.open()?;
     archive.check_objects()?;
     let Verified { backup, selected, libraries, users, .. } =
-        Verified::new(archive.rebuild(choice, None)?, &Selection::default())?;
+        Verified::new(archive.rebuild(choice, |all| all)?, &Selection::default())?;
     let (cluster, settings) =
         (&backup.moment.manifest.cluster, backup.contents.metadata.settings.len());
     show(&format!(
@@ -97,14 +97,14 @@ pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), S
 impl RestoreArgs {
     /// Rebuilds and decodes the chosen moment, without contacting the cluster.
     pub(super) fn verify(&self) -> Result<Verified, String> {
-        let backup = self.location.open()?.rebuild(&self.choice, self.selection.named_tables()?)?;
-        if self.from.is_some()
-            && !self.choice.is_fixed()
-            && !matches!(backup.moment.manifest.catalog, Catalog::Copied(_))
-        {
-            return Err(
-                "--from needs the --at or --before that the failed restore has printed".into()
-            );
+        let named = self.selection.named_tables()?;
+        let backup = self.location.open()?.rebuild(&self.choice, |all| named.unwrap_or(all))?;
+        let has_history = !matches!(backup.moment.manifest.catalog, Catalog::Copied(_));
+        if has_history && self.from.is_some() && !self.choice.is_fixed(&backup.moment) {
+            return Err("--from resumes a failed restore, and needs the --at or --before that it has printed".into());
+        }
+        if has_history && self.choice.is_newest() && backup.keys() == 0 {
+            return Err("the newest state has no keys: choose one with --before or --at, from `admin history`".into());
         }
         Verified::new(backup, &self.selection)
     }

@@ -54,8 +54,11 @@ impl Selection {
     /// # Errors
     /// Fails if a table does not exist, or if two would go to the same place.
     pub(super) fn named_tables(&self) -> Result<Option<TableSet>, String> {
-        if self.databases.is_empty() && !self.map_db.is_empty() {
-            return Err("--map-db needs --db, which names the tables to restore".into());
+        if let Some((from, _)) = self.map_db.iter().find(|(from, _)| !self.databases.contains(from))
+        {
+            return Err(format!(
+                "--map-db moves table {from}, which --db does not name: the order is FROM:TO"
+            ));
         }
         let (mut named, mut targets) = (TableSet::default(), TableSet::default());
         for &db in &self.databases {
