@@ -18,7 +18,7 @@ use quorate_batch::{Batch, OpHead};
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{EntryWriter, OutcomeMarker};
 use quorate_partition::replica::{ApplyResults, Replica};
-use quorate_partition::tail::{EntryRun, LogEnd, LogPosition};
+use quorate_partition::tail::{LogEnd, LogPosition, LogRun};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::packed::intset::IntSetMut;
 use quorate_store::packed::{Element, PackedMut};
@@ -265,7 +265,7 @@ fn frames(packets: &[Packet]) -> Vec<u8> {
 
 /// Returns a packet that wakes two blocked clients.
 fn archived_segment() -> Vec<u8> {
-    let (data, mut run) = (entry("set a 1\nrpush b 2"), EntryRun::default());
+    let (data, mut run) = (entry("set a 1\nrpush b 2"), LogRun::default());
     let position = LogPosition {
         index: 1,
         term: 1,

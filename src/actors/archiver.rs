@@ -38,7 +38,7 @@ const RETRY: Duration = Duration::from_secs(2);
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A segment has at most 1/n of the node's memory, and at most so many bytes. It is copied twice on its way out.
+/// The limits of a segment, as 1/n of the node's memory and in bytes. It is copied twice on its way out.
 const SEGMENT_PART: usize = 128;
 const SEGMENT_BYTES_MAX: usize = 32 << 20;
 

@@ -99,11 +99,11 @@ impl Store for Directory {
         .boxed()
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+    fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         self.serve(move || {
-            let entries = fs::read_dir(self.root.join(folder)).into_iter().flatten();
+            let entries = fs::read_dir(self.root.join(directory)).into_iter().flatten();
             let mut names: Vec<_> = entries
-                .map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display()))
+                .map(|entry| format!("{directory}/{}", entry.unwrap().file_name().display()))
                 .collect();
             names.sort();
             Ok(names)

@@ -10,8 +10,8 @@ use quorate_base::ids::PartitionId;
 /// The empty object whose envelope has the archive's id.
 pub(crate) const OWNER: &str = "owner";
 
-/// The number of segments in one folder. A week has 600,000 segments, yet two listings find the newest.
-pub(crate) const FOLDER_SEGMENTS: u64 = 1_000;
+/// The number of segments in one directory. A week has 600,000 segments, yet two listings find the newest.
+pub(crate) const DIRECTORY_SEGMENTS: u64 = 1_000;
 
 /// The usual size in bytes of a part of a [`Blob`].
 pub const PART_BYTES: usize = 4 << 20;
@@ -21,7 +21,7 @@ const MANIFEST_BYTES: usize = 64 << 10;
 
 /// Returns the name of a segment.
 pub fn segment_name(sequence: u64) -> String {
-    format!("{LOG}/{:07}/{sequence:010}", sequence / FOLDER_SEGMENTS)
+    format!("{LOG}/{:07}/{sequence:010}", sequence / DIRECTORY_SEGMENTS)
 }
 
 /// Returns the number with which the last component of a name starts.
@@ -33,7 +33,7 @@ impl Blob {
     /// Names an empty blob that is begun at a segment. `attempt` must differ between the attempts to store it.
     pub fn new(sequence: u64, partition: PartitionId, attempt: u64) -> Blob {
         Blob {
-            folder: format!("{SNAPSHOTS}/{sequence:010}-{partition}-{attempt}"),
+            directory: format!("{SNAPSHOTS}/{sequence:010}-{partition}-{attempt}"),
             parts: 0,
             bytes: 0,
         }
@@ -41,7 +41,7 @@ impl Blob {
 
     /// Returns the name of a part.
     pub fn part(&self, number: u32) -> String {
-        format!("{}/{number}", self.folder)
+        format!("{}/{number}", self.directory)
     }
 }
 
@@ -115,22 +115,28 @@ impl Archive {
         self.store.delete(&[OWNER.into()]).await
     }
 
-    /// Deletes the blobs whose folders are selected.
+    /// Deletes the blobs whose directories are selected.
     pub async fn delete_blobs(&self, is_selected: impl Fn(&str) -> bool) -> Result<()> {
-        for folder in self.store.list(SNAPSHOTS).await?.iter().filter(|folder| is_selected(folder))
+        for directory in
+            self.store.list(SNAPSHOTS).await?.iter().filter(|directory| is_selected(directory))
         {
-            self.store.delete(&self.store.list(folder).await?).await?;
+            self.store.delete(&self.store.list(directory).await?).await?;
         }
         Ok(())
     }
 
     /// Returns the number of the newest segment.
     pub async fn last_sequence(&self) -> Result<Option<u64>> {
-        for folder in
-            self.store.list(LOG).await?.iter().rev().filter(|folder| number_of(folder).is_some())
+        for directory in self
+            .store
+            .list(LOG)
+            .await?
+            .iter()
+            .rev()
+            .filter(|directory| number_of(directory).is_some())
         {
             if let last @ Some(_) =
-                self.store.list(folder).await?.iter().filter_map(|name| number_of(name)).max()
+                self.store.list(directory).await?.iter().filter_map(|name| number_of(name)).max()
             {
                 return Ok(last);
             }
@@ -140,16 +146,17 @@ impl Archive {
 
     /// Returns the first readable manifest in a range, even if all of the oldest objects have been deleted.
     pub(crate) async fn oldest_manifest(&self, first: u64, last: u64) -> Result<Manifest> {
-        let folder = self
+        let directory = self
             .store
             .list(LOG)
             .await?
             .iter()
-            .filter_map(|folder| number_of(folder))
+            .filter_map(|directory| number_of(directory))
             .min()
             .unwrap_or(0);
-        let (oldest, loss) =
-            self.first_readable(first.max(folder.saturating_mul(FOLDER_SEGMENTS))..=last).await?;
+        let (oldest, loss) = self
+            .first_readable(first.max(directory.saturating_mul(DIRECTORY_SEGMENTS))..=last)
+            .await?;
         oldest.ok_or_else(|| loss.unwrap_or_else(no_backup))
     }
 
@@ -205,7 +212,7 @@ impl Archive {
         sequences: impl Iterator<Item = u64>,
     ) -> Result<(Option<Manifest>, Option<ArchiveError>)> {
         let mut loss = None;
-        for sequence in sequences.take(FOLDER_SEGMENTS as usize) {
+        for sequence in sequences.take(DIRECTORY_SEGMENTS as usize) {
             match self.manifest(sequence).await {
                 Err(error) if error.is_loss() => loss = loss.or(Some(error)),
                 manifest => return Ok((Some(manifest?), loss)),

@@ -14,8 +14,9 @@ use crate::source::{ChunkRequest, Request, Response, Scope, Source};
 use bytes::Bytes;
 use futures::future::{join_all, try_join4};
 use quorate_base::archive::ArchiveStatus;
-use quorate_base::ids::{PartitionId, TableSet};
-use quorate_partition::tail::{EntryRun, LogEnd};
+use quorate_base::ids::PartitionId;
+
+use quorate_partition::tail::{LogEnd, LogRun};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -109,6 +110,7 @@ pub async fn run(
         archiver: &archiver,
         runs: Vec::new(),
         behind: BTreeMap::new(),
+        skipped: BTreeMap::new(),
         scope: Scope::new(),
         lock_wait: LOCK_WAIT_MIN,
         next_lock: Instant::now(),
@@ -245,7 +247,7 @@ impl Archiver<'_> {
                 // A catalog with `durability: interval` must have synced the token before the archive depends on it.
                 sleep(2 * INTERVAL).await;
                 self.edit(|draft| draft.token = token);
-                // The catalog keeps only so many tokens, and must not forget the one in the newest segment.
+                // The catalog keeps only the last few tokens, and must not forget the one in the newest segment.
                 let next = self.draft.borrow().mark.sequence;
                 while self.stored.get().is_none_or(|(_, last)| last < next) {
                     sleep(INTERVAL).await;
@@ -320,9 +322,12 @@ type Ends = BTreeMap<PartitionId, LogEnd>;
 struct LogWriter<'a> {
     archiver: &'a Archiver<'a>,
     /// The entries of the next segment.
-    runs: Vec<(PartitionId, EntryRun)>,
+    runs: Vec<(PartitionId, LogRun)>,
     /// The partitions whose leaders report a shorter log than the archive has, each with the time of the first report.
     behind: BTreeMap<PartitionId, Instant>,
+    /// The chains that have lost the entries after an index. The warning waits until the segment is stored, because a
+    /// deposed archiver also misses the entries that its successor has released.
+    skipped: BTreeMap<PartitionId, u64>,
     /// The partitions of the last cut, or none if the chains have moved on since.
     scope: Scope,
     lock_wait: Duration,
@@ -337,7 +342,7 @@ impl LogWriter<'_> {
             draft.borrow_mut().mark.uptime =
                 uptime.saturating_add(started.elapsed().as_millis() as u64);
             self.round().await?;
-            // The replicas keep only so many entries, so a bulk load needs shorter rounds.
+            // The replicas have limited memory for entries, so a bulk load needs shorter rounds.
             let is_busy = draft.borrow().mark.volume - volume > setup.segment_bytes as u64 / 2;
             sleep_until(begun + if is_busy { INTERVAL / 4 } else { INTERVAL }).await;
         }
@@ -385,12 +390,7 @@ impl LogWriter<'_> {
             let reached = ends.into_keys().collect();
             is_edited.set(false);
             draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
-            draft.borrow_mut().cut(
-                time,
-                TableSet::from_iter(scope.values().flat_map(|one| one.tables.iter())),
-                &reached,
-                &mut uploads.borrow_mut(),
-            );
+            draft.borrow_mut().cut(time, &scope, &reached, &mut uploads.borrow_mut());
             self.store_segment().await?;
             self.scope = scope;
         }
@@ -479,14 +479,6 @@ impl LogWriter<'_> {
                 }
             }
         }
-        // A deleted parent must stay until all of its children have chains that refer to it.
-        let mut draft = draft.borrow_mut();
-        if scope
-            .iter()
-            .all(|(id, one)| !one.is_in_cuts || ends.get(id).is_some_and(|end| !end.is_sealed))
-        {
-            draft.chains.retain(scope.keys().copied().collect());
-        }
         Ok(())
     }
 
@@ -537,8 +529,7 @@ impl LogWriter<'_> {
             return None;
         } else {
             if !matches!(chain.base, Base::Missing) {
-                let index = chain.end.position.index;
-                log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
+                self.skipped.insert(id, chain.end.position.index);
             }
             draft.skip(id, end);
             self.archiver.uploads.borrow_mut().remove(&id);
@@ -561,6 +552,9 @@ impl LogWriter<'_> {
             )
             .await?;
         self.archiver.stored.set(range);
+        for (id, index) in std::mem::take(&mut self.skipped) {
+            log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
+        }
         for (id, index) in stored {
             source
                 .replicas(id)

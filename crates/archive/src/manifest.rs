@@ -10,9 +10,11 @@
 //! ```
 
 use crate::landmarks::{Landmark, LandmarkFinder};
+use crate::source::Scope;
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::SlotRange;
-use quorate_partition::tail::{EntryRun, LogEnd};
+use quorate_partition::tail::{LogEnd, LogRun};
 use quorate_txn::protocol::Decision;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +25,13 @@ const GAP_MS: u64 = 10_000;
 /// A restore replays at most about this many bytes of log, or twice the size of the snapshots if that is more.
 const REPLAY_BYTES: u64 = 1 << 30;
 
-/// The contents of an object in the folder `log`.
+/// The contents of an object in the directory `log`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Segment {
     /// The state after the entries.
     pub manifest: Manifest,
     /// The entries since the previous segment. Those of one partition are in order.
-    pub runs: Vec<(PartitionId, EntryRun)>,
+    pub runs: Vec<(PartitionId, LogRun)>,
 }
 
 /// A place in the archive's log, in three units.
@@ -157,8 +159,8 @@ pub struct Metadata {
 /// A stream of bytes that is stored in numbered parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// The folder of the parts.
-    pub folder: String,
+    /// The directory of the parts.
+    pub directory: String,
     /// The number of parts.
     pub parts: u32,
     /// The length of the stream before compression.
@@ -280,7 +282,7 @@ impl Chains {
             .collect()
     }
 
-    fn has_heir(&self, id: PartitionId) -> bool {
+    fn has_children(&self, id: PartitionId) -> bool {
         self.0.values().any(|chain| chain.parents().contains(&id))
     }
 }
@@ -310,7 +312,7 @@ impl Manifest {
     }
 
     /// Extends a chain with the entries that follow its end.
-    pub(crate) fn append(&mut self, id: PartitionId, run: &EntryRun) {
+    pub(crate) fn append(&mut self, id: PartitionId, run: &LogRun) {
         let (Some(chain), mut layout) = (self.chains.0.get_mut(&id), Default::default()) else {
             return;
         };
@@ -333,12 +335,12 @@ impl Manifest {
         self.backlog.has_lost_entries |= end.eventual.is_none();
     }
 
-    /// Records that the chains end at a cut. It is restorable if they can rebuild the catalog and all `tables`.
+    /// Records that the chains end at a cut. It is restorable if they can rebuild the whole `scope`.
     /// Only the `reached` chains are up to date. The others are unreachable replicas of eventual tables.
     pub(crate) fn cut(
         &mut self,
         time: Millis,
-        tables: TableSet,
+        scope: &Scope,
         reached: &BTreeSet<PartitionId>,
         uploads: &mut BTreeMap<PartitionId, Upload>,
     ) {
@@ -353,6 +355,8 @@ impl Manifest {
             self.events.chains = self.chains.clone();
         }
         uploads.retain(|id, upload| !self.rebase(*id, upload));
+        // Only at a cut do all children have chains, which keep the deleted parents that they need.
+        self.chains.retain(scope.keys().copied().collect());
         let lacks_catalog = matches!(self.catalog, Catalog::Partition(id) if !self.chains.restorable().contains(&id));
         // An unreachable replica must not stand in for a newer one that has lost entries.
         let current = self.chains.current_groups(reached);
@@ -360,9 +364,19 @@ impl Manifest {
             matches!(chain.base, Base::Missing)
                 && chain.end.eventual.is_some_and(|(group, _)| !current.contains(&group))
         };
+        // Nor may a parent whose last entries are missing stand in for its children.
+        let serving = self.chains.serving();
+        let is_former = |id: &&PartitionId| {
+            self.chains.0[id].end.eventual.is_none()
+                && !scope.get(id).is_some_and(|one| one.is_in_cuts)
+        };
+        let former: Vec<_> = serving.iter().filter(is_former).collect();
+        self.backlog.has_lost_entries |= former.iter().any(|id| !scope.contains_key(id));
         if lacks_catalog
+            || !former.is_empty() && enabled(Rule::CutsExcludeFormerPartitions)
             || self.chains.0.values().any(is_outdated)
-            || self.chains.tables_of(&self.chains.serving()) != tables
+            || self.chains.tables_of(&serving)
+                != scope.values().flat_map(|one| one.tables.iter()).collect()
         {
             return;
         }
@@ -395,8 +409,8 @@ impl Manifest {
     /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload is finished with.
     fn rebase(&mut self, id: PartitionId, upload: &Upload) -> bool {
         // A sealed partition's snapshot may lack the keys that its children still need.
-        let has_heir = self.chains.has_heir(id);
-        let Some(chain) = self.chains.0.get_mut(&id).filter(|_| !has_heir) else { return true };
+        let has_children = self.chains.has_children(id);
+        let Some(chain) = self.chains.0.get_mut(&id).filter(|_| !has_children) else { return true };
         let Some((blob, index)) =
             upload.stored.clone().filter(|(_, index)| *index <= chain.end.position.index)
         else {
@@ -427,7 +441,7 @@ impl Manifest {
         let restorable = self.chains.restorable();
         let is_due = |(id, chain): &(&PartitionId, &Chain)| {
             let is_catalog = matches!(self.catalog, Catalog::Partition(catalog) if catalog == **id);
-            (!chain.end.is_sealed || is_catalog && !self.chains.has_heir(**id))
+            (!chain.end.is_sealed || is_catalog && !self.chains.has_children(**id))
                 && (!restorable.contains(id)
                     || !chain.parents().is_empty()
                     || chain.since.is_some_and(is_long))

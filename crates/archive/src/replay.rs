@@ -17,7 +17,7 @@ use quorate_commands::Redis;
 use quorate_commands::catalog::{CatalogQuery, CatalogReply, NO_LIBRARIES};
 use quorate_partition::replica::{ApplyResults, Inheritance, Replica};
 use quorate_partition::snapshot::Restorer;
-use quorate_partition::tail::{EntryRun, LogPosition};
+use quorate_partition::tail::{LogPosition, LogRun};
 use quorate_store::tables::KeyHasher;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -157,10 +157,10 @@ impl Contents {
             if moment.partitions.contains(&id) {
                 contents.save_image(archive, (id, &mut replica), moment)?;
             } else if replica.has_sealed_keys() {
-                let heirs = chains.iter().filter(|(_, child)| child.parents().contains(&id));
-                let mut shares: Vec<_> = heirs
-                    .filter_map(|(child, heir)| {
-                        Some((*child, heir.slots.intersection(chain.slots)?))
+                let children = chains.iter().filter(|(_, child)| child.parents().contains(&id));
+                let mut shares: Vec<_> = children
+                    .filter_map(|(child, next)| {
+                        Some((*child, next.slots.intersection(chain.slots)?))
                     })
                     .collect();
                 shares.sort_by_key(|(_, slots)| *slots);
@@ -208,7 +208,7 @@ impl Contents {
         }
         let mut results = ApplyResults::default();
         for (sequence, start, extent) in log {
-            let (run, mut before) = (EntryRun { start, bytes: self.load(archive, extent)? }, start);
+            let (run, mut before) = (LogRun { start, bytes: self.load(archive, extent)? }, start);
             let damaged = |problem: String| ArchiveError::damaged(&segment_name(sequence), problem);
             for (position, data) in run.iter() {
                 let before = std::mem::replace(&mut before, position);
@@ -336,5 +336,5 @@ async fn load_snapshot(
             advance();
         }
     }
-    restorer.finish().map_err(|problem| ArchiveError::damaged(&blob.folder, problem))
+    restorer.finish().map_err(|problem| ArchiveError::damaged(&blob.directory, problem))
 }

@@ -3,7 +3,7 @@
 //! It takes two steps, so that a crash never leaves a manifest that promises deleted data. The archiver first stores a
 //! manifest with a later [`oldest`](Manifest::oldest) cut. Only then does it delete anything.
 
-use crate::archive::{Archive, FOLDER_SEGMENTS, number_of, segment_name};
+use crate::archive::{Archive, DIRECTORY_SEGMENTS, number_of, segment_name};
 use crate::error::Result;
 use crate::manifest::{Chain, Chains, Manifest};
 use crate::store::LOG;
@@ -24,20 +24,20 @@ pub(crate) async fn oldest_needed(
 pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Result<()> {
     let settled = oldest.uploading_since.unwrap_or(u64::MAX).min(oldest.mark.sequence);
     let is_before = |name: &str, end: u64| number_of(name).is_some_and(|number| number < end);
-    let is_used = |folder: &str| {
-        oldest.chains.0.values().filter_map(Chain::blob).any(|blob| blob.folder == folder)
+    let is_used = |directory: &str| {
+        oldest.chains.0.values().filter_map(Chain::blob).any(|blob| blob.directory == directory)
     };
-    archive.delete_blobs(|folder| is_before(folder, settled) && !is_used(folder)).await?;
+    archive.delete_blobs(|directory| is_before(directory, settled) && !is_used(directory)).await?;
 
     let first = oldest.chains.first_segment().unwrap_or(u64::MAX).min(settled);
-    for folder in archive
+    for directory in archive
         .store
         .list(LOG)
         .await?
         .iter()
-        .filter(|folder| is_before(folder, first.div_ceil(FOLDER_SEGMENTS)))
+        .filter(|directory| is_before(directory, first.div_ceil(DIRECTORY_SEGMENTS)))
     {
-        let mut names = archive.store.list(folder).await?;
+        let mut names = archive.store.list(directory).await?;
         names.retain(|name| is_before(name, first));
         archive.store.delete(&names).await?;
     }
@@ -67,9 +67,9 @@ pub(crate) async fn broken_chains(
             .filter(|lost| chain.since.is_some_and(|since| since.sequence <= *lost))
             .map(segment_name);
         if let Some(blob) = chain.blob()
-            && archive.store.list(&blob.folder).await?.len() < blob.parts as usize
+            && archive.store.list(&blob.directory).await?.len() < blob.parts as usize
         {
-            missing = Some(blob.folder.clone());
+            missing = Some(blob.directory.clone());
         }
         broken.extend(missing.map(|name| (*id, name)));
     }

@@ -7,7 +7,7 @@ use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableSet};
 use quorate_base::schema::{Schema, Stage};
 use quorate_base::slots::SlotRange;
-use quorate_partition::tail::{EntryRun, LogEnd, LogPosition};
+use quorate_partition::tail::{LogEnd, LogPosition, LogRun};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub enum Response {
     /// The end of the leader's log.
     End(LogEnd),
     /// The partition's parents, and at least one entry.
-    Entries(Vec<PartitionId>, EntryRun),
+    Entries(Vec<PartitionId>, LogRun),
     /// The snapshot's log index and its next chunk, which is empty at the end.
     Chunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
     /// The replica's snapshot is too old, and it is taking a new one.

@@ -13,9 +13,9 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 
-/// The folder of the segments.
+/// The directory of the segments.
 pub(crate) const LOG: &str = "log";
-/// The folder of the snapshots.
+/// The directory of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
 /// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still take effect.
@@ -24,8 +24,8 @@ pub trait Store: Send + Sync {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>>;
     /// Returns an object, or fails with [`ArchiveError::Missing`].
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>>;
-    /// Returns the full names of the objects and folders directly in a folder, in order.
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
+    /// Returns the full names of the objects and directories directly in a directory, in order.
+    fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
     /// Deletes these objects, if they exist.
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
 }
@@ -136,14 +136,13 @@ impl Objects {
 impl Store for Objects {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // The library's files are readable by everyone, so the folders must protect them.
-            if let Some((directory, (folder, _))) =
-                self.directory.as_ref().zip(name.split_once('/'))
+            // The library's files are readable by everyone, so the directories must protect them.
+            if let Some((directory, (child, _))) = self.directory.as_ref().zip(name.split_once('/'))
             {
                 if std::fs::exists(directory).is_ok_and(|exists| !exists) {
                     return Err(ArchiveError::Missing(directory.clone()));
                 }
-                create_private(&format!("{directory}/{folder}"))
+                create_private(&format!("{directory}/{child}"))
                     .and_then(|()| std::fs::File::open(directory)?.sync_all())
                     .map_err(|error| ArchiveError::Unavailable(format!("{directory}: {error}")))?;
             }
@@ -168,9 +167,9 @@ impl Store for Objects {
         })
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+    fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         Box::pin(async move {
-            let found = self.store.list_with_delimiter(Some(&self.path(folder))).await?;
+            let found = self.store.list_with_delimiter(Some(&self.path(directory))).await?;
             let paths = found
                 .common_prefixes
                 .iter()

@@ -61,14 +61,14 @@ pub async fn verify(history: &History<'_>, progress: &mut dyn FnMut(u64, u64)) -
         let mut is_restorable =
             manifest.chains.first_segment().is_none_or(|needed| last_lost < Some(needed));
         for blob in manifest.chains.0.values().filter_map(Chain::blob) {
-            if !is_intact.contains_key(&blob.folder) {
+            if !is_intact.contains_key(&blob.directory) {
                 let before = findings.losses.len();
                 for part in 0..blob.parts {
                     findings.keep(archive.read(&blob.part(part)).await)?;
                 }
-                is_intact.insert(blob.folder.clone(), findings.losses.len() == before);
+                is_intact.insert(blob.directory.clone(), findings.losses.len() == before);
             }
-            is_restorable &= is_intact[&blob.folder];
+            is_restorable &= is_intact[&blob.directory];
         }
         findings.last_restorable = is_restorable.then_some(time).or(findings.last_restorable);
     }

@@ -181,6 +181,10 @@ SealedPartitionsKeepOutcomes,
     /// A leader undoes the writes of a script that it abandons, for example at a key of another partition.
     AbandonedScriptsAreUndone,
 
+    // The archive.
+    /// A cut is not restorable while it needs a split or merged partition whose last entries are missing.
+    CutsExcludeFormerPartitions,
+
     // Links.
 
     /// A link is closed and redialled if one of its data connections stays silent.

@@ -28,7 +28,7 @@ pub struct LogPosition {
 
 /// Consecutive committed entries.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct EntryRun {
+pub struct LogRun {
     /// The position before the first entry.
     pub start: LogPosition,
     /// For each entry, its term, timestamp and length as three little-endian `u64`, and then its data.
@@ -36,7 +36,7 @@ pub struct EntryRun {
     pub bytes: Vec<u8>,
 }
 
-impl EntryRun {
+impl LogRun {
     /// Appends the entry that leads to `position`.
     pub fn push(&mut self, position: LogPosition, data: &[u8]) {
         let head = [position.term, position.timestamp.0, data.len() as u64].map(u64::to_le_bytes);
@@ -77,7 +77,7 @@ pub struct LogEnd {
 pub struct LogTail {
     /// Whether entries are kept. Otherwise only the position advances.
     pub(crate) is_enabled: bool,
-    runs: VecDeque<EntryRun>,
+    runs: VecDeque<LogRun>,
     end: LogPosition,
     bytes: usize,
 }
@@ -95,16 +95,16 @@ impl LogTail {
 
     /// Returns the entries after `start`, up to the index `last` or until they have `bytes_max` bytes. Returns `None`
     /// if the next entry is not here, or if this log does not pass through `start`.
-    pub fn read(&self, start: LogPosition, last: u64, bytes_max: usize) -> Option<EntryRun> {
+    pub fn read(&self, start: LogPosition, last: u64, bytes_max: usize) -> Option<LogRun> {
         let first =
             self.runs.partition_point(|run| run.start.index <= start.index).checked_sub(1)?;
-        let mut entries = self.runs.range(first..).flat_map(EntryRun::iter);
+        let mut entries = self.runs.range(first..).flat_map(LogRun::iter);
         if self.runs[first].start != start
             && entries.find(|(position, _)| position.index == start.index)?.0 != start
         {
             return None;
         }
-        let mut run = EntryRun {
+        let mut run = LogRun {
             start,
             bytes: Vec::with_capacity(self.bytes.min(bytes_max.saturating_add(RUN_BYTES))),
         };
@@ -150,11 +150,10 @@ impl LogTail {
     }
 
     fn append(&mut self, position: LogPosition, data: &[u8]) {
-        let fits = |run: &mut EntryRun| {
-            run.bytes.len() + data.len() + size_of::<LogPosition>() <= RUN_BYTES
-        };
+        let fits =
+            |run: &mut LogRun| run.bytes.len() + data.len() + size_of::<LogPosition>() <= RUN_BYTES;
         let mut run =
-            self.runs.pop_back_if(fits).unwrap_or(EntryRun { start: self.end, bytes: Vec::new() });
+            self.runs.pop_back_if(fits).unwrap_or(LogRun { start: self.end, bytes: Vec::new() });
         self.bytes -= run.bytes.capacity();
         if run.bytes.is_empty() && !self.runs.is_empty() {
             // A partition that has filled one run will probably fill the next.

@@ -5,6 +5,7 @@ use crate::object_store::{directory, with_store};
 use crate::scripted::{Cluster, Setup, TIMEOUT, seconds};
 use quorate_archive::archive::segment_name;
 use quorate_base::archive::ArchiveStatus;
+use quorate_base::rules::Rule;
 use std::fs;
 
 const ARCHIVE: &str = "archive: { url: a }";
@@ -150,6 +151,28 @@ fn moments_amid_splits_and_merges_have_all_keys() {
             });
         });
     }
+}
+
+#[test]
+fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
+    Setup::elastic().with(ARCHIVE).detects(Rule::CutsExcludeFormerPartitions).run(|cluster| {
+        cluster.admin("partitions split 0");
+        write_filler(cluster, 100, 10);
+        archived(cluster);
+        with_store(|store| store.is_down = true);
+        write_filler(cluster, 101, 10);
+        cluster.advance(seconds(2));
+        cluster.admin("partitions split 2");
+        write_filler(cluster, 200, 10);
+        cluster.advance(seconds(90));
+        let recent = status(cluster).newest.unwrap().0 + 60_000;
+        with_store(|store| store.is_down = false);
+        let first = cluster.wait_for("the archive catches up", TIMEOUT, || {
+            status(cluster).newest.filter(|time| time.0 > recent)
+        });
+        let moment = format!("--at {}", quorate_archive::time::format(first));
+        assert_eq!(query_at(cluster, &moment, "DBSIZE"), "200");
+    });
 }
 
 #[test]

@@ -175,9 +175,9 @@ fn restore_creates_missing_users_and_leaves_existing_ones() {
 #[test]
 fn backup_is_private_and_can_be_verified_without_a_cluster() {
     with_backup_of_users(|cluster, backup, _| {
-        for folder in ["log", "snapshots"] {
+        for parent in ["log", "snapshots"] {
             assert_eq!(
-                fs::metadata(format!("{backup}/{folder}")).unwrap().permissions().mode() & 0o077,
+                fs::metadata(format!("{backup}/{parent}")).unwrap().permissions().mode() & 0o077,
                 0
             );
         }

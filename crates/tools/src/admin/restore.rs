@@ -43,7 +43,7 @@ pub(super) struct RestoreArgs {
     choice: MomentChoice,
     #[command(flatten)]
     selection: Selection,
-    /// Restore all keys without their TTLs, so that those that have expired since can be inspected
+    /// Restore all keys without their TTLs, to inspect keys that have expired since
     #[arg(long)]
     drop_ttls: bool,
     /// Delete all existing keys in the cluster first, after the backup has been verified
