@@ -14,6 +14,7 @@ use quorate_archive::codec::{ArchiveKey, Codec};
 use quorate_archive::error::ArchiveError;
 use quorate_archive::source::{self, Request, Response, Scope, Source};
 use quorate_base::archive::ArchiveStatus;
+use quorate_base::class::Durability;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterId, Millis, NodeId, PartitionId};
 use quorate_batch::retry::WaitLimits;
@@ -33,6 +34,13 @@ const LEADER_CHECK: Duration = Duration::from_millis(250);
 
 /// The delay before the archive is opened again after an error.
 const RETRY: Duration = Duration::from_secs(2);
+
+/// How long a new token waits for a catalog with `durability: interval` to sync it. A cluster that lost a token after
+/// storing it could not continue its archive.
+const SYNC_DELAY: Duration = Duration::from_secs(3);
+
+const UNKNOWN_TOKEN: &str = "the archive belongs to another cluster with the same id: one was started from \
+                             copied disks, or has lost data; give this cluster a new location";
 
 /// How long a problem must last before it is logged, and the interval between the warnings.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -185,10 +193,15 @@ impl Source for Archiver {
             let token = random().map_err(|error| ArchiveError::Unavailable(error.to_string()))?;
             // A catalog without a log forgets its tokens.
             let previous = self.catalog().map_or(0, |_| previous);
-            match query_catalog(&self.router, CatalogQuery::AddToken(previous, &token), |_| Some(())).await {
-Ok(Some(())) => Ok(u64::from_le_bytes(token)),
-Ok(None) => Err(ArchiveError::Usage("the archive belongs to another cluster with the same id: one was started from copied disks, or has lost data; give this cluster a new location".into())),
-Err(_) => Err(ArchiveError::Unavailable("the catalog is unavailable".into())) }
+            query_catalog(&self.router, CatalogQuery::AddToken(previous, &token), |_| Some(()))
+                .await
+                .map_err(|_| ArchiveError::Unavailable("the catalog is unavailable".into()))?
+                .ok_or_else(|| ArchiveError::Usage(UNKNOWN_TOKEN.into()))?;
+            let class = self.catalog().and_then(|id| self.router.map().schema.class_of(id));
+            if class.is_some_and(|class| class.durability == Durability::Interval) {
+                sleep(SYNC_DELAY).await;
+            }
+            Ok(u64::from_le_bytes(token))
         })
     }
 

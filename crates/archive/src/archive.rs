@@ -96,7 +96,15 @@ impl Archive {
 
     async fn check_owner(&self, name: &str) -> Result<()> {
         let object = &self.store.get(name).await?;
-        if Codec::id_of(object) != self.codec.id {
+        let id = Codec::id_of(object);
+        if let Err(error) = (Codec { id, key: None }).open(name, object)
+            && error.is_loss()
+        {
+            return Err(ArchiveError::Usage(format!(
+                "{error}; delete that object to continue the archive"
+            )));
+        }
+        if id != self.codec.id {
             return Err(ArchiveError::Usage(
                 "the archive belongs to another cluster: give this cluster a new location".into(),
             ));

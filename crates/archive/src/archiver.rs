@@ -112,6 +112,7 @@ pub async fn run(
         behind: BTreeMap::new(),
         skipped: BTreeMap::new(),
         scope: Scope::new(),
+        reached: BTreeSet::new(),
         lock_wait: LOCK_WAIT_MIN,
         next_lock: Instant::now(),
     };
@@ -244,8 +245,6 @@ impl Archiver<'_> {
             }
             let previous = self.draft.borrow().token;
             if let Ok(token) = self.source.renew_token(previous).await {
-                // A catalog with `durability: interval` must have synced the token before the archive depends on it.
-                sleep(2 * INTERVAL).await;
                 self.edit(|draft| draft.token = token);
                 // The catalog keeps only the last few tokens, and must not forget the one in the newest segment.
                 let next = self.draft.borrow().mark.sequence;
@@ -330,6 +329,8 @@ struct LogWriter<'a> {
     skipped: BTreeMap<PartitionId, u64>,
     /// The partitions of the last cut, or none if the chains have moved on since.
     scope: Scope,
+    /// The partitions that the last cut has reached. One more may make the next cut restorable.
+    reached: BTreeSet<PartitionId>,
     lock_wait: Duration,
     next_lock: Instant,
 }
@@ -374,7 +375,11 @@ impl LogWriter<'_> {
             .iter()
             .any(|(id, upload)| upload.stored.is_some() && ends.contains_key(id));
 
-        let has_work = !is_unchanged || !self.has_reached(&ends) || has_snapshot || is_edited.get();
+        let has_work = !is_unchanged
+            || !self.has_reached(&ends)
+            || has_snapshot
+            || ends.keys().any(|id| !self.reached.contains(id))
+            || is_edited.get();
         if has_work {
             self.scope.clear();
             self.copy_logs(&scope, &mut ends).await?;
@@ -392,7 +397,7 @@ impl LogWriter<'_> {
             draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
             draft.borrow_mut().cut(time, &scope, &reached, &mut uploads.borrow_mut());
             self.store_segment().await?;
-            self.scope = scope;
+            (self.scope, self.reached) = (scope, reached);
         }
         let mut draft = draft.borrow_mut();
         if draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {

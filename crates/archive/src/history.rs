@@ -10,6 +10,10 @@ use quorate_partition::tail::LogEnd;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+/// How much closer to the wanted time, in ms, an older era's cut must be. If two eras cover the time, the newer one has the
+/// corrected clock.
+const ERA_MARGIN_MS: u64 = 2_000;
+
 /// One state of the cluster, with the recipe for it.
 #[derive(Clone, Debug)]
 pub struct Moment {
@@ -110,21 +114,25 @@ impl<'a> History<'a> {
         if time > time_of(&self.head) {
             self.loss.clone().map_or(Ok(()), Err)?;
         }
-        let (oldest, mut last, mut best) =
-            (self.oldest().await?, self.head.clone(), None::<Manifest>);
-        loop {
-            let (era, is_oldest) = (last.era, last.era <= oldest.mark.sequence);
-            let first = if is_oldest { oldest.clone() } else { self.archive.manifest(era).await? };
+        let (oldest, mut next, mut best) =
+            (self.oldest().await?, Some(self.head.clone()), None::<Manifest>);
+        while let Some(last) = next {
+            let era = last.era.max(oldest.mark.sequence);
+            let first = self.archive.oldest_manifest(era, last.mark.sequence).await?;
             if time_of(&first) <= time {
-                best = [self.search_era(first, last, time).await?]
-                    .into_iter()
-                    .chain(best)
-                    .max_by_key(time_of);
+                let found = self.search_era(first, last, time).await?;
+                let cut = time_of(&found);
+                if cut == time {
+                    return self.cut_of(&found).await;
+                }
+                if best
+                    .as_ref()
+                    .is_none_or(|best| cut.0.saturating_sub(time_of(best).0) > ERA_MARGIN_MS)
+                {
+                    best = Some(found);
+                }
             }
-            if is_oldest {
-                break;
-            }
-            last = self.archive.manifest(era - 1).await?;
+            (next, _) = self.archive.first_readable((oldest.mark.sequence..era).rev()).await?;
         }
         let too_early = || {
             ArchiveError::Usage(format!(
@@ -160,55 +168,56 @@ impl<'a> History<'a> {
     pub async fn before(&self, name: &str) -> Result<Moment> {
         let (mut found, mut may_be_hidden, wanted) =
             (Vec::new(), self.loss.is_some(), name.parse::<u64>().ok());
-        self.visit_events(|manifest| {
-            may_be_hidden |=
-                found.is_empty() && manifest.events.gap.is_some_and(|gap| gap.has_lost_entries);
-            for (number, landmark) in &manifest.events.landmarks {
-                if wanted == Some(*number)
-                    || landmark
-                        .command
-                        .split(' ')
-                        .next()
-                        .is_some_and(|verb| verb.eq_ignore_ascii_case(name))
-                {
-                    found.push(Moment::before(manifest, *number, landmark));
+        let loss = self
+            .visit_events(|manifest| {
+                may_be_hidden |=
+                    found.is_empty() && manifest.events.gap.is_some_and(|gap| gap.has_lost_entries);
+                for (number, landmark) in &manifest.events.landmarks {
+                    if wanted == Some(*number)
+                        || landmark
+                            .command
+                            .split(' ')
+                            .next()
+                            .is_some_and(|verb| verb.eq_ignore_ascii_case(name))
+                    {
+                        found.push(Moment::before(manifest, *number, landmark));
+                    }
                 }
-            }
-            if found.len() > usize::from(wanted.is_none()) {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        })
-        .await?;
+                if found.len() > usize::from(wanted.is_none()) {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            })
+            .await?;
         match found.pop() {
-            Some(moment) if wanted.is_some() || found.is_empty() && !may_be_hidden => Ok(moment),
+            Some(moment) if wanted.is_some() || found.is_empty() && !may_be_hidden && loss.is_none() => Ok(moment),
             Some(_) => Err(ArchiveError::Usage(format!(
                 "'{name}' may mean several landmarks: give the number that `admin history` shows"
             ))),
-            None => Err(ArchiveError::Usage(format!(
+            None => Err(loss.unwrap_or(ArchiveError::Usage(format!(
                 "the archive has no landmark '{name}': see `admin history`; a new one appears within seconds"
-            ))),
+            )))),
         }
     }
 
-    /// Visits the retained manifests that have events, newest first, until `visit` breaks.
-    pub async fn visit_events<T>(
+    /// Visits the retained manifests that have events, newest first, until `visit` breaks. Skips lost ones, and returns the first
+    /// such loss.
+    pub async fn visit_events(
         &self,
-        mut visit: impl FnMut(&Manifest) -> ControlFlow<T>,
-    ) -> Result<Option<T>> {
-        let mut next = Some(self.head.mark.sequence);
+        mut visit: impl FnMut(&Manifest) -> ControlFlow<()>,
+    ) -> Result<Option<ArchiveError>> {
+        let (mut next, mut loss) = (Some(self.head.mark.sequence), None);
         // The landmarks of the oldest cut precede it, so retention may have deleted their objects.
-        while let Some(sequence) =
-            next.filter(|sequence| *sequence > self.head.oldest || self.head.oldest == 0)
-        {
-            let manifest = self.archive.manifest(sequence).await?;
-            if let ControlFlow::Break(found) = visit(&manifest) {
-                return Ok(Some(found));
-            }
-            next = manifest.earlier_events;
+        let first = self.head.oldest.saturating_add((self.head.oldest > 0).into());
+        while let Some(sequence) = next {
+            let (found, skipped) = self.archive.first_readable((first..=sequence).rev()).await?;
+            loss = loss.or(skipped);
+            next = found
+                .filter(|manifest| visit(manifest).is_continue())
+                .and_then(|manifest| manifest.earlier_events);
         }
-        Ok(None)
+        Ok(loss)
     }
 
     async fn cut_of(&self, manifest: &Manifest) -> Result<Moment> {

@@ -117,7 +117,7 @@ fn set_pairs(call: &mut Call<'_>, command: &str) -> CommandResult<usize> {
         return Err(wrong_arity_text(command).into());
     }
     let new = call.tables.edit_hash(call.key(), |hash| {
-        let pairs = (1..args.len()).step_by(2);
+        let pairs = (0..args.len() / 2).map(|pair| 2 * pair + 1);
         pairs.metered().filter(|&at| hash.set(args.get(at), args.get(at + 1))).count()
     })?;
     Ok(new)

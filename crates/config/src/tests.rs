@@ -38,7 +38,8 @@ fn commented_sample_settings_equal_the_defaults() {
         .concat()
         .lines()
         .filter(|line| *line != "# tables:" && !line.starts_with("# unixsocket:"))
-        .filter(|line| !line.starts_with("# partitions:"))
+        .filter(|line| !line.starts_with("# partitions:") && *line != "# archive:")
+        .filter(|line| !line.starts_with("#   url:") && !line.starts_with("#   retention:"))
         .filter(|line| !line.starts_with("# bind") && !line.starts_with("# threads"))
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if setting(rest) => format!("{rest}\n"),

@@ -732,7 +732,7 @@ mod tests {
     #[test]
     fn url_is_not_taken_for_a_path() {
         let parses = |verb, path| command().try_get_matches_from(["admin", verb, path]).is_ok();
-        for verb in ["backup", "restore", "verify-backup", "export", "import"] {
+        for verb in ["export", "import"] {
             assert!(!parses(verb, "s3://bucket/x") && parses(verb, "./s3://bucket/x"), "{verb}");
         }
     }

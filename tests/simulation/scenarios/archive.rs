@@ -387,3 +387,47 @@ fn last_node_archives_its_writes_before_it_stops() {
         assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
     });
 }
+
+#[test]
+fn power_loss_just_after_the_first_cut_does_not_lock_the_cluster_out() {
+    Setup::new()
+        .nodes(1)
+        .with(ARCHIVE)
+        .with("partitions: 1\ndefaults: { durability: interval }")
+        .run(|cluster| {
+            for _ in 0..4 {
+                let count = || fs::read_dir(directory("a/log/0000000")).map_or(0, Iterator::count);
+                let before = count();
+                cluster
+                    .wait_for("a segment is stored", TIMEOUT, || (count() > before).then_some(()));
+                cluster.cut_power(&[1]);
+                cluster.start_all();
+            }
+            archived(cluster);
+        });
+}
+
+#[test]
+fn damaged_segment_hides_no_later_landmark() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let last = || fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64 - 1;
+        let paths = ["SET a 1", "SWAPDB 3 4", "SET a 2"].map(|line| {
+            cluster.call(1, line);
+            archived(cluster);
+            directory("a").join(segment_name(last()))
+        });
+        cluster.kill_all(&[1, 2, 3]);
+        fs::remove_file(&paths[1]).unwrap();
+        let head = fs::read(&paths[2]).unwrap();
+        fs::write(&paths[2], "damaged").unwrap();
+        cluster.start_all();
+        cluster.wait_for_log(1, &["delete that object"]);
+        fs::write(&paths[2], head).unwrap();
+        cluster.advance(seconds(10));
+        cluster.call(1, "FLUSHALL");
+        archived(cluster);
+        let history = cluster.admin(&command("history", ""));
+        assert!(history.contains("is missing") && history.contains("FLUSHALL"), "{history}");
+        assert_eq!(query_at(cluster, "--before 2", "GET a"), "\"2\"");
+    });
+}

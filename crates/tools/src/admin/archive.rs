@@ -125,9 +125,9 @@ impl OpenArchive {
     /// Prints the restorable range, and the newest `count` landmarks and gaps.
     pub(super) fn show_history(&self, count: usize) -> Result<(), String> {
         let mut lines = Vec::new();
-        let (oldest, newest, is_cut_short) = self.run(async {
+        let (oldest, newest, loss) = self.run(async {
             let history = History::read(&self.archive).await?;
-            let stopped = history
+            let loss = history
                 .visit_events(|manifest| {
                     let gap = manifest.events.gap.map(|Gap { from, to, .. }| {
                         format!("{:>8}  {}  until {}", "gap", time::format(from), time::format(to))
@@ -150,7 +150,7 @@ impl OpenArchive {
             Ok((
                 history.oldest().await?.newest.unwrap_or_default().1,
                 history.newest().await?,
-                stopped.is_some(),
+                loss,
             ))
         })?;
         let (cluster, without) = (&newest.manifest.cluster, describe_omitted(newest.tables));
@@ -159,6 +159,12 @@ impl OpenArchive {
             time::format(oldest),
             time::format(newest.time)
         ))?;
+        if let Some(loss) = loss {
+            show(&format!(
+                "{loss}, so some moments and landmarks are lost: run `admin verify-backup`"
+            ))?;
+        }
+        let is_cut_short = lines.len() > count;
         lines.truncate(count);
         lines.extend(is_cut_short.then(|| "     ...  --count lists earlier ones".to_owned()));
         lines.extend((!lines.is_empty()).then(|| format!("\nLANDMARK  {:24}  COMMAND", "TIME")));
