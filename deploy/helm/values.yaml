@@ -50,6 +50,9 @@ archive:
   # Instead of a URL, the name of a ReadWriteMany claim that all pods share.
   claim: ""
   retention: 7d
+  # Whether a new cluster follows the archive of a release with the same name, and how far it stays behind.
+  standby: false
+  delay: 0s
   # Whether to encrypt the archive with the key `archive-key` of `authSecret`.
   encrypted: false
   # The name of a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.

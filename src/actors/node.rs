@@ -121,7 +121,11 @@ impl Node {
         let (now, mut archive) = ((self.clock)().wall, self.router.archive.subscribe());
         let _ = tokio::time::timeout(
             ARCHIVE_TIMEOUT,
-            archive.wait_for(|status| !status.is_active || status.newest > Some(now)),
+            archive.wait_for(|status| {
+                !status.is_active
+                    || status.role != quorate_base::archive::ClusterRole::Primary
+                    || status.newest > Some(now)
+            }),
         )
         .await;
         if let Some(log) = &self.log {

@@ -27,7 +27,7 @@ use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate_base::archive::ArchiveStatus;
+use quorate_base::archive::{ArchiveStatus, RoleState};
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::schema::{Schema, Stage, VirtualPartition};
@@ -345,6 +345,11 @@ impl Router {
     pub fn route(&self, partition: PartitionId) -> usize {
         let position = self.remotes.load().positions.get(&self.leader(partition)).copied();
         position.map_or(self.bucket_of(partition), |position| self.local.len() + position)
+    }
+
+    /// Returns whether the cluster is a primary or a standby.
+    pub fn role(&self) -> RoleState {
+        self.config().role(self.map().role)
     }
 
     /// Sends a batch to a destination, with an empty buffer for its replies. The mailbox stays

@@ -60,6 +60,7 @@ use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
+use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
@@ -203,7 +204,10 @@ impl WorkerState {
     }
 
     /// Adapts this thread to a new cluster map.
-    pub fn set_map(&self, map: &ClusterMap) {
+    pub fn set_map(&self, map: &ClusterMap, role: ClusterRole) {
+        if self.node.replace_role(role) == ClusterRole::Primary && role != ClusterRole::Primary {
+            self.blocked.unblock_all();
+        }
         self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));
         self.blocked.notify_leader_change();

@@ -38,6 +38,9 @@ struct LocalOptions {
     /// Archive continuously to a directory, or to s3://, gs:// or az://
     #[arg(long, value_name = "URL")]
     archive: Option<String>,
+    /// Follow the archive of another cluster, until `admin promote`
+    #[arg(long, requires = "archive")]
+    standby: bool,
     /// Replicas of each key: 1, 3, 5 or 7; the default is 3, or 1 with fewer than 3 nodes
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
@@ -92,6 +95,9 @@ fn durability() -> impl TypedValueParser<Value = Durability> {
 fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
     let mut environment = Environment::current();
     options.archive.iter().for_each(|url| environment.set("--archive", "ARCHIVE_URL", url));
+    if options.standby {
+        environment.set("--standby", "ARCHIVE_STANDBY", "true");
+    }
     let mut config = Config::local_in(options.nodes, options.port, &environment)?
         .with_class(options.replicas, options.durability)?;
     if eventual {

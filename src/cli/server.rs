@@ -18,11 +18,12 @@ const BUILT_IN: &str =
 /// Each option's name, the name of its value, the setting that it overrides, and its help text.
 /// `--dir` has no setting, because the path also depends on the port.
 #[rustfmt::skip]
-const OPTIONS: [(&str, &str, &str, &str); 13] = [
+const OPTIONS: [(&str, &str, &str, &str); 14] = [
     ("port", "PORT", "NODES_0_CLIENT", "Port for Redis clients, or 0 for none [default: 6379]"),
     ("bind", "ADDRESS", "BIND", "Address to listen on; beyond loopback, a password is required [default: 127.0.0.1]"),
     ("dir", "DIR", "", "Store data in DIR/quorate-PORT [default: .]"),
     ("archive", "URL", "ARCHIVE_URL", "Archive continuously to a directory, or to s3://, gs:// or az://"),
+    ("standby", "BOOL", "ARCHIVE_STANDBY", "Follow the archive of another server, until `admin promote` [default: false]"),
     ("requirepass", "PASSWORD", "REQUIREPASS", "Password of the default user"),
     ("maxmemory", "SIZE", "LIMITS_MEMORY", "Memory for data, such as 100mb, 2Gi or 80%; 0 is unlimited [default: 60%, or 50% below 1 GiB]"),
     ("maxmemory-policy", "POLICY", "DEFAULTS_EVICTION", "Eviction policy, such as allkeys-lru [default: noeviction]"),
@@ -59,6 +60,7 @@ pub(crate) fn command() -> Command {
     Command::new("quorate --role server")
         .about("Run a single node, like redis-server")
         .args(OPTIONS.map(option))
+        .mut_arg("standby", |standby| standby.num_args(0..=1).default_missing_value("true"))
         .mut_arg("requirepass", |password| password.allow_hyphen_values(true))
         .arg(rest)
         .args_override_self(true)

@@ -88,6 +88,15 @@ fn archive_outlives_kills_splits_and_all_disks() {
     std::fs::write(&key, [b'k'; 32]).expect("a file");
     let mut cluster =
         Cluster::start_elastic(&format!("archive: {{ url: {url}, key_file: {key} }}\n"));
+    let mut standby = Cluster::new(1);
+    standby.write(
+        "cluster.yaml",
+        &format!(
+            "{}archive: {{ url: {url}, key_file: {key}, standby: true }}\n",
+            standby.yaml(cluster.name(), 5)
+        ),
+    );
+    standby.start_all();
     let mut client = cluster.connect(2);
     let transfer = ["MULTI", "DECR a", "INCR b", "RPUSH jobs x", "EXEC"].map(String::from);
     let changes = std::thread::spawn(cluster.repartitioner());
@@ -122,6 +131,17 @@ fn archive_outlives_kills_splits_and_all_disks() {
     assert_eq!(cluster.connect(1).call("FLUSHALL"), "OK");
     admin_ok(&cluster, &["import", &rdb]);
     assert_eq!(cluster.connect(1).pipeline(&query), expected);
+
+    admin_ok(&standby, &["promote"]);
+    assert_eq!(standby.connect(1).pipeline(&query), expected);
+    assert_eq!(standby.connect(1).call("INCR last"), "2");
+    eventually("the metrics show the archive", TIMEOUT, || {
+        let (_, page) = crate::harness::http(standby.ports(1).http, "/metrics")?;
+        ["restorable_timestamp_seconds", "gaps"]
+            .iter()
+            .all(|name| page.contains(&format!("\nquorate_archive_{name} ")))
+            .then_some(())
+    });
 }
 
 #[test]

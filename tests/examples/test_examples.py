@@ -89,6 +89,9 @@ class PageTest(unittest.TestCase):
     def test_recovery(self):
         self.check("docs/operating/recovery.md")
 
+    def test_standby(self):
+        self.check("docs/operating/standby.md")
+
     def test_caching(self):
         self.check("docs/using/caching.md")
 

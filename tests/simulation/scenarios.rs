@@ -46,6 +46,7 @@ mod settings;
 mod split_faults;
 mod splits;
 mod stalls;
+mod standby;
 mod survival;
 mod syncs;
 mod tables;

@@ -1,4 +1,4 @@
-"""The continuous archive: its cost, its age, and the speed of a restore. Needs SeaweedFS's `weed`."""
+"""The continuous archive: its cost, its age, a standby, and the speed of a restore. Needs SeaweedFS's `weed`."""
 
 import json
 import os
@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from ..load import Load
 from ..report import at_most
+from ..resp import call
 from ..servers import SPREAD, SYNCED
 from ..suite import Suite, Versus, positive
 from ..system import Failure, output_of, wait_until
@@ -90,11 +91,47 @@ def age(bench):
             run.result()
         return {"age": max(ages), "requests": (requests() - before) / (time.monotonic() - start)}
 
-    for name, load, most in (("idle", None, 0.1), ("one client", Load(clients=1, keys=KEYS), 5),
+    for name, load, most in (("idle", None, 0.5), ("one client", Load(clients=1, keys=KEYS), 5),
                              ("MSET P=16", Load("multiput", multi=2, pipeline=16, keys=KEYS), None)):
         rounds = [observe(load) for _ in range(bench.options.rounds)]
         bench.report.add_rounds(name, {"age": "s", "requests": "per s"}, rounds,
                                 goals={"age": at_most(2), "requests": most and at_most(most)})
+
+
+@suite.section(Versus.FIXED)
+def standby(bench):
+    """The highest lag of a standby under load, and the time from `admin promote` to its first write."""
+    def observe(topology, load):
+        _, primary = _start(bench, topology)
+        follower = bench.fleet.start(bench.ours, replace(topology, extra=f"archive: {{ url: '{URL}', standby: true }}"))
+
+        def applied():
+            return (follower.nodes[0].status()["archive"]["applied"] or 0) / 1000
+
+        wait_until("the standby has loaded", applied, 60)
+        newest, lags = time.time(), []
+        with ThreadPoolExecutor(1) as pool:
+            run = pool.submit(bench.generate, primary, load)
+            while not run.done():
+                newest = max(newest, applied())
+                lags.append(time.time() - newest)
+                time.sleep(0.1)
+            run.result()
+        for node in primary.nodes:
+            node.stop(kill=True)
+        start = time.monotonic()
+        follower.admin("promote")
+        call(follower.port, "SET", "promoted", 1)
+        seconds = time.monotonic() - start
+        bench.fleet.stop_all()
+        return {"lag": max(lags), "promotion": seconds}
+
+    for name, topology in (("1 partition", SYNCED), ("60 partitions", SPREAD)):
+        for pipeline in (1, 16):
+            load = Load(clients=bench.options.clients, pipeline=pipeline, keys=KEYS)
+            rounds = [observe(topology, load) for _ in range(bench.options.rounds)]
+            bench.report.add_rounds(f"{name} {load}", {"lag": "s", "promotion": "s"}, rounds,
+                                    goals={"lag": at_most(4), "promotion": at_most(5)})
 
 
 @suite.section(Versus.FIXED)

@@ -15,6 +15,8 @@ pub enum UsersEdit {
     Delete(ArgvBuf),
     /// `ACL LOAD`: replace all users with these, and record them as the node's declarations.
     Load(UserMap),
+    /// A standby adopts its primary's users.
+    Follow(UserMap),
     /// `ACL SAVE`: record that the node's ACL file now contains these users.
     Saved(UserMap),
     /// Apply only the users that the node's configuration declared at startup.
@@ -73,6 +75,7 @@ impl UsersEdit {
                 users.record_declared(node, all);
             }
             UsersEdit::Saved(all) => users.record_saved(node, all),
+            UsersEdit::Follow(all) => users.follow(all),
             UsersEdit::Declare => {}
             UsersEdit::RecordBackup(second) => users.set_last_backup(*second),
             UsersEdit::Configure(SettingsChange { overrides, password }) => {

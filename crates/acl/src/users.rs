@@ -313,6 +313,16 @@ impl Users {
         self.declared.retain(|_, declared| !declared.is_empty());
     }
 
+    /// Adopts another cluster's users. The default user and the declared ones stay, so the operator keeps access, and an open
+    /// primary cannot open its standby.
+    pub(super) fn follow(&mut self, all: &UserMap) {
+        let is_own = |name: &[u8]| {
+            name == DEFAULT || self.declared.values().any(|users| users.contains_key(name))
+        };
+        self.by_name.retain(|name, _| is_own(name));
+        self.by_name.extend(all.clone().into_iter().filter(|(name, _)| !is_own(name)));
+    }
+
     pub(super) fn replace(&mut self, all: &UserMap) {
         self.by_name = all.clone();
         self.ensure_default();

@@ -76,17 +76,28 @@ impl Archive {
         Archive { store, codec }
     }
 
-    /// Makes the archive ours for good, unless it belongs to another cluster or backup.
+    /// Prepares to continue an archive, or to create it with the id in `codec`. Returns its newest manifest, which names the cluster
+    /// that may write.
+    pub async fn resume(
+        store: Box<dyn Store>,
+        codec: Codec,
+    ) -> Result<(Archive, Option<Manifest>)> {
+        let mut archive = Archive::new(store, codec);
+        let Some(sequence) = archive.last_sequence().await? else { return Ok((archive, None)) };
+        archive.codec.id = archive.id_in(&segment_name(sequence)).await?;
+        archive.manifest(sequence).await.map(|head| (archive, Some(head)))
+    }
+
+    /// Marks the location as this archive's, unless it belongs to another cluster or backup.
     pub async fn claim(&self) -> Result<()> {
-        // The segments still name their owner if that object is lost.
-        if let Some(sequence) = self.last_sequence().await? {
-            self.check_owner(&segment_name(sequence)).await?;
-        }
         // The object exists by the second attempt, which shows whether the store refuses to overwrite it.
         for _ in 0..2 {
             match self.store.create(OWNER, self.codec.seal(OWNER, &[])?).await {
                 Err(ArchiveError::Exists(_)) => {
-                    return self.check_owner(OWNER).await;
+                    if self.id_in(OWNER).await? != self.codec.id {
+                        return Err(foreign());
+                    }
+                    return self.read(OWNER).await.map(drop);
                 }
                 created => created?,
             }
@@ -94,7 +105,7 @@ impl Archive {
         Err(ArchiveError::Usage("the store overwrites objects despite If-None-Match: use one that supports conditional writes".into()))
     }
 
-    async fn check_owner(&self, name: &str) -> Result<()> {
+    async fn id_in(&self, name: &str) -> Result<u64> {
         let object = &self.store.get(name).await?;
         let id = Codec::id_of(object);
         if let Err(error) = (Codec { id, key: None }).open(name, object)
@@ -104,12 +115,7 @@ impl Archive {
                 "{error}; delete that object to continue the archive"
             )));
         }
-        if id != self.codec.id {
-            return Err(ArchiveError::Usage(
-                "the archive belongs to another cluster: give this cluster a new location".into(),
-            ));
-        }
-        self.codec.open(name, object).map(drop)
+        Ok(id)
     }
 
     /// Returns whether the location has no objects, of an archive or of anything else.
@@ -262,5 +268,12 @@ pub(crate) fn no_backup() -> ArchiveError {
     ArchiveError::Usage(
         "the location has no complete backup: check the path, or wait for the first snapshots"
             .into(),
+    )
+}
+
+/// Returns the error for an archive that this cluster may not write.
+pub(crate) fn foreign() -> ArchiveError {
+    ArchiveError::Usage(
+        "the archive belongs to another cluster: give this cluster a new location".into(),
     )
 }

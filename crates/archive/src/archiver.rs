@@ -1,19 +1,20 @@
 //! The archiver, which copies a running cluster into its archive.
 //!
-//! Four loops share one task. They store a segment about once a second, store snapshots, check and delete
-//! objects, and renew the writer's token. A slow snapshot therefore never delays the log.
+//! Five loops share one task. They store a segment about once a second, store snapshots, check and delete
+//! objects, renew the writer's token, and watch for another writer.
+//! A slow snapshot therefore never delays the log.
 //!
 //! The newest segment is the archiver's only durable state, so any node can take over. If a deposed archiver still
 //! runs, both try to create the same segment. Either version is correct, and the loser starts again from the winner's.
 
-use crate::archive::{Archive, OWNER, PART_BYTES};
+use crate::archive::{Archive, OWNER, PART_BYTES, foreign, segment_name};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Segment, Upload};
 use crate::retention;
 use crate::source::{ChunkRequest, Request, Response, Scope, Source};
-use bytes::Bytes;
+
 use futures::future::{join_all, try_join4};
-use quorate_base::archive::ArchiveStatus;
+use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
 
 use quorate_partition::tail::{LogEnd, LogRun};
@@ -55,11 +56,18 @@ const CLEANUPS_PER_CHECK: u64 = 6;
 /// The interval between two tokens while the cluster has writes.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The interval at which an idle primary notices a promotion. A busy one notices it at its next segment.
+const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+
 /// The fixed inputs of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverSetup {
     /// The cluster's name.
     pub cluster: String,
+    /// The cluster's id.
+    pub id: u64,
+    /// Whether the cluster has stopped accepting writes, so that the archiver stores a final cut.
+    pub is_demoting: bool,
     /// The seed of the cluster's key hashes.
     pub hash_seed: u64,
     /// The partition with the catalog, if it has a log.
@@ -70,26 +78,38 @@ pub struct ArchiverSetup {
     pub segment_bytes: usize,
 }
 
-/// Archives a cluster until the future is dropped.
+/// Continues an archive after its `head`. Returns the cluster's next role after a final cut, or if a standby has been promoted.
+///
+/// The store should [retry](crate::store::RetryingStore) by itself.
 ///
 /// # Errors
 /// Fails if the archive cannot be opened, or if another archiver has advanced it. The caller should then start again.
 pub async fn run(
     archive: &Archive,
+    head: Option<Manifest>,
     source: &dyn Source,
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
-) -> Result<Infallible> {
-    archive.claim().await?;
+) -> Result<ClusterRole> {
     let mut draft = Manifest {
         cluster: setup.cluster.clone(),
         hash_seed: setup.hash_seed,
         ..Manifest::default()
     };
-    if let Some(sequence) = archive.last_sequence().await? {
-        draft = archive.manifest(sequence).await?;
+    draft.writer.id = setup.id;
+    if let Some(head) = head {
+        draft = head;
         draft.advance();
     }
+    if draft.writer.id != setup.id {
+        return if draft.writer.former.contains(&setup.id) {
+            Ok(ClusterRole::Fenced)
+        } else {
+            Err(foreign())
+        };
+    }
+    draft.writer.is_final = false;
+    archive.claim().await?;
     draft.token = source.renew_token(draft.token).await?;
     draft.catalog = setup.catalog.map_or(Catalog::None, Catalog::Partition);
     status.send_modify(|status| {
@@ -116,14 +136,17 @@ pub async fn run(
         lock_wait: LOCK_WAIT_MIN,
         next_lock: Instant::now(),
     };
-    Ok(try_join4(
-        log.run(),
+    let others = try_join4(
         archiver.store_snapshots(),
         archiver.maintain_objects(),
         archiver.renew_tokens(),
-    )
-    .await?
-    .0)
+        archiver.watch_for_writers(),
+    );
+    tokio::select! {
+        biased;
+        finished = log.run() => finished.map(|()| ClusterRole::Standby),
+        Err(error) = others => Err(error),
+    }
 }
 
 /// The state that the loops share.
@@ -155,17 +178,6 @@ impl Archiver<'_> {
 
     fn report(&self, problem: String) {
         self.status.send_modify(|status| status.problem = Some(problem));
-    }
-
-    /// Stores an object, and retries for as long as the store is unavailable.
-    async fn create(&self, object: (String, Bytes)) -> Result<()> {
-        loop {
-            match self.archive.create(&object).await {
-                Err(ArchiveError::Unavailable(problem)) => self.report(problem),
-                created => return created,
-            }
-            sleep(INTERVAL).await;
-        }
     }
 
     async fn store_snapshots(&self) -> Result<Infallible> {
@@ -226,13 +238,24 @@ impl Archiver<'_> {
             part.extend_from_slice(&chunk);
             if chunk.is_empty() || part.len() >= PART_BYTES.min(self.setup.segment_bytes) {
                 let object = self.archive.seal_part(&mut blob, &std::mem::take(&mut part))?;
-                self.create(object).await?;
+                self.archive.create(&object).await?;
             }
             if chunk.is_empty() {
                 return Ok(Some((blob, index)));
             }
         }
         Ok(None)
+    }
+
+    async fn watch_for_writers(&self) -> Result<Infallible> {
+        loop {
+            sleep(WATCH_INTERVAL).await;
+            if let Ok(Some(last)) = self.archive.last_sequence().await
+                && last >= self.draft.borrow().mark.sequence
+            {
+                return Err(ArchiveError::Exists(segment_name(last)));
+            }
+        }
     }
 
     async fn renew_tokens(&self) -> Result<Infallible> {
@@ -336,13 +359,19 @@ struct LogWriter<'a> {
 }
 
 impl LogWriter<'_> {
-    async fn run(mut self) -> Result<Infallible> {
+    /// Returns after the final cut.
+    async fn run(mut self) -> Result<()> {
         let Archiver { draft, started: (started, uptime), setup, .. } = self.archiver;
         loop {
             let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
             draft.borrow_mut().mark.uptime =
                 uptime.saturating_add(started.elapsed().as_millis() as u64);
-            self.round().await?;
+            // Only Sessions reject the writes to eventual tables, so the last of them get one more round to arrive.
+            let is_final = setup.is_demoting && started.elapsed() >= INTERVAL;
+            self.round(is_final).await?;
+            if draft.borrow().writer.is_final {
+                return Ok(());
+            }
             // The replicas have limited memory for entries, so a bulk load needs shorter rounds.
             let is_busy = draft.borrow().mark.volume - volume > setup.segment_bytes as u64 / 2;
             sleep_until(begun + if is_busy { INTERVAL / 4 } else { INTERVAL }).await;
@@ -350,7 +379,7 @@ impl LogWriter<'_> {
     }
 
     /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing has changed.
-    async fn round(&mut self) -> Result<()> {
+    async fn round(&mut self, is_final: bool) -> Result<()> {
         let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
         let scope = source.scope();
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
@@ -379,7 +408,8 @@ impl LogWriter<'_> {
             || !self.has_reached(&ends)
             || has_snapshot
             || ends.keys().any(|id| !self.reached.contains(id))
-            || is_edited.get();
+            || is_edited.get()
+            || is_final;
         if has_work {
             self.scope.clear();
             self.copy_logs(&scope, &mut ends).await?;
@@ -396,17 +426,16 @@ impl LogWriter<'_> {
             is_edited.set(false);
             draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
             draft.borrow_mut().cut(time, &scope, &reached, &mut uploads.borrow_mut());
+            let is_restorable = draft.borrow().time().is_some();
+            draft.borrow_mut().writer.is_final = is_final && is_restorable;
             self.store_segment().await?;
             (self.scope, self.reached) = (scope, reached);
         }
         let mut draft = draft.borrow_mut();
         if draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
             draft.backlog.confirmed = time;
-            self.archiver.status.send_replace(ArchiveStatus {
-                is_active: true,
-                newest: Some(time),
-                gaps: draft.gaps,
-                problem: None,
+            self.archiver.status.send_modify(|status| {
+                (status.newest, status.gaps, status.problem) = (Some(time), draft.gaps, None)
             });
         } else {
             self.archiver.report("snapshots are being uploaded".into());
@@ -551,9 +580,10 @@ impl LogWriter<'_> {
         let stored: BTreeMap<_, _> = self.runs.iter().filter_map(|(id, _)| end_of(id)).collect();
         let range = manifest.newest.map(|_| (manifest.oldest, manifest.mark.sequence));
         draft.borrow_mut().advance();
-        self.archiver
+        archive
             .create(
-                archive.seal_segment(Segment { manifest, runs: std::mem::take(&mut self.runs) })?,
+                &archive
+                    .seal_segment(Segment { manifest, runs: std::mem::take(&mut self.runs) })?,
             )
             .await?;
         self.archiver.stored.set(range);

@@ -4,7 +4,7 @@
 //! entries in a *segment*, together with a *manifest* that tells how to rebuild each partition at that cut.
 //!
 //! ```text
-//! owner                              the id of the only cluster that may write here
+//! owner                              the id of the cluster that has created the archive
 //! snapshots/0000000007-4-17990/0     partition 4 at entry 90, in parts
 //! log/0000000/0000000007             entries 81 to 95 of partition 4, and those of the other partitions
 //! log/0000000/0000000008             entries 96 to 99; manifest: "partition 4 is that snapshot, then up to entry 99"
@@ -20,6 +20,7 @@
 //! | Deciding what a segment contains | [`manifest`], [`landmarks`] |
 //! | Writing continuously, and deleting old objects | [`archiver`], [`source`], [`retention`] |
 //! | Choosing a moment, rebuilding it, and checking all objects | [`history`], [`replay`], [`verify`] |
+//! | Following the archive, and taking it over | [`standby`] |
 
 #![forbid(unsafe_code)]
 
@@ -33,6 +34,7 @@ pub mod manifest;
 pub mod replay;
 mod retention;
 pub mod source;
+pub mod standby;
 pub mod store;
 pub mod time;
 pub mod verify;

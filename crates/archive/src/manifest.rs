@@ -52,6 +52,8 @@ pub struct Manifest {
     pub cluster: String,
     /// The seed of the key hashes in the entries.
     pub hash_seed: u64,
+    /// The only cluster that may store the next cut.
+    pub writer: ArchiveWriter,
     /// This segment's place.
     pub mark: Mark,
     /// The segment and the time of the newest restorable cut.
@@ -80,6 +82,21 @@ pub struct Manifest {
     pub finder: LandmarkFinder,
     /// The writes that no restorable cut includes yet.
     pub backlog: Backlog,
+}
+
+/// The cluster that writes an archive. Only a promotion replaces it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ArchiveWriter {
+    /// The cluster's id, or 0 in a manual backup.
+    pub id: u64,
+    /// The first segment with this writer's partitions. No chain continues from an earlier one.
+    pub timeline: u64,
+    /// The clusters that have been replaced. They must stop accepting writes.
+    pub former: BTreeSet<u64>,
+    /// Whether the writer had stopped accepting writes before this cut.
+    pub is_final: bool,
+    /// Whether the writer began with all acknowledged writes.
+    pub is_lossless: bool,
 }
 
 /// The period since the archive was last up to date.
@@ -309,6 +326,26 @@ impl Manifest {
             self.earlier_events = Some(self.mark.sequence);
         }
         self.mark.sequence = self.mark.sequence.saturating_add(1);
+    }
+
+    /// Turns the newest manifest into the one with which the cluster `id` takes over. A writer that cancels its own demotion keeps
+    /// its chains, unless it `is_forced`.
+    pub(crate) fn take_over(&mut self, id: u64, is_forced: bool) {
+        self.advance();
+        let (writer, is_own) = (&self.writer, self.writer.id == id);
+        let is_lossless =
+            writer.is_final || is_own && (writer.is_lossless || self.has_cut_of_writer());
+        (self.writer.is_final, self.writer.is_lossless) = (false, is_lossless);
+        if !is_own || is_forced {
+            self.writer.former.insert(std::mem::replace(&mut self.writer.id, id));
+            self.writer.timeline = self.mark.sequence;
+            (self.chains, self.finder, self.token, self.uploading_since) = Default::default();
+        }
+    }
+
+    /// Returns whether the current writer has stored the newest cut.
+    pub(crate) fn has_cut_of_writer(&self) -> bool {
+        self.newest.is_some_and(|(cut, _)| cut >= self.writer.timeline)
     }
 
     /// Extends a chain with the entries that follow its end.

@@ -152,7 +152,7 @@ impl Contents {
                 return Err(damaged(id, "does not reach its recorded state"));
             }
             if matches!(manifest.catalog, Catalog::Partition(catalog) if catalog == id) {
-                contents.metadata = read_catalog(&mut replica, id);
+                contents.metadata = read_catalog(&mut replica);
             }
             if moment.partitions.contains(&id) {
                 contents.save_image(archive, (id, &mut replica), moment)?;
@@ -301,19 +301,22 @@ fn no_space(error: std::io::Error) -> ArchiveError {
     ))
 }
 
-fn read_catalog(replica: &mut Replica<Redis>, id: PartitionId) -> Metadata {
-    let mut query = |query: CatalogQuery<'_>| {
-        let mut reply = Vec::new();
-        replica.read(&query.batch(id).op(0), replica.last_timestamp(), &mut reply);
-        CatalogReply::read(&reply)?.content.filter(|content| !content.is_empty())
-    };
-    let users =
-        query(CatalogQuery::Users(0)).and_then(|text| Users::parse(&text)).unwrap_or_default();
+/// Returns the content of the catalog's reply, unless it is empty.
+pub(crate) fn query(replica: &mut Replica<Redis>, query: CatalogQuery<'_>) -> Option<Vec<u8>> {
+    let mut reply = Vec::new();
+    replica.run(&query.batch(PartitionId(0)).op(0), replica.last_timestamp(), &mut reply);
+    CatalogReply::read(&reply)?.content.filter(|content| !content.is_empty())
+}
+
+fn read_catalog(replica: &mut Replica<Redis>) -> Metadata {
+    let users = query(replica, CatalogQuery::Users(0))
+        .and_then(|text| Users::parse(&text))
+        .unwrap_or_default();
     let mut settings = users.overrides().clone();
     // This setting belongs to a migration, and would reject the writes of a restore.
     settings.remove(quorate_commands::settings::READ_ONLY);
     Metadata {
-        functions: query(CatalogQuery::Libraries(NO_LIBRARIES)),
+        functions: query(replica, CatalogQuery::Libraries(NO_LIBRARIES)),
         settings,
         users: Some(users.acl_file()),
     }

@@ -10,8 +10,10 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use quorate_base::archive::ArchiveStatus;
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// The directory of the segments.
 pub(crate) const LOG: &str = "log";
@@ -28,6 +30,42 @@ pub trait Store: Send + Sync {
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
     /// Deletes these objects, if they exist.
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
+}
+
+/// A store whose requests are repeated for as long as it is unavailable. The status shows the problem meanwhile.
+pub struct RetryingStore(pub Box<dyn Store>, pub watch::Sender<ArchiveStatus>);
+
+impl RetryingStore {
+    async fn retry<'a, T>(&self, request: impl Fn() -> BoxFuture<'a, Result<T>>) -> Result<T> {
+        loop {
+            match request().await {
+                Err(ArchiveError::Unavailable(problem)) => {
+                    self.1.send_modify(|status| status.problem = Some(problem))
+                }
+                result => return result,
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+impl Store for RetryingStore {
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.retry(move || self.0.create(name, bytes.clone())))
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(self.retry(|| self.0.get(name)))
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        Box::pin(self.retry(|| self.0.list(directory)))
+    }
+
+    /// Does not retry, because a store may forbid deletions for good.
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        self.0.delete(names)
+    }
 }
 
 /// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or an existing directory. Each cloud's usual

@@ -184,6 +184,10 @@ SealedPartitionsKeepOutcomes,
     // The archive.
     /// A cut is not restorable while it needs a split or merged partition whose last entries are missing.
     CutsExcludeFormerPartitions,
+    /// A demoted cluster's partitions reject writes, even from a node that does not know of the demotion yet.
+    ClosedPartitionsReject,
+    /// A standby applies a batch only on top of the checkpoint from which it was computed.
+    ReplaysNeedTheirCheckpoint,
 
     // Links.
 

@@ -6,8 +6,9 @@
 //! operations at the same timestamps must end up with the same tables.
 
 use crate::refusal::Refusal;
-use crate::{Op, OpCode, OpHead, Replies};
+use crate::{Batch, Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
+use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
 
@@ -37,6 +38,19 @@ impl Default for Quorum {
     fn default() -> Quorum {
         Quorum { read: 1, write: 1 }
     }
+}
+
+/// One committed change of a partition's keys.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyChange<'a> {
+    /// An operation has run.
+    Run(Op<'a>),
+    /// A key has been replaced.
+    Install(&'a KeyState),
+    /// A key or some of its fields have been removed, if they had expired.
+    Expire(TableIndex, &'a [u8]),
+    /// A key has been evicted. If the flag is set, it stays unless it has an expiry.
+    Evict(TableIndex, &'a [u8], bool),
 }
 
 /// A deterministic state machine, which defines the meaning of operations.
@@ -129,6 +143,19 @@ pub trait StateMachine: 'static {
     fn ignores_seal(_: OpCode) -> bool {
         false
     }
+
+    /// Returns whether an operation also runs in a partition that is closed to clients.
+    fn is_maintenance(_: OpCode) -> bool {
+        false
+    }
+
+    /// Returns the number of changes of another cluster that the operation replays, or `None` for any other operation.
+    fn replayed_changes(_: &Op<'_>) -> Option<usize> {
+        None
+    }
+
+    /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the changes of its catalog.
+    fn record(_: KeyChange<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}
 
     /// Returns the two tables whose contents the operation exchanges, if it does so.
     fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {

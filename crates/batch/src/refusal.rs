@@ -51,6 +51,10 @@ pub enum Refusal {
     /// A split or merge has replaced one of the partitions. The request was not executed, and must be
     /// planned again.
     Replaced,
+    /// The write was not executed, because the cluster is not the primary.
+    ReadOnly,
+    /// A standby has no consistent state at the moment.
+    Loading,
 }
 
 impl From<Exhausted> for Refusal {

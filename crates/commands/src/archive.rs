@@ -10,7 +10,7 @@ use quorate_txn::protocol::{Mode, TxnRequest};
 /// The opcode of a request that the Bucket's actor answers, on a leader or a follower.
 pub const READ_LOG: OpCode = codes::READ_LOG;
 
-const WHOLE: Split =
+pub(crate) const WHOLE: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Array, locked: true };
 
 #[rustfmt::skip]

@@ -108,8 +108,14 @@ pub(super) fn setrange_args(args: Args<'_>) -> Option<Args<'_>> {
 /// Checks the epoch in the first argument.
 #[inline]
 fn check(call: &Call<'_>) -> CommandResult {
-    let Some(epoch @ 1..) = parse_int(call.args.get(0)) else { return Err(INVALID_EPOCH) };
-    if (1..=epoch).contains(&stored(call.tables)) { Ok(()) } else { Err(REVOKED.into()) }
+    // Only a standby's replay reaches a restricted partition, and the primary has accepted that write.
+    if call.tables.is_restricted() { Ok(()) } else { check_epoch(call.args, call.tables) }
+}
+
+#[inline]
+pub(crate) fn check_epoch(args: Args<'_>, tables: &Tables) -> CommandResult {
+    let Some(epoch @ 1..) = parse_int(args.get(0)) else { return Err(INVALID_EPOCH) };
+    if (1..=epoch).contains(&stored(tables)) { Ok(()) } else { Err(REVOKED.into()) }
 }
 
 /// Runs the most common write of an import. Two more arguments would cost a tenth of its time.

@@ -4,6 +4,7 @@
 //!
 //! | State | Commands | Result |
 //! | --- | --- | --- |
+//! | The cluster is not the primary | Writes, and on a standby all commands on eventual tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
 //! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
 //! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
 //! | The client is not on the cluster port | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
@@ -15,7 +16,9 @@ use super::command::{ADMIN, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spe
 use super::pubsub::is_allowed_while_subscribed;
 use super::spec::full_name;
 use super::unsupported::NO_CLUSTER_MODE;
+use quorate_base::archive::ClusterRole;
 use quorate_base::ids::NodeId;
+use quorate_batch::refusal::Refusal;
 use quorate_cluster::barrier::Readiness;
 
 /// The reason why a command may not run in the current state.
@@ -32,6 +35,10 @@ pub enum Rejection {
     Loading(Vec<NodeId>),
     /// The cluster is a copy of another server, from which a write would make it diverge.
     ReadOnly,
+    /// Only the primary accepts writes.
+    Standby,
+    /// A standby has no current copy of an eventual table.
+    NotFollowed,
 }
 
 impl Rejection {
@@ -44,6 +51,10 @@ impl Rejection {
                  RESET are allowed in this context",
                 full_name(spec)
             ),
+            Rejection::Standby => crate::error::refusal_text(&Refusal::ReadOnly),
+            Rejection::NotFollowed => {
+                "ERR a standby gets its eventual tables only when it is promoted".into()
+            }
             Rejection::NoClusterMode => NO_CLUSTER_MODE.into(),
             Rejection::ReadOnly => "READONLY You can't write against a cluster that follows \
                  another server: run `admin cutover`, or CONFIG RESET quorate-read-only"
@@ -53,6 +64,28 @@ impl Rejection {
                 format!("LOADING waiting for nodes {}", missing.join(", "))
             }
         }
+    }
+}
+
+/// Checks a command against the cluster's role. `is_eventual` describes the client's table.
+///
+/// # Errors
+/// See the module's table.
+pub fn check_role(
+    spec: &Spec,
+    client: &Client,
+    role: ClusterRole,
+    is_eventual: bool,
+) -> Result<(), Rejection> {
+    match role {
+        ClusterRole::Primary => Ok(()),
+        ClusterRole::Restoring if client.is_writable => Ok(()),
+        _ if changes_data(spec) => Err(Rejection::Standby),
+        ClusterRole::Demoting | ClusterRole::Fenced => Ok(()),
+        _ if is_eventual && spec.data().is_some() && spec.flags & ADMIN == 0 => {
+            Err(Rejection::NotFollowed)
+        }
+        _ => Ok(()),
     }
 }
 

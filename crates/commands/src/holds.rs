@@ -16,7 +16,8 @@ const INVALID_NAME: CommandError = CommandError::new(
 /// Validates a name. `INFO` separates the names by commas.
 fn name(arg: &[u8]) -> Option<&str> {
     let is_valid = (1..=NAME_BYTES_MAX).contains(&arg.len())
-        && arg.iter().all(|byte| byte.is_ascii_graphic() && *byte != b',');
+        && arg.iter().all(|byte| byte.is_ascii_graphic() && *byte != b',')
+        && !arg.starts_with(b"(");
     std::str::from_utf8(arg).ok().filter(|_| is_valid)
 }
 

@@ -139,5 +139,5 @@ pub use error::{
 };
 pub use hyperloglog::is_same_hyperloglog;
 pub use resolve::{is_exec, is_http, resolve};
-pub use spec::{Redis, effects};
+pub use spec::{Redis, effects, standby};
 pub use streams::with_block_size;

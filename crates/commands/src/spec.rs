@@ -10,6 +10,7 @@ pub mod effects;
 pub(crate) mod guarded;
 mod machine;
 mod name;
+pub mod standby;
 
 pub use super::command::*;
 pub use machine::Redis;
@@ -59,7 +60,8 @@ const GROUPS: [&[Spec]; 30] = [
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 9] = [
+const OPERATIONS: [&[Spec]; 10] = [
+    standby::OPERATIONS,
     scripts::OPERATIONS,
     crate::seal::OPERATIONS,
     crate::archive::OPERATIONS,

@@ -17,11 +17,16 @@ pub struct ArchiveConfig {
     pub key_file: Option<PathBuf>,
     /// Whether partitions that hold only caches are archived too. Default: false.
     pub caches: bool,
+    /// Whether a new cluster starts as a standby. Default: false.
+    pub standby: bool,
+    /// How far a standby stays behind on purpose. Default: 0.
+    pub delay: Duration,
 }
 
 impl ArchiveConfig {
     pub(crate) fn read(field: Field<'_>) -> Result<ArchiveConfig, YamlError> {
-        let section = field.section(&["url", "retention", "key_file", "caches"])?;
+        let section =
+            field.section(&["url", "retention", "key_file", "caches", "standby", "delay"])?;
         Ok(ArchiveConfig {
             url: section
                 .require("url", "give a directory, or a URL such as s3://bucket/path")?
@@ -35,6 +40,10 @@ impl ArchiveConfig {
                 .map(|field| field.text().map(PathBuf::from))
                 .transpose()?,
             caches: section.get("caches").map_or(Ok(false), |field| field.flag())?,
+            standby: section.get("standby").map_or(Ok(false), |field| field.flag())?,
+            delay: section
+                .get("delay")
+                .map_or(Ok(Duration::ZERO), |field| field.duration(Duration::ZERO..=3650 * DAY))?,
         })
     }
 }

@@ -72,6 +72,7 @@ pub use security::{Encryption, Secret, Security, Tls};
 pub use table::Table;
 
 use log::LevelFilter;
+use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_base::schema::{Schema, SplitPolicy};
@@ -319,6 +320,29 @@ impl Config {
     /// cluster's name, so it is the same on all nodes.
     pub fn hash_seed(&self) -> u64 {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
+    }
+
+    /// Returns the cluster's role, given the one that its map has stored.
+    pub fn role(&self, stored: Option<RoleState>) -> RoleState {
+        let is_standby = self.archive.as_ref().is_some_and(|archive| archive.standby);
+        stored.unwrap_or(RoleState {
+            role: if is_standby { ClusterRole::Standby } else { ClusterRole::Primary },
+            ..RoleState::default()
+        })
+    }
+
+    /// Checks that the cluster can be a standby.
+    ///
+    /// # Errors
+    /// Returns the reason why it cannot.
+    pub fn check_roles(&self) -> std::result::Result<(), &'static str> {
+        self.archive.as_ref().ok_or("the cluster has no archive: set archive.url")?;
+        let (class, _) = self.schema().definition(Default::default());
+        class
+            .of_keys()
+            .uses_raft()
+            .then_some(())
+            .ok_or("a standby keeps its position with table 0, which must be strong and durable")
     }
 
     /// Returns the configuration with a node added, or with its entry replaced.

@@ -34,6 +34,7 @@ use self::metering::Promise;
 use crate::budget::MemoryBudget;
 use crate::clock::HybridClock;
 use crate::tail::{LogEnd, LogPosition, LogTail};
+use quorate_store::tables::ClientAccess;
 
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
@@ -151,10 +152,14 @@ impl<M: StateMachine> LocalReplica<M> {
                 let may_read = reads && is_in_order(log) && self.has_lease(now);
                 return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
             }
-            Kind::Replicated(_) if self.is_sealed() && !M::ignores_seal(op.head.code) => {
-                return ExecuteStatus::NotLeader;
+            Kind::Replicated(log) => {
+                if self.replica.tables().is_restricted()
+                    && let Some(status) = self.restrict(op, reply)
+                {
+                    return status;
+                }
+                is_in_order(log)
             }
-            Kind::Replicated(log) => is_in_order(log),
             Kind::LeaderOnly(log) => {
                 let is_in_order = is_in_order(log);
                 // The undo records of an unlogged write cannot be freed before those of earlier entries.
@@ -232,6 +237,51 @@ impl<M: StateMachine> LocalReplica<M> {
     #[inline]
     pub(crate) fn is_sealed(&self) -> bool {
         self.replica.tables().seal().is_some() && enabled(Rule::SealedPartitionsReject)
+    }
+
+    /// Rejects an operation if a seal or the cluster's role forbids it.
+    #[cold]
+    fn restrict(&self, op: &Op<'_>, reply: &mut Vec<u8>) -> Option<ExecuteStatus> {
+        if self.is_sealed() && !M::ignores_seal(op.head.code) {
+            return Some(ExecuteStatus::NotLeader);
+        }
+        M::refuse(
+            &self.refusal((!M::is_maintenance(op.head.code)).then(|| M::access(op.head.code))?)?,
+            reply,
+        );
+        Some(ExecuteStatus::Done)
+    }
+
+    /// Returns the reason why the cluster's role forbids a client's access. Sessions check the role too, but a write that has
+    /// passed its Session may arrive here after a demotion's last cut.
+    #[inline]
+    pub(crate) fn refusal(&self, access: Access) -> Option<Refusal> {
+        let tables = Some(self.replica.tables())
+            .filter(|tables| tables.is_restricted() && enabled(Rule::ClosedPartitionsReject))?;
+        match (tables.client_access(), access) {
+            (ClientAccess::Open, _) | (ClientAccess::ReadOnly, Access::Read) => None,
+            (_, Access::Write) => Some(Refusal::ReadOnly),
+            (ClientAccess::Loading, Access::Read) => Some(Refusal::Loading),
+        }
+    }
+
+    /// Checks a prepare in a partition that is not open.
+    #[cold]
+    pub(crate) fn restrict_prepare(&self, work: &Prepared) -> Option<Refusal> {
+        let ops = match work {
+            Prepared::Part(part) => &part.batch,
+            Prepared::KeyStates(states) if states.is_empty() => return self.refusal(Access::Read),
+            Prepared::KeyStates(_) | Prepared::Whole(..) => return self.refusal(Access::Write),
+        };
+        if ops.iter().any(|op| M::replayed_changes(&op) > Some(0)) {
+            return self.replay_refusal();
+        }
+        self.refusal(
+            ops.heads()
+                .filter(|head| !M::is_maintenance(head.code))
+                .map(|head| M::access(head.code))
+                .max()?,
+        )
     }
 
     /// Returns the position of the replica, which has just reached this entry.

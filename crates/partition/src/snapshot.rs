@@ -16,8 +16,9 @@
 //! offset of the affected block.
 
 use crate::replica::{MAGIC, Replica, SnapshotHead, VERSION};
-use quorate_base::ids::{PartitionId, STORED_TABLES};
+use quorate_base::ids::{PartitionId, STORED_TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
+use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::pages::{
     self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
     UnreadableKey, read_value,
@@ -51,6 +52,8 @@ pub struct Restorer<M> {
     ended: bool,
     /// The first error found. All later input is rejected.
     damaged: Option<Damaged>,
+    /// The clients' keys that have been decoded but not taken, if they are not stored in the replica.
+    diverted: Option<Vec<KeyState>>,
 }
 
 impl<M: StateMachine> Restorer<M> {
@@ -69,7 +72,19 @@ impl<M: StateMachine> Restorer<M> {
             unreadable: Vec::new(),
             ended: false,
             damaged: None,
+            diverted: None,
         }
+    }
+
+    /// Makes the result a replica with a [journal](Replica::journal). [`Restorer::take_keys`] returns its keys instead.
+    #[must_use]
+    pub fn without_keys(self) -> Restorer<M> {
+        Restorer { diverted: Some(Vec::new()), ..self }
+    }
+
+    /// Takes the keys that have been left out so far.
+    pub fn take_keys(&mut self) -> Vec<KeyState> {
+        self.diverted.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the number of bytes received so far.
@@ -222,6 +237,7 @@ impl<M: StateMachine> Restorer<M> {
             return Err(format!("{items} items in {} bytes", self.length));
         }
         let mut replica = Replica::new(self.id, self.hasher);
+        replica.journal = self.diverted.is_some().then(Box::default);
         replica.restore_head(&head);
         (self.replica, self.head) = (Some(replica), Some(head));
         Ok(())
@@ -236,12 +252,18 @@ impl<M: StateMachine> Restorer<M> {
 
     fn on_items(&mut self, content: &[u8]) -> Result<(), String> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
-        self.pages.items(content, restore_into(replica.tables_to_restore(), &mut self.restored))
+        self.pages.items(
+            content,
+            restore_into(replica.tables_to_restore(), &mut self.restored, &mut self.diverted),
+        )
     }
 
     fn on_page(&mut self, content: &[u8]) -> Result<(), String> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
-        self.pages.page(content, restore_into(replica.tables_to_restore(), &mut self.restored))
+        self.pages.page(
+            content,
+            restore_into(replica.tables_to_restore(), &mut self.restored, &mut self.diverted),
+        )
     }
 
     fn on_end(&mut self, content: &[u8]) -> Result<(), String> {
@@ -262,9 +284,18 @@ impl<M: StateMachine> Restorer<M> {
 fn restore_into<'a>(
     tables: &'a mut Tables,
     restored: &'a mut [u64; STORED_TABLES],
+    diverted: &'a mut Option<Vec<KeyState>>,
 ) -> impl FnMut(PagedItem<'_>) -> Result<(), String> + 'a {
     |item| {
-        if !tables.restore(&item) {
+        if let Some(keys) = diverted.as_mut().filter(|_| item.table != TableIndex::CATALOG) {
+            let held = Some(HeldValue { value: item.value.into(), expires: item.expires });
+            keys.push(KeyState {
+                table: item.table,
+                key: item.key.to_vec(),
+                held,
+                events: Vec::new(),
+            });
+        } else if !tables.restore(&item) {
             return Err("duplicate item".into());
         }
         restored[item.table.index()] += 1;

@@ -50,6 +50,7 @@ pub use backup::{BackupStarted, Backups};
 use eventual::EventualReplica;
 pub use expiry::{EXPIRED_NOTED_MAX, Expiries, ExpiryTracker};
 use garbage::Garbage;
+pub use holds::ClientAccess;
 pub use keyspace::Keyspace;
 pub use observers::Observers;
 pub use overlay::Overlay;
@@ -91,6 +92,7 @@ pub struct Tables {
     garbage: Garbage,
     /// The decoded item [`SEAL_KEY`], if the partition is sealed.
     seal: Option<Seal>,
+    is_restricted: bool,
     /// A reusable buffer for editing a packed collection.
     packed: Vec<u8>,
     /// The counter from which `random` derives its values. Each call increments it, and `seed` sets
@@ -186,6 +188,7 @@ impl Tables {
             access: Access::Write,
             garbage: Garbage::default(),
             seal: None,
+            is_restricted: false,
             packed: Vec::new(),
             random_counter: 0,
         }

@@ -24,6 +24,7 @@ pub mod progress;
 mod report;
 mod restore;
 mod retry;
+mod roles;
 mod selection;
 mod settings;
 mod show;
@@ -199,6 +200,10 @@ enum AdminCommand {
     Compare(compare::CompareOptions),
     /// Restore a backup, or any moment of an archive, into a cluster of any size
     Restore(restore::RestoreArgs),
+    /// Make a standby the primary, and state which writes may be lost
+    Promote(roles::PromoteArgs),
+    /// Make the primary a standby, once all of its writes are in the archive
+    Demote(roles::DemoteArgs),
     /// Load RDB files of Redis or Valkey into the cluster
     Import(import::Import),
     /// Copy a running Redis or Valkey with SCAN and DUMP; exact only if its writers are stopped
@@ -280,7 +285,10 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         _ => {}
     }
     let cluster = match &admin.verb {
-        AdminCommand::Follow(_) | AdminCommand::Cutover(_) => Cluster::find_or_standalone(admin)?,
+        AdminCommand::Follow(_)
+        | AdminCommand::Cutover(_)
+        | AdminCommand::Promote(_)
+        | AdminCommand::Demote(_) => Cluster::find_or_standalone(admin)?,
         _ => Cluster::find(admin)?,
     };
     let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
@@ -299,6 +307,10 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Moves { command } => membership::moves(cluster, command),
         AdminCommand::Upgrade { command } => upgrade::run(cluster, command),
         AdminCommand::Snapshot => snapshot(&cluster),
+        AdminCommand::Promote(args) => {
+            roles::promote(cluster, args, admin.port.is_none().then(|| admin.file()))
+        }
+        AdminCommand::Demote(args) => roles::demote(cluster, args),
         AdminCommand::Follow(options) => follow::run(cluster, options),
         AdminCommand::Cutover(options) => follow::cutover::run(&cluster, options),
         // Handled earlier, because they may contact no node or have their own exit codes.

@@ -624,7 +624,15 @@ impl<M: StateMachine> Transactions<M> {
     /// the transaction must be synced.
     fn is_synced(&self, work: &TxnRequest) -> bool {
         let mut ids = work.parts.iter().map(|(id, _)| *id);
+        // A standby that lost one part of a batch would never notice it.
+        let is_replay = || {
+            work.parts
+                .iter()
+                .flat_map(|(_, part)| part.batch.iter())
+                .any(|op| M::replayed_changes(&op).is_some())
+        };
         ids.any(|id| self.durability_level(id).survives == Persistence::Power)
+            || work.is_all_or_nothing && is_replay()
     }
 
     /// Returns the low watermark: all transactions with smaller sequence numbers have finished.

@@ -416,6 +416,8 @@ impl PacketBounds {
                 | Refusal::OutOfMemory
                 | Refusal::MemoryAlarm
                 | Refusal::DiskAlarm
+                | Refusal::ReadOnly
+                | Refusal::Loading
                 | Refusal::Exhausted => Ok(()),
                 other => Err(format!("invalid reason for a rejection: {other:?}")),
             },

@@ -22,7 +22,7 @@
 {{- fail "set either `archive.claim`, or `archive.url` to a URL of object storage" }}
 {{- end }}
 {{- if or .url .claim }}
-{{- $_ := set $config "archive" (dict "url" (.url | default "/var/lib/archive/quorate") "retention" .retention) }}
+{{- $_ := set $config "archive" (dict "url" (.url | default "/var/lib/archive/quorate") "retention" .retention "standby" .standby "delay" .delay) }}
 {{- if .encrypted }}
 {{- $_ := set $config.archive "key_file" "/run/quorate/auth/archive-key" }}
 {{- end }}

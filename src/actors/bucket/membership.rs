@@ -11,6 +11,7 @@ use crate::actors::recovery::per_partition_limit;
 use crate::actors::router::Router;
 use actix::{Context, Handler, MessageResult};
 use quorate_archive::source::archived_tables;
+use quorate_base::archive::ClusterRole;
 use quorate_base::governor::Memory;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::machine::Quorum;
@@ -36,7 +37,8 @@ pub fn configure_core(
 ) {
     if let Some(archive) = &config.archive {
         let is_archived = |id: &PartitionId| {
-            archived_tables(&map.schema, *id, archive.caches || *id == map.catalog).is_some()
+            config.role(map.role).role != ClusterRole::Standby
+                && archived_tables(&map.schema, *id, archive.caches || *id == map.catalog).is_some()
         };
         let bytes_max = Memory(config.node_memory as usize).part(TAILS_PART).min(TAILS_BYTES_MAX);
         core.tails.configure(
@@ -67,7 +69,7 @@ impl Handler<SetMap> for Bucket {
         }
         self.core.set_placement(placement);
         configure_core(&mut self.core, own, &map, &config);
-        worker.set_map(&map);
+        worker.set_map(&map, config.role(map.role).role);
         for node in &map.removed {
             if self.core.node_removed(*node, now, &mut self.out) {
                 worker.on_node_down(*node, true, true);

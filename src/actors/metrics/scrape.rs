@@ -38,7 +38,10 @@ impl Metrics {
 
     /// Returns the state of the archive, if the cluster has one.
     pub(super) fn archive_status(&self) -> Option<ArchiveStatus> {
-        self.config.archive.as_ref().map(|_| self.router.archive.borrow().clone())
+        self.config.archive.as_ref().map(|_| ArchiveStatus {
+            role: self.router.role().role,
+            ..self.router.archive.borrow().clone()
+        })
     }
 
     fn cluster_gauges(&self, details: &NodeDetails) -> ClusterGauges {

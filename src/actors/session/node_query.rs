@@ -149,6 +149,13 @@ impl Session {
         let edits: Vec<MapEdit> = serde_json::from_slice(edits).map_err(|error| {
             format!("ERR invalid edits at column {}: use `quorate --role admin`", error.column())
         })?;
+        if edits.iter().any(|edit| matches!(edit, MapEdit::SetRole(_))) {
+            self.worker
+                .router
+                .config()
+                .check_roles()
+                .map_err(|problem| format!("ERR {problem}"))?;
+        }
         if edits.len() > EDITS_MAX {
             return Err(format!(
                 "ERR {} edits are too many: the limit is {EDITS_MAX}",

@@ -184,6 +184,8 @@ pub(super) fn write_exec_result(
         refusal @ (Refusal::OutOfMemory
         | Refusal::MemoryAlarm
         | Refusal::DiskAlarm
+        | Refusal::ReadOnly
+        | Refusal::Loading
         | Refusal::Exhausted
         | Refusal::CostLimit),
     ) = &ended

@@ -3,6 +3,7 @@
 use super::setup::WorkerSetup;
 use crate::actors::messages::users;
 use crate::actors::router::Router;
+use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{Millis, NodeId};
 use quorate_cluster::availability::{AvailabilityEvent, HostSet};
 use quorate_cluster::barrier::Readiness;
@@ -25,6 +26,7 @@ pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
     is_read_only: Cell<bool>,
+    role: Cell<ClusterRole>,
     /// Whether the node is formed and not read-only. Every request reads this.
     accepts_all: Cell<bool>,
     stats: RefCell<Arc<NodeStats>>,
@@ -44,6 +46,7 @@ impl NodeView {
         NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
             is_read_only: Cell::new(setup.settings.is_read_only()),
+            role: Cell::new(router.role().role),
             accepts_all: Cell::new(false),
             router,
             stats: RefCell::default(),
@@ -70,7 +73,18 @@ impl NodeView {
 
     /// Returns whether clients' writes are rejected.
     pub fn is_read_only(&self) -> bool {
-        self.is_read_only.get()
+        self.is_read_only.get() || self.role() != ClusterRole::Primary
+    }
+
+    /// Returns whether the cluster is a primary or a standby.
+    pub fn role(&self) -> ClusterRole {
+        self.role.get()
+    }
+
+    pub(super) fn replace_role(&self, role: ClusterRole) -> ClusterRole {
+        let before = self.role.replace(role);
+        self.accepts_all.set(self.serves() && !self.is_read_only());
+        before
     }
 
     /// Returns the node's readiness, including the nodes that it is waiting for.

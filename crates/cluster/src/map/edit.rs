@@ -5,6 +5,7 @@
 use super::controller::has_quorum;
 use super::{ClusterMap, Member, MemberState, planner, repartition, tables};
 use crate::placement::{Assignment, MovePhase};
+use quorate_base::archive::RoleState;
 use quorate_base::class::{Class, REPLICAS};
 use quorate_base::ids::{NodeId, PartitionId, TableSet};
 use quorate_base::node::{NODES_MAX, Node, Service};
@@ -78,6 +79,8 @@ pub enum MapEdit {
     PauseSplits(bool),
     /// Changes the settings for automatic splits and merges.
     SetSplits(SplitPolicy),
+    /// Changes the cluster's role, if the epoch is the next one.
+    SetRole(RoleState),
 }
 
 impl MapEdit {
@@ -183,6 +186,15 @@ fn apply_one(
         }
         MapEdit::Pause(is_paused) => map.moves.is_paused = *is_paused,
         MapEdit::Cancel => cancel(map),
+        MapEdit::SetRole(next)
+            if map.role == Some(*next)
+                || next.epoch.checked_sub(1) == Some(map.role.unwrap_or_default().epoch) =>
+        {
+            map.role = Some(*next)
+        }
+        MapEdit::SetRole(_) => {
+            return Err("the cluster's role has changed meanwhile: check `admin status`".into());
+        }
         MapEdit::Split(id, slot) => {
             let middle = map.schema.extent(*id).map_or(0, |extent| extent.slots.middle());
             repartition::request(map, vec![*id], Some(slot.unwrap_or(middle)), reachable)?;

@@ -11,9 +11,10 @@ use crate::keys::expiry_argument;
 use crate::reply::Reply;
 use crate::{bits, codes, dump, eventual, fence, hyperloglog, rename, sort, strings, waits};
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_batch::machine::{Answered, Quorum, Scope, StateMachine, too_long};
+use quorate_batch::encoded_ops::EncodedOps;
+use quorate_batch::machine::{Answered, KeyChange, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, Tables};
@@ -141,6 +142,23 @@ impl StateMachine for Redis {
                 | codes::CANCEL_SEAL
                 | codes::CLUSTER_VERIFY
         )
+    }
+
+    fn is_maintenance(code: OpCode) -> bool {
+        Redis::ignores_seal(code)
+            || matches!(
+                code,
+                codes::REPLAY | codes::FETCH | codes::CLUSTER_CHECKPOINT | codes::SEAL | codes::CUT
+            )
+    }
+
+    fn replayed_changes(op: &Op<'_>) -> Option<usize> {
+        (op.head.code == codes::REPLAY)
+            .then(|| EncodedOps::read(op.args.get(1), 0).map_or(0, |changes| changes.len()))
+    }
+
+    fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
+        super::standby::record(change, tables, now, journal)
     }
 
     fn has_dynamic_keys(op: &Op<'_>) -> bool {

@@ -195,7 +195,10 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         let is_logged = partition.pipeline().is_some();
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
-        if !is_one_step || partition.locks()?.is_locked(key.table, key.name) {
+        if !is_one_step
+            || partition.replica().tables().is_restricted()
+            || partition.locks()?.is_locked(key.table, key.name)
+        {
             return None;
         }
         let is_uncommitted = partition.local.replica.tables_mut().undo.affects(key.table, key.hash);

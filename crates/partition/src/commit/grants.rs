@@ -72,6 +72,12 @@ impl Leader {
     /// Continues a `Lock` that has acquired its locks. No new request can change the keys, so their
     /// values are final once earlier proposals are applied.
     pub(crate) fn lock<M: StateMachine>(&mut self, lock: Box<Lock>, cx: &mut CommitContext<'_, M>) {
+        if let Some(refusal) = cx.local.refusal(Access::Read)
+            && (lock.part.batch.is_empty()
+                || !lock.part.batch.heads().all(|head| M::is_maintenance(head.code)))
+        {
+            return cx.reply(lock.txn, ToCoordinator::Rejected { txn: lock.txn, refusal });
+        }
         self.when_applied(Deferred::Grant, lock, cx);
     }
 

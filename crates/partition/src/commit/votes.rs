@@ -217,6 +217,12 @@ impl Leader {
         let (txn, is_sole) = (prepare.txn, prepare.is_single_partition());
         prepare.checked = checked;
         let rejected = |refusal| ToCoordinator::Rejected { txn, refusal };
+        if cx.local.replica.tables().is_restricted()
+            && let Some(refusal) = cx.local.restrict_prepare(&prepare.work)
+        {
+            cx.reply(txn, rejected(refusal));
+            return false;
+        }
         if is_sole && cx.local.kind.executes_ahead() {
             if let Err(refusal) = cx.local.commit_alone(prepare, cx.now) {
                 cx.reply(txn, rejected(refusal));

@@ -211,6 +211,16 @@ impl<M: StateMachine> LocalReplica<M> {
         Ok(true)
     }
 
+    /// Returns the reason why a standby has no room for more changes. It ignores `maxmemory`, as a Redis replica does. Otherwise
+    /// a standby that is as full as its primary could never reach the deletions that follow.
+    pub(super) fn replay_refusal(&self) -> Option<Refusal> {
+        let meter::RequestLimits { least, most, followers, .. } = meter::limits();
+        let is_short = least < most && meter::grant().min(followers) < 2 * least;
+        is_short
+            .then_some(Refusal::Exhausted)
+            .or((!self.budget.short_of_disk.is_empty()).then_some(Refusal::DiskAlarm))
+    }
+
     fn needs_dry_run(&self, ops: &Batch) -> bool {
         let tables = self.replica.tables();
         // `MSET` reads nothing. Any other operation may return or copy what the earlier ones have written.

@@ -51,6 +51,9 @@ impl<M: StateMachine> Replica<M> {
         }
         let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
         let fits = ops.iter().try_for_each(|op| {
+            if whole && M::replayed_changes(&op).is_some() {
+                return cost.end_reply(&mut replies);
+            }
             self.copy_keys(&op, timestamp, whole);
             // A whole-partition read must use the real tables, because the overlay lacks the other
             // keys.

@@ -5,7 +5,9 @@ use super::{Applied, Outcome, PREFETCHED_OPS, Replica};
 use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, PartitionId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{CostLimit, Scope, StateMachine, TxnCost, constant_replies, too_long};
+use quorate_batch::machine::{
+    CostLimit, KeyChange, Scope, StateMachine, TxnCost, constant_replies, too_long,
+};
 use quorate_batch::{Batch, BatchRef, Op, Replies};
 use quorate_store::events::TxnStage;
 use quorate_store::key_state::KeyState;
@@ -490,6 +492,9 @@ impl<M: StateMachine> Replica<M> {
 
     fn run_write(&mut self, op: &Op<'_>, timestamp: Millis) {
         if M::access(op.head.code) == Access::Write && quorate_base::meter::has_room() {
+            if self.journal.is_some() {
+                return self.record(KeyChange::Run(*op), timestamp);
+            }
             self.tables.begin(timestamp, Access::Write);
             M::run(op, &mut self.tables, timestamp, &mut self.discarded_reply);
             self.discarded_reply.clear();
@@ -507,6 +512,9 @@ impl<M: StateMachine> Replica<M> {
             Writes::Outcome(writes) => {
                 for write in writes {
                     match write {
+                        Write::State(image) if self.journal.is_some() => {
+                            self.record(KeyChange::Install(&image), since)
+                        }
                         Write::State(image) => {
                             self.tables.begin(since, Access::Write);
                             self.tables.install(image);

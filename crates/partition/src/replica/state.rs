@@ -121,7 +121,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
         self.timestamp = head.timestamp;
         (self.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
-        for table in TableIndex::stored() {
+        for table in TableIndex::stored().filter(|_| self.journal.is_none()) {
             self.tables.keyspace.reserve(table, &head.layouts[table.index()]);
         }
     }

@@ -12,11 +12,56 @@
 
 use super::{Expires, Tables};
 use quorate_base::ids::TableIndex;
+use quorate_base::slots::SlotRange;
+use serde::{Deserialize, Serialize};
 
 /// The catalog key of the names, which are separated by spaces. The key is absent without a hold.
 pub(super) const KEY: &[u8] = b"holds";
 
+/// The requests that a partition accepts from clients. Each restriction is stored as a hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientAccess {
+    /// All requests.
+    #[default]
+    Open,
+    /// Only reads, because the cluster is not the primary.
+    ReadOnly,
+    /// None, because a standby has applied only part of a cut.
+    Loading,
+}
+
+/// The names of the holds that restrict clients.
+const RESTRICTIONS: [(ClientAccess, &str); 2] =
+    [(ClientAccess::ReadOnly, "(read-only)"), (ClientAccess::Loading, "(loading)")];
+
 impl Tables {
+    /// Returns the requests that clients may send.
+    pub fn client_access(&self) -> ClientAccess {
+        RESTRICTIONS
+            .iter()
+            .find(|(_, name)| self.holds().any(|hold| hold == *name))
+            .map_or(ClientAccess::Open, |(access, _)| *access)
+    }
+
+    /// Returns whether the partition is sealed, or is not [open](ClientAccess::Open).
+    #[inline]
+    pub fn is_restricted(&self) -> bool {
+        self.is_restricted
+    }
+
+    /// Changes the requests that clients may send.
+    pub fn set_client_access(&mut self, access: ClientAccess) {
+        // The new hold comes first, or keys would expire in between.
+        RESTRICTIONS
+            .iter()
+            .filter(|(one, _)| *one == access)
+            .for_each(|(_, name)| self.add_hold(name));
+        RESTRICTIONS
+            .iter()
+            .filter(|(one, _)| *one != access)
+            .for_each(|(_, name)| self.remove_holds(Some(name)));
+    }
+
     /// Returns the names of the holds, oldest first.
     pub fn holds(&self) -> impl Iterator<Item = &str> {
         let names = match self.expiry.is_held() && self.seal.is_none() {
@@ -32,7 +77,7 @@ impl Tables {
     /// tables with expiring keys. A client may have seen them expire, so they must not reappear.
     pub fn add_hold(&mut self, name: &str) {
         if !self.expiry.is_held() {
-            TableIndex::all().for_each(|table| self.remove_expired(table));
+            TableIndex::all().for_each(|table| self.remove_expired(table, SlotRange::ALL));
         }
         let mut names: Vec<&str> = self.holds().collect();
         if !names.contains(&name) {
@@ -57,17 +102,16 @@ impl Tables {
             self.put(TableIndex::CATALOG, hash, KEY, names.as_bytes(), Expires::Never);
         }
         self.undo.affect_all();
-        self.expiry.set_held(!names.is_empty());
+        self.reload_catalog();
     }
 
-    fn remove_expired(&mut self, table: TableIndex) {
+    /// Removes the expired keys and hash fields in some slots.
+    pub fn remove_expired(&mut self, table: TableIndex, slots: SlotRange) {
         if self.keyspace.volatile(table) == 0 {
             return;
         }
-        let (mut due, now) = (Vec::new(), self.now);
-        self.keyspace
-            .for_each(table, &mut |item| due.extend(item.is_due(now).then(|| item.key().to_vec())));
-        for key in due {
+        let now = self.now;
+        for key in self.keyspace.keys_in(table, slots, |item| item.is_due(now)) {
             // A large hash loses its expired fields in several steps.
             while self.expire(table, &key, now) {}
         }

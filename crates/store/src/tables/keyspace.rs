@@ -7,10 +7,12 @@ use super::garbage::Garbage;
 use super::sizes::TableSizes;
 use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
+use crate::table::TableCursor;
 use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
 use quorate_base::slots::SlotRange;
+use quorate_base::slots::slot_of;
 use std::collections::BTreeMap;
 
 /// The maximum number of items for which a cleared table is freed immediately. A larger table is
@@ -139,6 +141,30 @@ impl Keyspace {
                 visit(item);
             }
         });
+    }
+
+    /// Returns the keys of the selected items in some slots, including expired ones.
+    pub fn keys_in(
+        &self,
+        table: TableIndex,
+        slots: SlotRange,
+        is_selected: impl Fn(ItemRef<'_>) -> bool,
+    ) -> Vec<Vec<u8>> {
+        let (mut keys, mut cursor) = (
+            Vec::new(),
+            slots.first.checked_sub(1).and_then(TableCursor::after).unwrap_or_default().encode(),
+        );
+        loop {
+            cursor = self.scan(table, cursor, SAMPLE_STEP_CELLS, &mut |item| {
+                keys.extend(
+                    (is_selected(item) && slots.contains(slot_of(item.key()).0))
+                        .then(|| item.key().to_vec()),
+                )
+            });
+            if cursor == 0 || TableCursor::decode(cursor).slot > slots.last {
+                return keys;
+            }
+        }
     }
 
     /// Estimates the mean time to live in ms of a table's keys that have an expiry. Returns `None`

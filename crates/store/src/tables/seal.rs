@@ -134,6 +134,8 @@ impl Tables {
         self.expiry.set_held(
             self.seal.is_some() || self.stored(TableIndex::CATALOG, holds::KEY).is_some(),
         );
+        self.is_restricted =
+            self.seal.is_some() || self.client_access() != holds::ClientAccess::Open;
     }
 
     fn latest_attempt(&self) -> (u64, Option<Millis>) {

@@ -392,7 +392,7 @@ fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), St
 }
 
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.
-fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), String> {
+pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), String> {
     expect_success(link, &["SELECT", &table.to_string()])?;
     if expect_success(link, &["FLUSHDB"]).is_ok() {
         return Ok(());

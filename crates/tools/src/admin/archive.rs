@@ -171,6 +171,22 @@ impl OpenArchive {
         lines.iter().rev().try_for_each(|line| show(line))
     }
 
+    /// Returns the time and the eventual tables of the newest cut.
+    pub(super) fn eventual_tables(&self) -> Result<(Millis, TableSet), String> {
+        let Moment { time, manifest, .. } =
+            self.run(async { History::read(&self.archive).await?.newest().await })?;
+        Ok((
+            time,
+            manifest
+                .chains
+                .0
+                .values()
+                .filter(|chain| chain.end.eventual.is_some())
+                .flat_map(|chain| chain.tables.iter())
+                .collect(),
+        ))
+    }
+
     /// Checks all retained objects. An error names the lost ones, and the last time that needs none of them.
     pub(super) fn check_objects(&self) -> Result<(), String> {
         let Findings { losses, last_restorable } = self.runtime.block_on(async {

@@ -95,6 +95,22 @@ pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), S
 }
 
 impl RestoreArgs {
+    /// Returns the options for adding the newest state of some tables to the cluster.
+    pub(super) fn of_tables(location: Location, tables: TableSet, timeout: u16) -> RestoreArgs {
+        let (choice, drop_ttls, force, settings, users) = Default::default();
+        RestoreArgs {
+            location,
+            choice,
+            selection: Selection::of(tables),
+            drop_ttls,
+            force,
+            settings,
+            users,
+            from: Some(0),
+            timeout,
+        }
+    }
+
     /// Rebuilds and decodes the chosen moment, without contacting the cluster.
     pub(super) fn verify(&self) -> Result<Verified, String> {
         let named = self.selection.named_tables()?;
@@ -111,7 +127,7 @@ impl RestoreArgs {
 }
 
 impl Verified {
-    fn new(backup: Rebuilt, selection: &Selection) -> Result<Verified, String> {
+    pub(super) fn new(backup: Rebuilt, selection: &Selection) -> Result<Verified, String> {
         let Metadata { functions, users, .. } = &backup.contents.metadata;
         let libraries = functions.as_deref().map_or(Ok(0), functions::count)?;
         let users = users.as_deref().map(users::parse).transpose()?.unwrap_or_default().len();

@@ -27,6 +27,14 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    /// Selects whole tables.
+    pub(super) fn of(tables: TableSet) -> Selection {
+        Selection {
+            databases: tables.iter().map(|table| table.index() as u64).collect(),
+            ..Selection::default()
+        }
+    }
+
     /// Returns the table for a database of the source, or `None` if the database is not selected.
     ///
     /// # Errors

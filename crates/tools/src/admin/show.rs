@@ -4,7 +4,7 @@
 use super::progress::human_bytes;
 use super::{Cluster, Node, show};
 use indicatif::HumanCount;
-use quorate_base::archive::ArchiveStatus;
+use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_commands::stats::{format_partition_count, runs};
@@ -99,16 +99,27 @@ fn observe(&(id, status): &(u16, Option<&Json>)) -> NodeObservation {
 
 /// Returns a line about the archive, if the cluster has one. A lagging archive does not make a restart unsafe, so it does
 /// not affect the health.
-fn describe_archive(cluster: &Cluster) -> Option<String> {
+pub(super) fn describe_archive(cluster: &Cluster) -> Option<String> {
     let reports = cluster
         .nodes
         .iter()
         .filter_map(|node| ArchiveStatus::deserialize(&node.status.as_ref()?["archive"]).ok());
-    let ArchiveStatus { is_active, newest, gaps, problem } =
+    let ArchiveStatus { is_active, newest, gaps, problem, role, applied } =
         reports.max_by_key(|one| (one.is_active, one.newest))?;
-    let mut parts = Vec::from_iter(
-        newest.map(|time| format!("restorable up to {}", quorate_archive::time::format(time))),
-    );
+    let at = |text, time| format!("{text} {}", quorate_archive::time::format(time));
+    let mut parts = Vec::new();
+    if role == ClusterRole::Primary {
+        parts.extend(newest.map(|time| at("restorable up to", time)));
+    } else {
+        parts.push(format!("{role:?}, rejects writes").to_lowercase());
+        parts.extend(applied.map(|time| at("has the primary's state of", time)));
+        parts.extend(
+            (role == ClusterRole::Standby)
+                .then(|| newest.map_or("catching up".into(), |time| at("up to date as of", time))),
+        );
+        parts
+            .extend((role == ClusterRole::Restoring).then(|| "`admin promote` must finish".into()));
+    }
     parts.extend((gaps > 0).then(|| format!("{gaps} gaps so far (see `admin history`)")));
     parts.extend(problem);
     parts.extend(

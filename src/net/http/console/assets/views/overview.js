@@ -198,7 +198,18 @@ function figures({ nodes, partitions, keys }, latest) {
 function archiveCard({ nodes }) {
   const archive = nodes.find((node) => node.status?.archive)?.status.archive;
   if (!archive) return null;
-  const { newest, gaps, problem } = archive;
+  const { newest, gaps, problem, role, applied } = archive;
+  if (role !== "primary") {
+    return card(
+      { title: "Archive" },
+      h(
+        "p.body",
+        `This cluster rejects writes, because its role is "${role}". `,
+        applied && `It has the primary's state of ${format.time(applied)}. `,
+        problem && h("b.warn", `Problem: ${problem}.`),
+      ),
+    );
+  }
   return card(
     { title: "Archive" },
     h(

@@ -1,0 +1,446 @@
+//! Applies changes to the standby, exactly once and without showing a state that the primary never had.
+//!
+//! Each batch commits together with a new [`StandbyCheckpoint`], and requires the previous one. A repeated transaction, or one from
+//! a node that has lost the follower's job, therefore changes nothing.
+//!
+//! A batch normally ends at a state that the primary had. If the next such state is too far away for one transaction, as during the
+//! first load, the batch also makes all partitions reply `-LOADING`. The batch that reaches that state ends this.
+
+use super::routing::{GatheredKeys, PartitionBatches, PartitionLayout};
+use super::shadows::CatalogCopy;
+use crate::error::{ArchiveError, Result};
+use crate::source::{decode, encode};
+use futures::future::LocalBoxFuture;
+use quorate_base::archive::ArchiveStatus;
+use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::rules::{Rule, enabled};
+use quorate_base::schema::Schema;
+use quorate_base::slots::{SLOTS, SlotRange};
+use quorate_batch::Batch;
+use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
+use quorate_commands::standby::{self, CHECKPOINT_KEY, RangeAction, RangeChange, SHADOWS_KEY};
+use quorate_commands::{Redis, refusal_text};
+use quorate_store::key_state::KeyState;
+use quorate_store::tables::{ClientAccess, KeyHasher};
+use quorate_txn::protocol::{Mode, TxnRequest, TxnResult};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// The delay before a failed transaction is repeated.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// A batch that is free to end does so at 1/n of its limit, because readers wait while it is applied.
+const SMALL_PART: usize = 8;
+
+/// The bytes of a batch that take about as long as deleting one key.
+const KEY_BYTES: usize = 128;
+
+/// A standby's access to its own cluster.
+pub trait LocalCluster {
+    /// Returns the wall-clock time.
+    fn wall_clock(&self) -> Millis;
+    /// Returns the report for the operator.
+    fn status(&self) -> &watch::Sender<ArchiveStatus>;
+    /// Returns the partitions and tables, or `None` while the tables are changing.
+    fn schema(&self) -> Option<Schema>;
+    /// Runs a transaction.
+    fn transact(&self, request: TxnRequest) -> LocalBoxFuture<'_, TxnResult>;
+    /// Fails unless the catalog still has the role on which this node acts.
+    fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>>;
+    /// Stores the primary's users and function libraries.
+    fn copy_catalog<'a>(&'a self, catalog: &'a CatalogCopy) -> LocalBoxFuture<'a, Result<()>>;
+}
+
+/// The record of what a cluster has applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct StandbyCheckpoint {
+    /// The random number of the committer, and the number of commits so far.
+    version: (u64, u64),
+    /// The epoch of the role in which it was written.
+    pub epoch: u32,
+    pub access: ClientAccess,
+    /// The cut at which the shadows were saved. There is none during a load, or if the data is the cluster's own.
+    pub cut: Option<AppliedCut>,
+    /// The number of changes after that cut that are applied too.
+    changes: u64,
+}
+
+/// The description of a cut that a standby has applied.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct AppliedCut {
+    pub archive: u64,
+    pub timeline: u64,
+    pub sequence: u64,
+    pub time: Millis,
+    pub tables: TableSet,
+    pub catalog: Option<PartitionId>,
+}
+
+/// The only writer of a cluster that is not the primary. Its methods retry while the cluster is unavailable, and fail if another
+/// committer has replaced the checkpoint.
+pub struct Committer<'a> {
+    pub(super) cluster: &'a dyn LocalCluster,
+    pub(super) hasher: KeyHasher,
+    /// The limit of a batch in bytes.
+    pub(super) bytes_max: usize,
+    pub(super) stored: StandbyCheckpoint,
+    pub(super) epoch: u32,
+    id: u64,
+    /// The cut from which the changes are counted, and their number so far, with those that an earlier committer has applied.
+    since: (Option<AppliedCut>, u64),
+    pending: Batch,
+    /// The cost of the pending changes of whole ranges, in bytes, and the key counts from which it is estimated.
+    range_bytes: usize,
+    key_counts: BTreeMap<TableIndex, usize>,
+}
+
+impl<'a> Committer<'a> {
+    /// Reads the checkpoint, and closes the partitions to writes.
+    ///
+    /// `id` must be random, and `epoch` is that of the cluster's role.
+    pub async fn new(
+        cluster: &'a dyn LocalCluster,
+        hasher: KeyHasher,
+        bytes_max: usize,
+        (id, epoch): (u64, u32),
+    ) -> Result<Committer<'a>> {
+        let (stored, since, pending, range_bytes, key_counts) = Default::default();
+        let mut committer = Committer {
+            cluster,
+            hasher,
+            bytes_max,
+            stored,
+            epoch,
+            id,
+            since,
+            pending,
+            range_bytes,
+            key_counts,
+        };
+        committer.stored = committer.read_checkpoint().await?;
+        committer.since.0 = committer.stored.cut;
+        if committer.stored.epoch > epoch {
+            return Err(superseded());
+        }
+        committer.close().await?;
+        Ok(committer)
+    }
+
+    /// Makes the partitions reject writes, unless this epoch has opened them. Every earlier write is in their logs when this returns.
+    async fn close(&mut self) -> Result<()> {
+        if self.stored.access != ClientAccess::Open || self.stored.epoch == self.epoch {
+            return Ok(());
+        }
+        self.commit(
+            StandbyCheckpoint { access: ClientAccess::ReadOnly, ..StandbyCheckpoint::default() },
+            None,
+        )
+        .await
+    }
+
+    /// Makes the partitions accept writes. Returns the time of the last cut that they have applied.
+    pub async fn open(&mut self) -> Result<Option<Millis>> {
+        self.commit(StandbyCheckpoint { access: ClientAccess::Open, ..self.stored }, None).await?;
+        Ok(self.stored.cut.map(|cut| cut.time))
+    }
+
+    /// Returns whether the cluster has only part of a state.
+    pub fn is_loading(&self) -> bool {
+        self.stored.access == ClientAccess::Loading
+    }
+
+    /// Makes a new standby reject reads until its first load has ended. Fails if it has keys, which that load would delete.
+    pub async fn begin_empty(&mut self) -> Result<()> {
+        for table in TableIndex::all() {
+            if !self.is_loading() && self.count_keys(table).await > 0 {
+                return Err(ArchiveError::Usage(format!(
+                    "table {table} has keys: remove archive.standby, or delete all keys with `admin demote --force`"
+                )));
+            }
+        }
+        self.commit(
+            StandbyCheckpoint { access: ClientAccess::Loading, ..StandbyCheckpoint::default() },
+            None,
+        )
+        .await
+    }
+
+    /// Fails unless these tables can hold the primary's keys.
+    pub(super) async fn check_tables(&self, tables: TableSet) -> Result<()> {
+        let layout = self.layout().await;
+        let is_unfit = |table: &_| {
+            layout.partitions(*table).first().is_none_or(|(_, id)| !layout.logged.contains(id))
+        };
+        tables.iter().find(is_unfit).map_or(Ok(()), |table| {
+            Err(ArchiveError::Usage(format!(
+                "table {table} must be strong and durable, as it is in the primary"
+            )))
+        })
+    }
+
+    /// Starts a load, whose first batch deletes all keys.
+    pub(super) fn begin_load(&mut self) {
+        (self.since, self.pending, self.range_bytes) = Default::default();
+        RangeChange::new(RangeAction::Clear, TableIndex::all()).push(&mut self.pending);
+    }
+
+    /// Returns whether an earlier committer has applied changes that have not been added again yet.
+    fn is_ahead(&self) -> bool {
+        self.since.0.is_some() && self.since.1 < self.stored.changes
+    }
+
+    /// Adds changes to the batch.
+    pub(super) async fn add(&mut self, changes: &Batch) -> Result<()> {
+        for change in changes.iter() {
+            if self.bytes() > self.bytes_max / if self.is_loading() { SMALL_PART } else { 1 } {
+                self.commit_part(ClientAccess::Loading).await?;
+            }
+            if !self.is_ahead() {
+                self.pending.push_op(&change);
+                if let Some(range) = RangeChange::read(&change).filter(|range| {
+                    range.slots != SlotRange::ALL && range.action != RangeAction::Purge
+                }) {
+                    for table in range.tables {
+                        self.range_bytes += self.count_keys(table).await
+                            * KEY_BYTES
+                            * usize::from(range.slots.count())
+                            / usize::from(SLOTS);
+                    }
+                }
+            }
+            self.since.1 += 1;
+        }
+        Ok(())
+    }
+
+    fn bytes(&self) -> usize {
+        self.pending.encoded_len() + self.range_bytes
+    }
+
+    /// Returns whether the batch should end at the next state that the primary had.
+    pub(super) fn is_due(&self) -> bool {
+        self.bytes() > self.bytes_max / SMALL_PART
+    }
+
+    /// Commits the batch between two cuts.
+    pub(super) async fn commit_part(&mut self, access: ClientAccess) -> Result<()> {
+        let (cut, changes) = self.since;
+        self.commit(StandbyCheckpoint { access, cut, changes, ..self.stored }, None).await
+    }
+
+    /// Commits the batch at a cut, with the saved shadows.
+    pub(super) async fn commit_cut(&mut self, cut: AppliedCut, shadows: Vec<u8>) -> Result<()> {
+        if self.is_ahead() {
+            return Ok(());
+        }
+        self.commit(
+            StandbyCheckpoint {
+                access: ClientAccess::ReadOnly,
+                cut: Some(cut),
+                changes: 0,
+                ..self.stored
+            },
+            Some(shadows),
+        )
+        .await?;
+        self.since = (Some(cut), 0);
+        self.key_counts.clear();
+        Ok(())
+    }
+
+    /// Returns the saved shadows. If they are newer than the checkpoint, the next commit fails.
+    pub(super) async fn read_shadows(&self) -> Result<Vec<u8>> {
+        self.read_key(SHADOWS_KEY).await
+    }
+
+    async fn commit(&mut self, next: StandbyCheckpoint, shadows: Option<Vec<u8>>) -> Result<()> {
+        let next = StandbyCheckpoint {
+            version: (self.id, self.stored.version.1 + 1),
+            epoch: self.epoch,
+            ..next
+        };
+        loop {
+            let parts = self.plan(next, shadows.clone()).await?;
+            let replies = self.attempt(Mode::Write, parts).await;
+            if replies.is_some_and(|replies| !replies.iter().any(|reply| Redis::has_failed(reply)))
+            {
+                break;
+            }
+            match self.read_checkpoint().await? {
+                _ if !enabled(Rule::ReplaysNeedTheirCheckpoint) => {}
+                found if found == next => break,
+                found if found == self.stored => sleep(RETRY).await,
+                _ => return Err(superseded()),
+            }
+        }
+        (self.stored, self.pending, self.range_bytes) = (next, Batch::new(), 0);
+        self.report_applied();
+        Ok(())
+    }
+
+    pub(super) fn report_applied(&self) {
+        let applied = self.stored.cut.filter(|_| !self.is_loading()).map(|cut| cut.time);
+        self.cluster
+            .status()
+            .send_modify(|status| (status.applied, status.problem) = (applied, None));
+    }
+
+    /// Returns each partition's operations for the pending changes and a new checkpoint.
+    async fn plan(
+        &self,
+        next: StandbyCheckpoint,
+        shadows: Option<Vec<u8>>,
+    ) -> Result<PartitionBatches> {
+        let (layout, now) = (self.layout().await, self.cluster.wall_clock());
+        let (mut gathered, mut changes) =
+            (GatheredKeys::find(&self.pending, &layout), PartitionBatches::new());
+        let states = loop {
+            let fetched = self.fetch(&Vec::from_iter(gathered.keys())).await?;
+            if let Some(states) = gathered.evaluate(&self.pending, fetched, self.hasher, now) {
+                break states;
+            }
+        };
+        let keeper = layout.partition(TableIndex::CATALOG, SHADOWS_KEY);
+        changes.extend(keeper.map(|id| (id, Batch::new())));
+        layout.route(&self.pending, &gathered, &mut changes)?;
+        layout.route(&states, &GatheredKeys::default(), &mut changes)?;
+        if (next.access, next.epoch, next.cut.is_some())
+            != (self.stored.access, self.stored.epoch, true)
+        {
+            layout.logged.iter().for_each(|id| {
+                changes.entry(*id).or_default();
+            });
+        }
+        let mut parts = PartitionBatches::new();
+        for (id, changes) in changes {
+            let access = if layout.logged.contains(&id) { next.access } else { ClientAccess::Open };
+            standby::push_replay(
+                parts.entry(id).or_default(),
+                id,
+                access,
+                &changes,
+                shadows.as_deref().filter(|_| keeper == Some(id)),
+            );
+        }
+        let home = layout.partition(TableIndex::CATALOG, CHECKPOINT_KEY).ok_or_else(superseded)?;
+        let old = if enabled(Rule::ReplaysNeedTheirCheckpoint) {
+            self.stored
+        } else {
+            self.read_checkpoint().await?
+        };
+        let old = if old == StandbyCheckpoint::default() { Vec::new() } else { encode(&old) };
+        standby::push_checkpoint(parts.entry(home).or_default(), home, [&old, &encode(&next)]);
+        Ok(parts)
+    }
+
+    async fn read_checkpoint(&self) -> Result<StandbyCheckpoint> {
+        match &self.read_key(CHECKPOINT_KEY).await?[..] {
+            [] => Ok(StandbyCheckpoint::default()),
+            bytes => decode(bytes).ok_or_else(|| {
+                ArchiveError::Usage("CLUSTER CHECKPOINT 16383 is reserved: set it to \"\"".into())
+            }),
+        }
+    }
+
+    async fn read_key(&self, key: &[u8]) -> Result<Vec<u8>> {
+        let held =
+            self.fetch(&[(TableIndex::CATALOG, key)]).await?.pop().and_then(|state| state.held);
+        Ok(held.map(|held| held.value.borrow().content().to_vec()).unwrap_or_default())
+    }
+
+    async fn fetch(&self, keys: &[(TableIndex, &[u8])]) -> Result<Vec<KeyState>> {
+        let replies = self
+            .read(|layout, parts| {
+                for &(table, key) in keys {
+                    layout.partition(table, key).into_iter().for_each(|id| {
+                        standby::push_fetch(parts.entry(id).or_default(), id, table, Some(key))
+                    });
+                }
+            })
+            .await;
+        let states = replies.iter().map(|reply| decode(reply)).collect::<Option<_>>();
+        states.ok_or_else(|| ArchiveError::Usage(TOO_LARGE.into()))
+    }
+
+    async fn count_keys(&mut self, table: TableIndex) -> usize {
+        if let Some(count) = self.key_counts.get(&table) {
+            return *count;
+        }
+        let replies = self
+            .read(|layout, parts| {
+                layout.partitions(table).iter().for_each(|(_, id)| {
+                    standby::push_fetch(parts.entry(*id).or_default(), *id, table, None)
+                })
+            })
+            .await;
+        *self
+            .key_counts
+            .entry(table)
+            .or_insert(replies.iter().filter_map(|reply| decode::<usize>(reply)).sum())
+    }
+
+    /// Repeats a read until it succeeds. It is planned anew each time, because partitions may split.
+    async fn read(&self, plan: impl Fn(&PartitionLayout, &mut PartitionBatches)) -> Vec<Vec<u8>> {
+        loop {
+            let mut parts = PartitionBatches::new();
+            plan(&self.layout().await, &mut parts);
+            if parts.is_empty() {
+                return Vec::new();
+            }
+            if let Some(replies) = self.attempt(Mode::Read, parts).await {
+                return replies;
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Runs a transaction once. Returns its replies, or reports why it has failed.
+    async fn attempt(&self, mode: Mode, parts: PartitionBatches) -> Option<Vec<Vec<u8>>> {
+        let parts = parts.into_iter().map(|(id, batch)| (id, batch.into())).collect();
+        let request = TxnRequest {
+            mode,
+            parts,
+            coordinator_ops: Batch::new(),
+            is_all_or_nothing: mode == Mode::Write,
+            allowance: 0,
+        };
+        let problem = match self.cluster.transact(request).await {
+            TxnResult::Done(parts) => {
+                return Some(
+                    parts
+                        .iter()
+                        .flat_map(|replies| (0..replies.len()).map(|at| replies.get(at).to_vec()))
+                        .collect(),
+                );
+            }
+            TxnResult::Refused(Refusal::CostLimit) => TOO_LARGE.into(),
+            TxnResult::Refused(Refusal::Exhausted) => {
+                "the nodes lack the memory for the primary's data: give them more, or add nodes"
+                    .into()
+            }
+            TxnResult::Refused(refusal) | TxnResult::Unknown(refusal) => refusal_text(&refusal),
+            TxnResult::Changed | TxnResult::Deferred(..) => return None,
+        };
+        self.cluster.status().send_modify(|status| status.problem = Some(problem));
+        None
+    }
+
+    async fn layout(&self) -> PartitionLayout {
+        loop {
+            if let Some(schema) = self.cluster.schema() {
+                return PartitionLayout::of(&schema);
+            }
+            sleep(RETRY).await;
+        }
+    }
+}
+
+const TOO_LARGE: &str = "a command of the primary needs large keys of several partitions: join them with `admin partitions merge`";
+
+fn superseded() -> ArchiveError {
+    ArchiveError::Unavailable("another node has advanced the standby".into())
+}

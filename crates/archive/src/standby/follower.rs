@@ -1,0 +1,461 @@
+//! Reads an archive into a standby, from cut to cut.
+//!
+//! The follower starts on a segment only once a later cut is stored. It could not finish otherwise, if the primary were lost. Where
+//! the log is *broken*, by a gap, a lost object or a promotion, it loads the snapshots again.
+
+use super::committer::{AppliedCut, Committer, LocalCluster};
+use super::shadows::{CatalogCopy, Shadow, Shadows, needed_chains};
+use crate::archive::{Archive, no_backup, segment_name};
+use crate::error::{ArchiveError, Result};
+use crate::manifest::{Base, Catalog, Chain, Manifest, Segment};
+use crate::replay::READ_AHEAD;
+
+use crate::time;
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_base::ids::{Millis, PartitionId, TableSet};
+use quorate_commands::standby::pieces;
+use quorate_partition::replica::{ApplyResults, Replica};
+use quorate_partition::snapshot::Restorer;
+use quorate_partition::tail::LogRun;
+use quorate_store::tables::ClientAccess;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The intervals between two requests for the next segment, and the time without one after which the longer interval applies.
+const POLL_BUSY: Duration = Duration::from_millis(250);
+const POLL_IDLE: Duration = Duration::from_secs(1);
+const IDLE_AFTER: Duration = Duration::from_secs(3);
+
+/// The interval between two listings, which show whether the next segment is lost rather than unwritten.
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The lag in ms from which the follower searches for the newest cut that is due, and downloads in parallel.
+const BEHIND_MS: u64 = 3_000;
+
+/// The bytes of a snapshot that are decoded at once.
+const DECODED_BYTES: usize = 256 << 10;
+
+/// The reader of a standby. Its methods fail if the operator must act, or if another node has become the follower.
+pub struct Follower<'a> {
+    archive: &'a Archive,
+    /// The writer of the standby's partitions.
+    pub committer: Committer<'a>,
+    /// The standby's cluster id.
+    id: u64,
+    shadows: Shadows,
+    /// The last cut that the shadows have reached, unless they must be loaded.
+    cut: Option<AppliedCut>,
+    /// The entries of new partitions whose parents are not sealed yet.
+    early: Vec<(PartitionId, LogRun)>,
+    /// The users and libraries that the standby has stored.
+    catalog: Option<CatalogCopy>,
+}
+
+impl<'a> Follower<'a> {
+    /// Continues from the checkpoint. A standby of another archive is overwritten only if it `is_forced`.
+    pub async fn new(
+        archive: &'a Archive,
+        committer: Committer<'a>,
+        id: u64,
+        is_forced: bool,
+    ) -> Result<Follower<'a>> {
+        let mut cut = committer.stored.cut;
+        if cut.take_if(|cut| cut.archive != archive.codec.id).is_some()
+            && !(is_forced && committer.stored.epoch < committer.epoch)
+        {
+            return Err(ArchiveError::Usage("the standby's data is from another archive: correct archive.url, or delete the data with `admin demote --force`".into()));
+        }
+        let shadows = Shadows::restore(&committer.read_shadows().await?, committer.hasher);
+        cut = cut.filter(|_| shadows.is_some());
+        Ok(Follower {
+            archive,
+            committer,
+            id,
+            shadows: shadows.unwrap_or_default(),
+            cut,
+            early: Vec::new(),
+            catalog: None,
+        })
+    }
+
+    /// Applies each cut once it is older than `delay`.
+    pub async fn follow(&mut self, delay: Duration) -> Result<Infallible> {
+        let (cluster, delay) = (self.committer.cluster, delay.as_millis() as u64);
+        let (mut next, mut listed, mut found) = (0, None::<Instant>, Instant::now());
+        loop {
+            let now = cluster.wall_clock();
+            let due = if delay == 0 { Millis::LATEST } else { Millis(now.0.saturating_sub(delay)) };
+            if self.cut.is_none() || listed.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
+                self.catch_up(due).await?;
+                listed = Some(Instant::now());
+            }
+            let Some(cut) = self.cut else {
+                self.report_current(now);
+                sleep(POLL_IDLE).await;
+                continue;
+            };
+            next = next.max(cut.sequence + 1);
+            let segment = match self.archive.segment(next).await {
+                Err(ArchiveError::Missing(_)) => None,
+                segment => Some(segment?),
+            };
+            match segment.map(|segment| (segment.manifest.time(), segment)) {
+                Some((None, _)) => next += 1,
+                Some((Some(time), segment)) if time <= due => {
+                    self.advance(segment).await?;
+                    found = Instant::now();
+                    listed.take_if(|_| time.0.saturating_add(BEHIND_MS) < due.min(now).0);
+                    self.report_current(Millis(time.0.saturating_add(delay)).min(now));
+                }
+                Some((Some(time), _)) => {
+                    self.report_current(now);
+                    sleep(Duration::from_millis(time.0 - due.0).min(LIST_INTERVAL)).await;
+                }
+                None => {
+                    self.report_current(now);
+                    sleep(if found.elapsed() < IDLE_AFTER { POLL_BUSY } else { POLL_IDLE }).await;
+                }
+            }
+        }
+    }
+
+    fn report_current(&self, time: Millis) {
+        self.committer.report_applied();
+        self.committer.cluster.status().send_modify(|status| status.newest = Some(time));
+    }
+
+    /// Applies everything up to the newest cut that is not later than `due`, and returns that cut.
+    pub async fn catch_up(&mut self, due: Millis) -> Result<Manifest> {
+        let last = self.archive.last_sequence().await?.ok_or_else(no_backup)?;
+        let (mut manifest, is_due) = (self.archive.manifest(last).await?, |manifest: &Manifest| {
+            manifest.newest.is_some_and(|(_, time)| time <= due)
+        });
+        if !is_due(&manifest) {
+            let oldest = self.archive.oldest_manifest(manifest.oldest, last).await?;
+            if !is_due(&oldest) {
+                return Err(oldest.newest.map_or_else(no_backup, |(_, time)| {
+                    ArchiveError::Usage(format!(
+                        "the archive begins at {}, which is less than archive.delay ago",
+                        time::format(time)
+                    ))
+                }));
+            }
+            manifest = self.archive.search(oldest, last, is_due).await?;
+        }
+        let segment = self.archive.segment(manifest.newest.ok_or_else(no_backup)?.0).await?;
+        let cut = segment.manifest.clone();
+        // A demoted primary keeps its own data until its successor has stored a cut.
+        let is_own = self.committer.stored.cut.is_none()
+            && !self.committer.is_loading()
+            && cut.writer.id == self.id;
+        if !is_own
+            && self.committer.stored.access != ClientAccess::Open
+            && self.cut.is_none_or(|applied| applied.sequence < cut.mark.sequence)
+        {
+            self.advance(segment).await?;
+        }
+        self.copy_catalog().await?;
+        Ok(cut)
+    }
+
+    /// Applies everything up to a segment that has a cut.
+    async fn advance(&mut self, segment: Segment) -> Result<()> {
+        let goal = segment.manifest.clone();
+        self.committer.check_tables(strong_tables(&goal)).await?;
+        if let Some(cut) = self.cut.filter(|cut| cut.timeline == goal.writer.timeline) {
+            match self.replay(cut.sequence + 1, segment, true).await {
+                Ok(true) => return self.copy_catalog().await,
+                // A load would need the lost segment too.
+                Err(error)
+                    if !error.is_loss()
+                        || goal.chains.first_segment().is_some_and(|first| {
+                            self.cut.is_some_and(|cut| first <= cut.sequence + 1)
+                        }) =>
+                {
+                    return Err(error);
+                }
+                _ => {}
+            }
+        }
+        self.load(goal).await?;
+        self.copy_catalog().await
+    }
+
+    /// Applies the segments from `first` up to `last`. If `is_visible`, clients may see the states in between. Returns false if the log
+    /// is broken.
+    async fn replay(&mut self, first: u64, last: Segment, is_visible: bool) -> Result<bool> {
+        let (archive, goal) = (self.archive, last.manifest.mark.sequence);
+        let earlier = stream::iter(first..goal)
+            .map(|sequence| archive.segment(sequence))
+            .buffered(self.read_ahead(first, &last.manifest).await?);
+        let mut segments = earlier.chain(stream::iter([Ok(last)]));
+        while let Some(Segment { manifest, runs }) = segments.try_next().await? {
+            if !self.apply_segment(&manifest, runs, is_visible).await? {
+                return Ok(false);
+            }
+            let Some(cut) = self.describe(&manifest) else { continue };
+            if self
+                .cut
+                .is_some_and(|before| before.tables.iter().any(|table| !cut.tables.contains(table)))
+                || self.shadows.reach_cut(&manifest).is_none()
+            {
+                return Ok(false);
+            }
+            self.cut = Some(cut);
+            if cut.sequence == goal || is_visible && self.committer.is_due() {
+                self.committer.commit_cut(cut, self.shadows.save()).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns how many segments to download at once, so that they take about as much memory as a batch.
+    async fn read_ahead(&self, first: u64, last: &Manifest) -> Result<usize> {
+        let count @ 3.. = last.mark.sequence.saturating_sub(first) else { return Ok(2) };
+        let bytes =
+            last.mark.volume.saturating_sub(self.archive.manifest(first).await?.mark.volume);
+        Ok((self.committer.bytes_max / (bytes / count).max(1) as usize).clamp(2, READ_AHEAD))
+    }
+
+    async fn apply_segment(
+        &mut self,
+        manifest: &Manifest,
+        runs: Vec<(PartitionId, LogRun)>,
+        is_visible: bool,
+    ) -> Result<bool> {
+        // The log of a lone partition passes only through states that the primary had.
+        let is_lone = manifest
+            .chains
+            .0
+            .values()
+            .filter(|chain| chain.end.eventual.is_none() && !chain.end.is_sealed)
+            .count()
+            == 1
+            && self.shadows.serving() == 1;
+        self.shadows.begin_segment(manifest);
+        self.early.extend(runs);
+        loop {
+            let runs =
+                self.early.extract_if(.., |(id, _)| self.shadows.0.contains_key(id)).collect();
+            if !self.apply_runs(manifest, runs, is_visible && is_lone).await? {
+                return Ok(false);
+            }
+            if !self.shadows.add_new(manifest, self.committer.hasher) {
+                break;
+            }
+        }
+        self.shadows.end_segment(manifest);
+        self.early.retain(|(id, _)| {
+            manifest.chains.0.get(id).is_some_and(|chain| !chain.parents().is_empty())
+        });
+        Ok(self.early.iter().map(|(_, run)| run.bytes.len()).sum::<usize>()
+            <= self.committer.bytes_max)
+    }
+
+    async fn apply_runs(
+        &mut self,
+        manifest: &Manifest,
+        runs: Vec<(PartitionId, LogRun)>,
+        may_commit: bool,
+    ) -> Result<bool> {
+        let mut results = ApplyResults::default();
+        for (id, run) in runs {
+            let (Some(shadow), mut before) = (self.shadows.0.get_mut(&id), run.start) else {
+                continue;
+            };
+            for (after, entry) in run.iter() {
+                if shadow
+                    .apply([std::mem::replace(&mut before, after), after], entry, &mut results)
+                    .is_none()
+                {
+                    return Ok(false);
+                }
+            }
+            self.committer.add(&shadow.take_changes()).await?;
+            if may_commit && self.committer.is_due() {
+                self.committer.commit_part(ClientAccess::ReadOnly).await?;
+            }
+        }
+        for changes in self.shadows.apply_committed(manifest) {
+            self.committer.add(&changes).await?;
+        }
+        Ok(true)
+    }
+
+    fn describe(&self, manifest: &Manifest) -> Option<AppliedCut> {
+        let catalog = if let Catalog::Partition(id) = manifest.catalog { Some(id) } else { None };
+        Some(AppliedCut {
+            time: manifest.time()?,
+            archive: self.archive.codec.id,
+            timeline: manifest.writer.timeline,
+            sequence: manifest.mark.sequence,
+            tables: strong_tables(manifest),
+            catalog,
+        })
+    }
+
+    /// Replaces all keys with the state at the cut `goal`.
+    async fn load(&mut self, goal: Manifest) -> Result<()> {
+        let (archive, base) = (self.archive, self.base_of(&goal).await?);
+        let (last, broken) = (base.mark.sequence, || {
+            ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
+        });
+        if !self.committer.is_loading() {
+            self.check_objects(&base, &goal).await?;
+        }
+        log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
+        (self.shadows, self.cut, self.early) = Default::default();
+        self.committer.begin_load();
+        // Each snapshot is loaded where its log begins, so that no earlier flush can hit a table that has moved.
+        let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
+        let chains: Vec<_> = needed_chains(&base).collect();
+        let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
+        let mut segments = stream::iter(first..=last)
+            .map(|sequence| archive.segment(sequence))
+            .buffered(self.read_ahead(first, &base).await?);
+        while let Some(Segment { manifest, mut runs }) = segments.try_next().await? {
+            for &(id, chain, tables) in
+                chains.iter().filter(|(_, chain, _)| start(chain) == manifest.mark.sequence)
+            {
+                self.load_snapshot(id, chain, tables).await?;
+            }
+            runs.retain(|(id, _)| base.chains.0.get(id).is_some_and(|chain| chain.since.is_some()));
+            self.shadows.begin_segment(&manifest);
+            self.apply_runs(&manifest, runs, false).await?.then_some(()).ok_or_else(broken)?;
+            self.shadows.end_segment(&manifest);
+        }
+        let cut = self.shadows.reach_cut(&base).and(self.describe(&base)).ok_or_else(broken)?;
+        self.cut = Some(cut);
+        if last == goal.mark.sequence {
+            self.committer.commit_cut(cut, self.shadows.save()).await?;
+        } else if !self.replay(last + 1, archive.segment(goal.mark.sequence).await?, false).await? {
+            return Err(broken());
+        }
+        log::info!(target: "archive", "the standby has loaded, and serves reads");
+        Ok(())
+    }
+
+    /// Reads all objects of a load, before it deletes a state that may be the last good copy.
+    async fn check_objects(&self, base: &Manifest, goal: &Manifest) -> Result<()> {
+        let (chains, last) =
+            (|| needed_chains(base).map(|(_, chain, _)| chain), goal.mark.sequence);
+        let first = chains()
+            .filter_map(|chain| Some(chain.since?.sequence))
+            .fold(base.mark.sequence, u64::min);
+        let parts = chains()
+            .filter_map(Chain::blob)
+            .flat_map(|blob| (0..blob.parts).map(|part| blob.part(part)));
+        let read = |name: String| async move { self.archive.read(&name).await.map(drop) };
+        stream::iter(first..last)
+            .map(segment_name)
+            .map(read)
+            .buffered(self.read_ahead(first, goal).await?)
+            .chain(stream::iter(parts).then(read))
+            .try_collect()
+            .await
+    }
+
+    /// Returns the latest cut up to `goal` whose partitions need no parents. A recent split is then replayed like a new one.
+    async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
+        let mut base = goal.clone();
+        while let Some(born) = base
+            .chains
+            .0
+            .values()
+            .filter(|chain| !chain.parents().is_empty())
+            .map(|chain| chain.since.map_or(0, |since| since.sequence))
+            .min()
+        {
+            let earlier =
+                self.archive.manifest(born.min(base.mark.sequence).saturating_sub(1)).await?.newest;
+            let Some((cut, _)) =
+                earlier.filter(|(cut, _)| (goal.writer.timeline..base.mark.sequence).contains(cut))
+            else {
+                break;
+            };
+            base = self.archive.manifest(cut).await?;
+        }
+        if base.chains.0.values().any(|chain| !chain.parents().is_empty()) || base.gaps != goal.gaps
+        {
+            return Err(ArchiveError::Unavailable(
+                "waiting for snapshots of the primary's new partitions".into(),
+            ));
+        }
+        Ok(base)
+    }
+
+    /// Creates a shadow, and adds the keys of its snapshot unless it serves no `tables`.
+    async fn load_snapshot(
+        &mut self,
+        id: PartitionId,
+        chain: &Chain,
+        tables: TableSet,
+    ) -> Result<()> {
+        let (hasher, now) = (self.committer.hasher, self.committer.cluster.wall_clock());
+        let Base::Snapshot(blob, index) = &chain.base else {
+            self.shadows.0.insert(id, Shadow::new(Replica::new(id, hasher), 0, chain, tables));
+            return Ok(());
+        };
+        let (mut restorer, damaged) =
+            (Restorer::new(id, hasher, blob.bytes).without_keys(), |problem| {
+                ArchiveError::damaged(&blob.directory, problem)
+            });
+        for number in 0..blob.parts {
+            for chunk in self.archive.read(&blob.part(number)).await?.chunks(DECODED_BYTES) {
+                restorer.push(chunk).map_err(damaged)?;
+                for key in restorer.take_keys().iter().filter(|_| !tables.is_empty()) {
+                    for piece in pieces(key, hasher, now) {
+                        self.committer.add(&piece).await?;
+                    }
+                }
+            }
+        }
+        self.shadows
+            .0
+            .insert(id, Shadow::new(restorer.finish().map_err(damaged)?, *index, chain, tables));
+        Ok(())
+    }
+
+    async fn copy_catalog(&mut self) -> Result<()> {
+        let catalog = self.cut.and_then(|cut| self.shadows.catalog(cut.catalog?));
+        if let Some(copy) = catalog.as_ref().filter(|_| catalog != self.catalog) {
+            self.committer.cluster.copy_catalog(copy).await?;
+        }
+        self.catalog = catalog;
+        Ok(())
+    }
+}
+
+fn strong_tables(cut: &Manifest) -> TableSet {
+    needed_chains(cut).flat_map(|(.., tables)| tables.iter()).collect()
+}
+
+/// Makes the cluster `id` the archive's writer. Returns whether the archive has all acknowledged writes.
+///
+/// The old writer needs the same name for its next segment, and the store accepts only one of the two. Each of its cuts thus either
+/// precedes the promotion, or is never stored.
+///
+/// # Errors
+/// Fails if the newest segment is lost, or if the cluster's role has changed.
+pub async fn take_over(
+    archive: &Archive,
+    cluster: &dyn LocalCluster,
+    id: u64,
+    is_forced: bool,
+) -> Result<bool> {
+    let mut sequence = archive.last_sequence().await?.ok_or_else(no_backup)?;
+    loop {
+        let mut manifest = archive.manifest(sequence).await?;
+        // A node that was paused for a day must not depose the primary of that later time.
+        cluster.confirm_role().await?;
+        manifest.take_over(id, is_forced);
+        let is_lossless = manifest.writer.is_lossless;
+        match archive.create(&archive.seal_segment(Segment { manifest, runs: Vec::new() })?).await {
+            Err(ArchiveError::Exists(_)) => {
+                sequence = archive.last_sequence().await?.ok_or_else(no_backup)?
+            }
+            created => return created.map(|()| is_lossless),
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Divides changes among the standby's partitions.
+//!
+//! Most changes have one key. But `SMOVE a b m` is a single change if the primary has both keys in one partition, and the standby
+//! may have them in two. Such keys are *gathered*: the follower fetches them, runs all of their changes on these copies, and sends
+//! the final values. It needs no locks for that, because nothing else writes to a standby.
+
+use crate::error::{ArchiveError, Result};
+use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::schema::{Schema, Stage};
+use quorate_base::slots::{SlotRange, slot_of};
+use quorate_batch::{Batch, Op};
+use quorate_commands::standby::{self, RangeAction, RangeChange, has_dynamic_keys, visit_keys};
+use quorate_store::key_state::KeyState;
+use quorate_store::tables::{ClientAccess, KeyHasher, Tables};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The operations or changes for each partition.
+pub(super) type PartitionBatches = BTreeMap<PartitionId, Batch>;
+
+/// The standby's strong partitions.
+pub(super) struct PartitionLayout {
+    /// The partitions of each table, in order of slot. An eventual table has none.
+    tables: Vec<Vec<(SlotRange, PartitionId)>>,
+    /// The partitions that have a log.
+    pub logged: BTreeSet<PartitionId>,
+}
+
+impl PartitionLayout {
+    pub(super) fn of(schema: &Schema) -> PartitionLayout {
+        let mut layout = PartitionLayout {
+            tables: TableIndex::all().map(|_| Vec::new()).collect(),
+            logged: BTreeSet::new(),
+        };
+        for (id, extent) in schema.extents().filter(|(_, extent)| extent.stage == Stage::Serving) {
+            let Some(class) = schema.class_of(id).filter(|class| !class.is_eventual()) else {
+                continue;
+            };
+            for table in schema.tables_of(schema.range_of(id)).iter() {
+                layout.tables[table.index()].push((extent.slots, id));
+                layout.logged.extend(class.of_keys().is_logged().then_some(id));
+            }
+        }
+        layout.tables.iter_mut().for_each(|partitions| partitions.sort_unstable());
+        layout
+    }
+
+    /// Returns a table's partitions. The follower's own keys in the catalog table go with table 0.
+    pub(super) fn partitions(&self, table: TableIndex) -> &[(SlotRange, PartitionId)] {
+        self.tables.get(table.index()).unwrap_or(&self.tables[0])
+    }
+
+    pub(super) fn partition(&self, table: TableIndex, key: &[u8]) -> Option<PartitionId> {
+        let all = self.partitions(table);
+        let slot = if all.len() > 1 { slot_of(key).0 } else { 0 };
+        Some(all.get(all.partition_point(|(slots, _)| slots.last < slot))?.1)
+    }
+
+    /// Returns the partition that has all keys of a change, if there is one.
+    fn home(&self, change: &Op<'_>) -> Option<PartitionId> {
+        let (mut home, mut is_divided) =
+            (None, self.partitions(change.head.table).len() > 1 && has_dynamic_keys(change));
+        visit_keys(change, &mut |table, key| {
+            let id = self.partition(table, key);
+            is_divided |= *home.get_or_insert(id) != id;
+        });
+        home?.filter(|_| !is_divided)
+    }
+
+    /// Returns each partition's changes, except for the `gathered` keys.
+    pub(super) fn route(
+        &self,
+        changes: &Batch,
+        gathered: &GatheredKeys,
+        parts: &mut PartitionBatches,
+    ) -> Result<()> {
+        for change in changes.iter() {
+            let Some(range) = RangeChange::read(&change) else {
+                self.home(&change)
+                    .filter(|_| !gathered.includes(&change))
+                    .into_iter()
+                    .for_each(|id| parts.entry(id).or_default().push_op(&change));
+                continue;
+            };
+            if let (RangeAction::Swap, &[one, other]) = (range.action, &range.tables[..])
+                && self.partitions(one) != self.partitions(other)
+            {
+                return Err(ArchiveError::Usage(format!(
+                    "the primary has swapped tables {one} and {other}: they need the same storage class and placement here"
+                )));
+            }
+            let partitions = range
+                .tables
+                .iter()
+                .flat_map(|table| self.partitions(*table))
+                .filter(|(slots, _)| slots.intersection(range.slots).is_some());
+            BTreeSet::from_iter(partitions)
+                .into_iter()
+                .for_each(|(_, id)| parts.entry(*id).or_default().push_op(&change));
+        }
+        Ok(())
+    }
+}
+
+/// The keys whose changes run on copies. A name counts in all of the tables, because `SWAPDB` may move its value.
+#[derive(Default)]
+pub(super) struct GatheredKeys {
+    names: BTreeSet<Vec<u8>>,
+    tables: TableSet,
+}
+
+impl GatheredKeys {
+    /// Finds the keys of the changes that span partitions.
+    pub(super) fn find(changes: &Batch, layout: &PartitionLayout) -> GatheredKeys {
+        let (mut gathered, mut names) = (GatheredKeys::default(), Vec::new());
+        for change in changes.iter().filter(|change| layout.home(change).is_none()) {
+            visit_keys(&change, &mut |_, key| names.push(key.to_vec()));
+        }
+        if !names.is_empty() {
+            gathered.add(names, changes);
+        }
+        gathered
+    }
+
+    /// Adds names, and all keys that a chain of changes connects with them.
+    fn add(&mut self, mut names: Vec<Vec<u8>>, changes: &Batch) {
+        let mut neighbours = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
+        for change in changes.iter() {
+            let swap = RangeChange::read(&change).filter(|range| range.action == RangeAction::Swap);
+            swap.into_iter()
+                .flat_map(|range| range.tables)
+                .for_each(|table| self.tables.insert(table));
+            let mut previous = None::<Vec<u8>>;
+            visit_keys(&change, &mut |table, key| {
+                self.tables.insert(table);
+                // Such a change may read any gathered key.
+                names.extend(has_dynamic_keys(&change).then(|| key.to_vec()));
+                if let Some(other) = previous.replace(key.to_vec()) {
+                    neighbours.entry(key.to_vec()).or_default().push(other.clone());
+                    neighbours.entry(other).or_default().push(key.to_vec());
+                }
+            });
+        }
+        while let Some(name) = names.pop() {
+            names.extend(neighbours.remove(&name).unwrap_or_default());
+            self.names.insert(name);
+        }
+    }
+
+    fn includes(&self, change: &Op<'_>) -> bool {
+        let mut is_included = false;
+        if !self.names.is_empty() {
+            visit_keys(change, &mut |_, key| is_included |= self.names.contains(key));
+        }
+        is_included
+    }
+
+    /// Returns the keys to fetch.
+    pub(super) fn keys(&self) -> impl Iterator<Item = (TableIndex, &[u8])> {
+        self.tables.iter().flat_map(|table| self.names.iter().map(move |name| (table, &name[..])))
+    }
+
+    /// Runs the changes on the `fetched` keys, and returns changes with their final values. Returns `None` if `SORT` has needed more
+    /// keys, which must then be fetched too.
+    pub(super) fn evaluate(
+        &mut self,
+        changes: &Batch,
+        fetched: Vec<KeyState>,
+        hasher: KeyHasher,
+        now: Millis,
+    ) -> Option<Batch> {
+        let (mut copies, mut results, mut reply) = (Tables::new(hasher), Batch::new(), Vec::new());
+        copies.set_client_access(ClientAccess::Loading);
+        fetched.into_iter().for_each(|state| copies.install(state));
+        copies.observers.take_missed();
+        for change in changes
+            .iter()
+            .filter(|change| self.includes(change) || RangeChange::read(change).is_some())
+        {
+            standby::apply(&change, &mut copies, &mut reply);
+            while copies.free_some() {}
+        }
+        let missed: Vec<_> = copies
+            .observers
+            .take_missed()
+            .into_iter()
+            .map(|(_, name)| name)
+            .filter(|name| !self.names.contains(name))
+            .collect();
+        if !missed.is_empty() {
+            self.add(missed, changes);
+            return None;
+        }
+        self.keys().for_each(|(table, key)| {
+            standby::push_state(&mut results, &copies.key_state(table, key), now)
+        });
+        Some(results)
+    }
+}

@@ -1,0 +1,527 @@
+//! A second cluster that follows the archive, and its promotion.
+
+use super::backups::write_filler;
+use crate::object_store::{directory, with_store};
+use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
+use fastrand::Rng;
+use quorate_archive::archive::segment_name;
+use quorate_base::archive::{ArchiveStatus, ClusterRole};
+use quorate_resp::Value;
+use std::fs;
+
+const ARCHIVE: &str = "archive: { url: a }";
+const STANDBY: &str = "archive: { url: a, standby: true }";
+
+/// One of a scenario's clusters.
+struct Site<'a> {
+    cluster: &'a Cluster,
+    nodes: Vec<u16>,
+    yaml: String,
+}
+
+impl<'a> Site<'a> {
+    /// Returns the cluster with which the scenario has begun.
+    fn first(cluster: &'a Cluster) -> Site<'a> {
+        cluster.skip_final_checks("they expect one cluster");
+        cluster.ids().into_iter().for_each(|id| cluster.set_yaml_of(id, &cluster.yaml()));
+        Site { cluster, nodes: cluster.ids(), yaml: cluster.yaml() }
+    }
+
+    fn start(cluster: &'a Cluster, nodes: &[u16], settings: &[&str]) -> Site<'a> {
+        let site = Site {
+            cluster,
+            nodes: nodes.into(),
+            yaml: cluster.yaml_of(nodes, &settings.join("\n")),
+        };
+        nodes.iter().for_each(|id| cluster.set_yaml_of(*id, &site.yaml));
+        site.restart();
+        site
+    }
+
+    fn restart(&self) {
+        self.nodes
+            .iter()
+            .filter(|id| !self.cluster.is_running(**id))
+            .for_each(|id| self.cluster.launch(*id));
+        self.nodes.iter().for_each(|id| self.cluster.wait_ready(*id));
+    }
+
+    /// Directs the `admin` tool to this site.
+    fn tool(&self) -> &Cluster {
+        self.cluster.set_yaml(&self.yaml);
+        self.cluster
+    }
+
+    fn connect(&self) -> Client {
+        self.cluster.connect(*self.nodes.iter().find(|id| self.cluster.is_running(**id)).unwrap())
+    }
+
+    fn call(&self, line: &str) -> String {
+        self.connect().call(line)
+    }
+
+    /// Waits until the node that works on the archive reports a matching status, and returns that node.
+    #[track_caller]
+    fn wait_status(&self, matches: impl Fn(&ArchiveStatus) -> bool) -> u16 {
+        let status = |id| {
+            serde_json::from_value::<ArchiveStatus>(self.cluster.status(id)?["archive"].take()).ok()
+        };
+        self.cluster.wait_for("the archive has the status", TIMEOUT, || {
+            self.nodes.iter().copied().find(|id| {
+                self.cluster.is_running(*id)
+                    && status(*id).is_some_and(|one| one.is_active && matches(&one))
+            })
+        })
+    }
+
+    #[track_caller]
+    fn wait_problem(&self, text: &str) {
+        self.wait_status(|status| {
+            status.problem.as_ref().is_some_and(|problem| problem.contains(text))
+        });
+    }
+
+    /// Waits until this standby has all earlier writes of `primary`.
+    #[track_caller]
+    fn catch_up(&self, primary: &Site<'_>) {
+        let mark = self.cluster.now().as_millis();
+        assert_eq!(primary.call(&format!("SET mark {mark}")), "OK");
+        self.cluster.wait_for("the standby catches up", 2 * TIMEOUT, || {
+            (self.call("GET mark") == format!("\"{mark}\"")).then_some(())
+        });
+    }
+
+    fn loads(&self) -> usize {
+        self.nodes
+            .iter()
+            .map(|id| self.cluster.log(*id).matches("the standby has loaded").count())
+            .sum()
+    }
+
+    /// Describes all keys of tables 0 and 1.
+    fn contents(&self) -> Vec<String> {
+        let (mut client, mut lines) = (self.connect(), Vec::new());
+        for table in 0..2 {
+            client.call(&format!("SELECT {table}"));
+            let Value::Array(keys) = client.query(&["KEYS", "*"]) else {
+                panic!("KEYS has failed")
+            };
+            for key in keys.iter().map(|key| show(key).replace('"', "")) {
+                let reads = [
+                    "PEXPIRETIME @",
+                    "GET @",
+                    "SORT_RO @ ALPHA",
+                    "LRANGE @ 0 -1",
+                    "ZRANGE @ 0 -1 WITHSCORES",
+                    "HMGET @ a b",
+                    "XRANGE @ - +",
+                ];
+                let replies = client.pipeline(&reads.map(|read| read.replace('@', &key)));
+                lines.push(format!(
+                    "{table} {key} {:?}",
+                    Vec::from_iter(replies.iter().filter(|reply| !reply.contains("WRONGTYPE")))
+                ));
+            }
+        }
+        lines.sort();
+        lines
+    }
+}
+
+/// Writes whose results depend on the time, on chance, on other keys or on whole tables. Each `#` becomes a digit.
+#[rustfmt::skip]
+const WRITES: &[&str] = &[
+    "INCR n#", "INCR n#", "SET n# # PX 3#", "PEXPIRE n# 1#", "PERSIST n#", "EXPIRE l# 999#", "MSET n# # n# #", "MSETNX n# # n# #",
+    "DEL n# s#", "RENAME n# n#", "COPY l# l# DB 1 REPLACE", "MOVE n# 0", "RPUSH l# # # #", "LMOVE l# l# LEFT RIGHT",
+    "BLPOP l# l# 0.01", "SADD s# # # # 1# 2#", "SPOP s#", "SMOVE s# s# #", "SUNIONSTORE s# s# s#", "ZINCRBY z# # #",
+    "ZUNIONSTORE z# 2 z# s#", "HINCRBY h# a #", "HSET h# b #", "HPEXPIRE h# 2# FIELDS 1 a", "XADD x# * a #",
+    "SORT l# BY n* GET n* STORE sorted#", "SELECT 0", "SELECT 1", "SWAPDB 0 1", "MULTI|INCR n#|RPOPLPUSH l# l#|EXEC",
+    "EVAL redis.call('rpush',KEYS[1],redis.call('incr','n#'));redis.call('pexpire','n#',2#) 1 l#",
+    "MULTI|CLUSTER CHECKPOINT 1 stale new|INCR n#|INCR n#|EXEC", "CLUSTER FENCE 5|FENCED 4 SET n# #|FENCED 5 SET n# #",
+    "SET n# 5 PX 1|CLUSTER HOLD test|SET n# 1 PX 1|INCR n#|INCR n#|CLUSTER UNHOLD test",
+];
+
+fn write_at_random(client: &mut Client, rng: &mut Rng, count: usize) {
+    for _ in 0..count {
+        let lines: String = rng
+            .choice(WRITES)
+            .unwrap()
+            .chars()
+            .map(|c| if c == '#' { rng.digit(6) } else { c })
+            .collect();
+        client.pipeline(&Vec::from_iter(lines.split('|')));
+    }
+}
+
+fn seeded() -> Rng {
+    Rng::with_seed(std::env::var("QUORATE_SEED").map_or(0, |seed| seed.parse().unwrap()))
+}
+
+#[track_caller]
+fn assert_equal(primary: &Site<'_>, standby: &Site<'_>) {
+    primary.cluster.advance(seconds(1));
+    let expected = primary.contents();
+    standby.catch_up(primary);
+    let unmarked = |lines: Vec<String>| {
+        Vec::from_iter(lines.into_iter().filter(|line| !line.starts_with("0 mark")))
+    };
+    assert_eq!(unmarked(standby.contents()), unmarked(expected));
+}
+
+#[test]
+fn standby_with_other_partitions_reaches_the_same_state() {
+    for (from, to) in [(1, 1), (1, 5), (4, 1), (3, 7)] {
+        Setup::new().with(ARCHIVE).with(&format!("partitions: {from}")).run(|cluster| {
+            let (primary, mut rng, mut client) =
+                (Site::first(cluster), seeded(), cluster.connect(2));
+            write_at_random(&mut client, &mut rng, 150);
+            let standby = Site::start(cluster, &[4], &[STANDBY, &format!("partitions: {to}")]);
+            for flush in ["PING", "FLUSHDB", "FLUSHALL"] {
+                write_at_random(&mut client, &mut rng, 200);
+                client.call(flush);
+                write_at_random(&mut client, &mut rng, 150);
+                assert_equal(&primary, &standby);
+            }
+            assert!(standby.contents().len() > 10);
+            assert_eq!(standby.loads(), 1);
+            for write in
+                ["SET a 1", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH", "CLUSTER UNHOLD"]
+            {
+                assert!(standby.call(write).contains("READONLY"), "{write}");
+            }
+            assert_eq!(standby.call("EVAL_RO return(redis.call('exists','mark')) 0"), "1");
+        });
+    }
+}
+
+#[test]
+fn both_sites_split_and_merge_without_another_load() {
+    Setup::elastic().with(ARCHIVE).run(|cluster| {
+        let (primary, mut rng, mut client) = (Site::first(cluster), seeded(), cluster.connect(2));
+        let standby = Site::start(cluster, &[4, 5, 6], &[STANDBY]);
+        standby.catch_up(&primary);
+        for (site, change) in [
+            (&primary, "split 0"),
+            (&standby, "split 0"),
+            (&primary, "split 1"),
+            (&standby, "merge 1 2"),
+            (&primary, "merge 4 2"),
+        ] {
+            write_at_random(&mut client, &mut rng, 100);
+            site.tool().admin(&format!("partitions {change}"));
+        }
+        write_at_random(&mut client, &mut rng, 30);
+        let late = Site::start(cluster, &[7], &[STANDBY, "partitions: 2"]);
+        assert_equal(&primary, &standby);
+        assert_equal(&primary, &late);
+        assert_eq!(standby.loads(), 1);
+    });
+}
+
+#[test]
+fn reads_are_consistent_and_writes_apply_once_under_faults() {
+    for from in [1, 3] {
+        let setup = Setup::new().with(ARCHIVE).with(&format!("partitions: {from}"));
+        setup.run(|cluster| {
+            quorate_base::rules::use_small_limits();
+            let (primary, mut rng, mut client) =
+                (Site::first(cluster), seeded(), cluster.connect(2));
+            let standby = Site::start(
+                cluster,
+                &[4, 5, 6],
+                &[STANDBY, "partitions: 4", "defaults: { durability: interval }"],
+            );
+            standby.catch_up(&primary);
+            with_store(|store| store.fault_percent = 10);
+            let mut seen = 0;
+            for round in 1..=160 {
+                // The filler makes some cuts too large for one batch.
+                let filler = "x".repeat(if round % 40 < 20 { 30_000 } else { 1 });
+                client.exec(&["INCR a", &format!("SET filler {filler}"), "INCR b", "INCR c"]);
+                cluster.advance(ms(rng.u64(..200)));
+                if let Value::Array(values) = standby.connect().query(&["MGET", "a", "b", "c"]) {
+                    let count = show(&values[0]).replace('"', "").parse().unwrap_or(0);
+                    assert!(
+                        values.iter().all(|value| *value == values[0]) && count >= seen,
+                        "{values:?} after {seen}"
+                    );
+                    seen = count;
+                }
+                match round % 32 {
+                    8 => cluster.kill(standby.wait_status(|_| true)),
+                    16 => {
+                        cluster.cut_power(&standby.nodes);
+                        standby.restart();
+                    }
+                    24 => cluster.isolate(&[standby.wait_status(|_| true)]),
+                    26 => cluster.heal(),
+                    _ => {}
+                }
+            }
+            standby.catch_up(&primary);
+            assert!(seen > 0);
+            assert_eq!(standby.call("MGET a b c"), r#"["160" "160" "160"]"#);
+        });
+    }
+}
+
+#[test]
+fn paused_follower_repeats_no_batch() {
+    Setup::new()
+        .nodes(1)
+        .with(ARCHIVE)
+        .with("partitions: 1")
+        .detects(Rule::ReplaysNeedTheirCheckpoint)
+        .run(|cluster| {
+            let (primary, standby) = (
+                Site::first(cluster),
+                Site::start(cluster, &[4, 5, 6], &[STANDBY, "partitions: 1"]),
+            );
+            standby.catch_up(&primary);
+            for round in 1..=6 {
+                let follower = standby.wait_status(|status| status.applied.is_some());
+                cluster.isolate(&[follower]);
+                primary.call("INCR a");
+                cluster.advance(ms(round * 170));
+                cluster.pause(follower);
+                cluster.advance(seconds(4));
+                cluster.heal();
+                cluster.resume(follower);
+                standby.catch_up(&primary);
+                assert_eq!(standby.call("GET a"), format!("\"{round}\""));
+            }
+        });
+}
+
+#[test]
+fn switchover_and_back_loses_nothing() {
+    let tables = |replicas| {
+        format!(
+            "partitions: 3\ntables: [{{ index: 2, mode: eventual, replicas: {replicas} }}, {{ index: 3, replicas: 1, durability: none }}]"
+        )
+    };
+    Setup::new().with(ARCHIVE).with(&tables(3)).run(|cluster| {
+        let (east, west) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, &tables(1)]));
+        let third = Site::start(cluster, &[5], &[STANDBY, &tables(1)]);
+        let mut client = east.connect();
+        client.call_words(&[
+            "FUNCTION",
+            "LOAD",
+            "#!lua name=l\nredis.register_function('f', function() return 7 end)",
+        ]);
+        client.call(&format!("RPUSH long{}", format!(" {:0100}", 1).repeat(4_000)));
+        client.pipeline(&[
+            "ACL SETUSER app on >pw ~* +@all",
+            "SETRANGE wide 600000 x",
+            "EXPIRE wide 999",
+            "SELECT 2",
+            "SET kept 1",
+            "SET 0 0",
+        ]);
+        for (round, (old, new)) in (1..).zip([(&east, &west), (&west, &east), (&east, &west)]) {
+            new.catch_up(old);
+            old.connect().pipeline(&[
+                "INCR a",
+                "SET brief 1 EX 1",
+                "SELECT 2",
+                &format!("DEL {}", round - 1),
+                &format!("SET {round} 1"),
+                "SELECT 3",
+                "SET cached 1",
+            ]);
+            old.tool().admin("demote");
+            assert!(old.call("INCR a").contains("READONLY"));
+            assert!(
+                new.connect().pipeline(&["SELECT 2", "GET kept"])[1]
+                    .contains("when it is promoted")
+            );
+            new.tool().admin_fails("promote", "cannot restore the eventual tables");
+            assert!(
+                new.tool()
+                    .admin(&format!("promote --archive {}", directory("a").display()))
+                    .contains("no write is lost")
+            );
+            cluster.advance(seconds(1));
+            let replies = new.connect().pipeline(&[
+                "AUTH app pw",
+                "FCALL f 0",
+                "INCRBY a 0",
+                "EXISTS brief",
+                "LLEN long",
+                "STRLEN wide",
+                "EXPIRE wide 999 XX",
+                "SELECT 2",
+                "EXISTS 0 1 2 3",
+                "EXISTS kept",
+                "SELECT 3",
+                "DBSIZE",
+            ]);
+            assert_eq!(replies.join(" "), format!("OK 7 {round} 0 4000 600001 1 OK 1 1 OK 0"));
+        }
+        assert_equal(&west, &third);
+        assert!(
+            cluster
+                .admin(&format!("verify-backup {}", directory("a").display()))
+                .contains("intact")
+        );
+    });
+}
+
+#[test]
+fn write_that_has_passed_its_session_cannot_follow_the_last_cut() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").detects(Rule::ClosedPartitionsReject).run(
+        |cluster| {
+            let (primary, standby) =
+                (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+            standby.catch_up(&primary);
+            let leader = primary.wait_status(|_| true);
+            let other = if leader == 3 { 2 } else { 3 };
+            let mut clients = [(); 3].map(|()| cluster.connect(other));
+            clients[2].call("EVAL return(redis.call('incr','a')) 1 a");
+            cluster.stall(other, leader, crate::scripted::LinkKind::Data);
+            clients[0].send("INCR a");
+            clients[1].send_all(&["MULTI", "INCR a", "EXEC"]);
+            clients[2].send("EVAL return(redis.call('incr','a')) 1 a");
+            cluster.advance(ms(20));
+            cluster.after(ms(1_600), Cluster::heal);
+            primary.tool().admin("demote");
+            cluster.advance(seconds(2));
+            assert!(standby.tool().admin("promote").contains("no write is lost"));
+            let replies = [0, 1, 1, 1, 2].map(|at| clients[at].reply());
+            let acknowledged = replies
+                .iter()
+                .filter(|reply| reply.trim_matches(['[', ']']).parse::<u8>().is_ok())
+                .count();
+            assert_eq!(standby.call("INCRBY a -1"), acknowledged.to_string(), "{replies:?}");
+        },
+    );
+}
+
+#[test]
+fn old_primary_stops_accepting_writes_and_keeps_its_data() {
+    for fate in ["killed", "idle", "forced"] {
+        Setup::new().with(ARCHIVE).with("partitions: 2").run(|cluster| {
+            let (primary, standby) =
+                (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+            standby.catch_up(&primary);
+            with_store(|store| store.is_down = fate != "idle");
+            primary.call("SET last 1");
+            cluster.advance(seconds(2));
+            if fate == "killed" {
+                cluster.cut_power(&primary.nodes);
+                with_store(|store| store.is_down = false);
+            }
+            if fate == "forced" {
+                standby.tool().admin_fails("promote --timeout 6", "the store is down");
+            }
+            let begun = cluster.now();
+            assert!(
+                standby
+                    .tool()
+                    .admin(if fate == "forced" { "promote --force" } else { "promote" })
+                    .contains("may be lost")
+            );
+            assert_eq!(standby.call("SET new 1"), "OK");
+            assert!(cluster.now() - begun < seconds(2));
+            with_store(|store| store.is_down = false);
+            primary.restart();
+            primary.wait_problem("another cluster has been promoted");
+            cluster.kill_all(&primary.nodes);
+            primary.restart();
+            assert!(primary.call("SET a 1").contains("READONLY"));
+            assert_eq!(primary.call("MGET last new"), r#"["1" nil]"#);
+            for verb in ["demote", "promote"] {
+                primary.tool().admin_fails(verb, "--force");
+            }
+            primary.tool().admin("demote --force");
+            assert_equal(&standby, &primary);
+        });
+    }
+}
+
+#[test]
+fn delayed_standby_is_promoted_before_a_mistake() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) = (
+            Site::first(cluster),
+            Site::start(
+                cluster,
+                &[4],
+                &["archive: { url: a, standby: true, delay: 20s }", "partitions: 1"],
+            ),
+        );
+        standby.wait_problem("less than archive.delay ago");
+        assert!(standby.call("GET a").contains("LOADING"));
+        standby.tool().admin_fails("promote --force", "still loading");
+        let begun = cluster.now();
+        standby.catch_up(&primary);
+        assert!((20..23).contains(&(cluster.now() - begun).as_secs()));
+        primary.call("FLUSHALL");
+        cluster.advance(seconds(15));
+        standby.tool().admin("promote --force");
+        assert_eq!(standby.call("DEL mark"), "1");
+        primary.wait_status(|status| status.role == ClusterRole::Fenced);
+    });
+}
+
+#[test]
+fn standby_loads_again_after_a_gap_but_not_from_a_damaged_archive() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 2").run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        write_filler(cluster, 20, 10);
+        standby.catch_up(&primary);
+        cluster.kill(4);
+        let next = directory("a")
+            .join(segment_name(fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64));
+        for line in ["DEL filler:1", "DEL filler:2"] {
+            primary.call(line);
+            cluster.advance(seconds(2));
+        }
+        let lost = fs::read(&next).unwrap();
+        fs::remove_file(&next).unwrap();
+        standby.restart();
+        standby.wait_problem("is missing");
+        assert_eq!(standby.call("DBSIZE"), "21");
+        fs::write(&next, lost).unwrap();
+        standby.catch_up(&primary);
+
+        with_store(|store| store.is_down = true);
+        primary.call("DEL filler:3 filler:4");
+        primary.tool().admin("snapshot");
+        cluster.advance(seconds(2));
+        cluster.kill(1);
+        let loads = standby.loads();
+        with_store(|store| store.is_down = false);
+        primary.restart();
+        assert_equal(&primary, &standby);
+        assert_eq!(standby.loads(), loads + 1);
+    });
+}
+
+#[test]
+fn wrong_setting_deletes_no_data_and_a_demotion_can_be_cancelled() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, used) =
+            (Site::first(cluster), Site::start(cluster, &[4], &["partitions: 1"]));
+        used.call("SET precious 1");
+        used.tool().admin_fails("demote", "no archive");
+        cluster.stop(4);
+        let used = Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]);
+        used.wait_problem("table 0 has keys");
+        assert_eq!(used.call("EXISTS precious"), "1");
+        used.tool().admin("demote --force");
+        assert_equal(&primary, &used);
+
+        primary.tool().admin("demote");
+        assert!(primary.tool().admin("promote").contains("no write is lost"));
+        assert_equal(&primary, &used);
+
+        let _other = Site::start(cluster, &[5], &["archive: { url: b }", "partitions: 1"]);
+        cluster.stop(4);
+        let used = Site::start(cluster, &[4], &["archive: { url: b }", "partitions: 1"]);
+        used.wait_problem("from another archive");
+        assert_eq!(used.call("EXISTS mark"), "1");
+    });
+}
