@@ -11,7 +11,7 @@ mod checks;
 
 use checks::{HASHER, HEADER_BYTES, MemoryDisk, PARTITION};
 use quorate::net::frame;
-use quorate_archive::manifest::{Base, Catalog, Chain, Manifest, Mark, Segment};
+use quorate_archive::manifest::{Base, Catalog, Chain, Manifest, Mark};
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use quorate_base::slots::SlotRange;
 use quorate_batch::{Batch, OpHead};
@@ -285,7 +285,12 @@ fn archived_segment() -> Vec<u8> {
         ..Manifest::default()
     };
     manifest.chains.0.insert(PARTITION, chain);
-    rmp_serde::to_vec(&Segment { manifest, runs: vec![(PARTITION, run)] }).unwrap()
+    [
+        rmp_serde::to_vec(&manifest).unwrap(),
+        rmp_serde::to_vec(&(PARTITION, run.start, run.bytes.len())).unwrap(),
+        run.bytes,
+    ]
+    .concat()
 }
 
 fn wake_packet() -> Packet {

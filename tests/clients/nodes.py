@@ -89,7 +89,7 @@ def free_ports(count):
 class Cluster:
     """Three nodes, addressed by id."""
 
-    def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False):
+    def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False, extra=""):
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         self.sentinel_ports = free_ports(NODES * sentinel)
@@ -108,7 +108,7 @@ class Cluster:
         lines.append(f"partitions: {PARTITIONS}")
         self.directory = directory
         self.file = directory / "cluster.yaml"
-        self.file.write_text("\n".join(lines) + "\n")
+        self.file.write_text("\n".join(lines) + "\n" + extra)
         self.client_ports = client
         self.peer_ports = peer
         self.http_ports = web
@@ -135,10 +135,13 @@ class Cluster:
 
     def leads(self, node):
         """Returns the partitions that a node reports leading."""
+        return self.status(node)["nodes"][node - 1]["partitions_led"]
+
+    def status(self, node):
         connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], TIMEOUT)
         with contextlib.closing(connection):
             connection.request("GET", "/status")
-            return json.load(connection.getresponse())["nodes"][node - 1]["partitions_led"]
+            return json.load(connection.getresponse())
 
     @contextlib.contextmanager
     def repartitioning(self):
@@ -205,10 +208,10 @@ def wait_ready(process, port):
 
 
 @contextlib.contextmanager
-def running(replicas, durability, sentinel=False, cluster_mode=False):
+def running(replicas, durability, sentinel=False, cluster_mode=False, extra=""):
     """Yields a ready cluster, and checks that its nodes exit cleanly afterwards."""
     with tempfile.TemporaryDirectory() as name:
-        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode)
+        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode, extra)
         try:
             for node in range(1, NODES + 1):
                 cluster.start(node)

@@ -1,11 +1,15 @@
 //! The objects of one archive: their names, and how to find, read and write them.
 
-use crate::codec::{ArchiveKey, Codec};
+use crate::codec::{ArchiveKey, Blocks, Codec};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Blob, Manifest, Segment};
+use crate::source::encode;
 use crate::store::{LOG, SNAPSHOTS, Store};
 use bytes::Bytes;
 use quorate_base::ids::PartitionId;
+use quorate_partition::tail::LogRun;
+use rmp_serde::decode::Error as DecodeError;
+use std::collections::BTreeSet;
 
 /// The empty object whose envelope has the archive's id.
 pub(crate) const OWNER: &str = "owner";
@@ -15,9 +19,6 @@ pub(crate) const DIRECTORY_SEGMENTS: u64 = 1_000;
 
 /// The usual size in bytes of a part of a [`Blob`].
 pub const PART_BYTES: usize = 4 << 20;
-
-/// The room for a manifest in a segment's buffer, which saves copying that buffer as it grows.
-const MANIFEST_BYTES: usize = 64 << 10;
 
 /// Returns the name of a segment.
 pub fn segment_name(sequence: u64) -> String {
@@ -43,6 +44,40 @@ impl Blob {
     pub fn part(&self, number: u32) -> String {
         format!("{}/{number}", self.directory)
     }
+}
+
+/// The compressed entries of a segment that is being written.
+#[derive(Debug, Default)]
+pub struct PackedRuns {
+    blocks: Blocks,
+    /// The size of the entries before compression.
+    pub(crate) bytes: usize,
+    pub(crate) partitions: BTreeSet<PartitionId>,
+}
+
+impl PackedRuns {
+    pub(crate) fn push(&mut self, id: PartitionId, run: &LogRun) {
+        self.blocks.push(&encode(&(id, run.start, run.bytes.len())));
+        self.blocks.push(&run.bytes);
+        self.bytes += run.bytes.len();
+        self.partitions.insert(id);
+    }
+}
+
+/// Decodes a manifest in MessagePack, and the [`PackedRuns`] that follow it.
+fn decode_segment(mut content: &[u8]) -> std::result::Result<Segment, DecodeError> {
+    let mut segment = Segment { manifest: rmp_serde::from_read(&mut content)?, runs: Vec::new() };
+    while !content.is_empty() {
+        let (id, start, length): (_, _, usize) = rmp_serde::from_read(&mut content)?;
+        segment.runs.push((
+            id,
+            LogRun {
+                start,
+                bytes: content.split_off(..length).ok_or(DecodeError::OutOfRange)?.to_vec(),
+            },
+        ));
+    }
+    Ok(segment)
 }
 
 /// An open archive or backup. All methods fail if the store does, or if an object is missing or damaged.
@@ -182,7 +217,7 @@ impl Archive {
     /// Reads a segment.
     pub async fn segment(&self, sequence: u64) -> Result<Segment> {
         let name = segment_name(sequence);
-        let segment: Segment = rmp_serde::from_slice(&self.read(&name).await?)
+        let segment = decode_segment(&self.read(&name).await?)
             .map_err(|error| ArchiveError::damaged(&name, error))?;
         let Manifest { mark, newest, oldest, era, earlier_events, .. } = segment.manifest;
         match mark.sequence == sequence
@@ -236,15 +271,9 @@ impl Archive {
     }
 
     /// Returns the name and the object of a segment, for [`Archive::create`].
-    pub fn seal_segment(&self, segment: Segment) -> Result<(String, Bytes)> {
-        let name = segment_name(segment.manifest.mark.sequence);
-        let mut content = Vec::with_capacity(
-            segment.runs.iter().map(|(_, run)| run.bytes.len()).sum::<usize>() + MANIFEST_BYTES,
-        );
-        rmp_serde::encode::write(&mut content, &segment)
-            .map_err(|error| ArchiveError::damaged(&name, error))?;
-        drop(segment);
-        self.codec.seal(&name, &content).map(|object| (name, object))
+    pub fn seal_segment(&self, manifest: &Manifest, runs: PackedRuns) -> Result<(String, Bytes)> {
+        let name = segment_name(manifest.mark.sequence);
+        self.codec.seal_with(&name, &encode(manifest), runs.blocks).map(|object| (name, object))
     }
 
     /// Adds a part to a blob. Returns its name and its object, for [`Archive::create`].

@@ -7,9 +7,9 @@
 //! The newest segment is the archiver's only durable state, so any node can take over. If a deposed archiver still
 //! runs, both try to create the same segment. Either version is correct, and the loser starts again from the winner's.
 
-use crate::archive::{Archive, OWNER, PART_BYTES, foreign, segment_name};
+use crate::archive::{Archive, OWNER, PART_BYTES, PackedRuns, foreign, segment_name};
 use crate::error::{ArchiveError, Result};
-use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Segment, Upload};
+use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Upload};
 use crate::retention;
 use crate::source::{ChunkRequest, Request, Response, Scope, Source};
 
@@ -17,7 +17,7 @@ use futures::future::{join_all, try_join4};
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
 
-use quorate_partition::tail::{LogEnd, LogRun};
+use quorate_partition::tail::LogEnd;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -128,7 +128,7 @@ pub async fn run(
     };
     let log = LogWriter {
         archiver: &archiver,
-        runs: Vec::new(),
+        runs: PackedRuns::default(),
         behind: BTreeMap::new(),
         skipped: BTreeMap::new(),
         scope: Scope::new(),
@@ -344,7 +344,7 @@ type Ends = BTreeMap<PartitionId, LogEnd>;
 struct LogWriter<'a> {
     archiver: &'a Archiver<'a>,
     /// The entries of the next segment.
-    runs: Vec<(PartitionId, LogRun)>,
+    runs: PackedRuns,
     /// The partitions whose leaders report a shorter log than the archive has, each with the time of the first report.
     behind: BTreeMap<PartitionId, Instant>,
     /// The chains that have lost the entries after an index. The warning waits until the segment is stored, because a
@@ -419,7 +419,7 @@ impl LogWriter<'_> {
             self.archiver.report(format!("partition {id} is unavailable"));
         }
         if absent.is_some() || !is_cut {
-            return if self.runs.is_empty() { Ok(()) } else { self.store_segment().await };
+            return if self.runs.bytes == 0 { Ok(()) } else { self.store_segment().await };
         }
         if has_work {
             let reached = ends.into_keys().collect();
@@ -498,9 +498,7 @@ impl LogWriter<'_> {
         }
         let mut open: Vec<_> = ends.keys().copied().collect();
         while !open.is_empty() {
-            if self.runs.iter().map(|(_, run)| run.bytes.len()).sum::<usize>()
-                >= setup.segment_bytes
-            {
+            if self.runs.bytes >= setup.segment_bytes {
                 self.store_segment().await?;
             }
             let wave: Vec<_> = open.drain(..READS_MAX.min(open.len())).collect();
@@ -551,7 +549,7 @@ impl LogWriter<'_> {
                 chain.base = Base::Parents(parents);
             }
             draft.append(id, &run);
-            self.runs.push((id, run));
+            self.runs.push(id, &run);
             return Some(false);
         }
         if chain.end.position == end.position {
@@ -577,15 +575,10 @@ impl LogWriter<'_> {
         let uploading_since = uploads.borrow().values().map(|upload| upload.since.sequence).min();
         let manifest = Manifest { uploading_since, ..draft.borrow().clone() };
         let end_of = |id: &PartitionId| Some((*id, manifest.chains.0.get(id)?.end.position.index));
-        let stored: BTreeMap<_, _> = self.runs.iter().filter_map(|(id, _)| end_of(id)).collect();
+        let stored: BTreeMap<_, _> = self.runs.partitions.iter().filter_map(end_of).collect();
         let range = manifest.newest.map(|_| (manifest.oldest, manifest.mark.sequence));
         draft.borrow_mut().advance();
-        archive
-            .create(
-                &archive
-                    .seal_segment(Segment { manifest, runs: std::mem::take(&mut self.runs) })?,
-            )
-            .await?;
+        archive.create(&archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?).await?;
         self.archiver.stored.set(range);
         for (id, index) in std::mem::take(&mut self.skipped) {
             log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");

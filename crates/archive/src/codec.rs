@@ -1,8 +1,9 @@
 //! The envelope of every object: compression, a checksum, and optional encryption.
 //!
 //! ```text
-//! | "QRAR" | version, 1 | is encrypted, 1 | archive id, 8 | salt, 16 | length, 4 | LZ4 block | tag, 16 | CRC-32, 4 |
-//!                                                                    '----- AES-256-GCM ---------------'
+//! | "QRAR" | version, 1 | is encrypted, 1 | archive id, 8 | salt, 16 | blocks | tag, 16 | CRC-32, 4 |
+//!                                                                    '-- AES-256-GCM ---'
+//! block: | compressed length, 4 | length, 4 | LZ4 |
 //! ```
 //!
 //! Only an encrypted object has a tag, and a salt that is not zero. Its key is derived from the operator's key and the
@@ -19,6 +20,9 @@ const MAGIC: &[u8; 4] = b"QRAR";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 30;
 const ID: std::ops::Range<usize> = 6..14;
+
+/// The most bytes that are compressed together.
+const BLOCK_BYTES: usize = 256 << 10;
 
 /// The shortest key in bytes. The key is not stretched, so a password would be easy to guess.
 const KEY_BYTES_MIN: usize = 32;
@@ -52,6 +56,46 @@ impl ArchiveKey {
     }
 }
 
+/// Compressed bytes. An object's content can thus be compressed piece by piece, while each piece is in the CPU's cache.
+#[derive(Debug, Default)]
+pub(crate) struct Blocks(Vec<Vec<u8>>);
+
+impl Blocks {
+    /// Appends bytes.
+    pub(crate) fn push(&mut self, content: &[u8]) {
+        self.0.extend(content.chunks(BLOCK_BYTES).map(|chunk| {
+            let block = lz4_flex::compress(chunk);
+            [
+                [block.len(), chunk.len()].map(|bytes| (bytes as u32).to_le_bytes()).as_flattened(),
+                &block,
+            ]
+            .concat()
+        }));
+    }
+}
+
+fn decompress(mut body: &[u8]) -> Option<Vec<u8>> {
+    let mut blocks = Vec::new();
+    while !body.is_empty() {
+        let mut number =
+            || Some(u32::from_le_bytes(body.split_off(..4)?.try_into().ok()?) as usize);
+        let (compressed, bytes) = (number()?, number()?);
+        blocks.push((
+            body.split_off(..compressed).filter(|_| bytes / RATIO_MAX < compressed)?,
+            bytes,
+        ));
+    }
+    let mut content = Vec::with_capacity(blocks.iter().map(|(_, bytes)| bytes).sum());
+    for (block, bytes) in blocks {
+        let start = content.len();
+        content.resize(start + bytes, 0);
+        lz4_flex::decompress_into(block, &mut content[start..])
+            .ok()
+            .filter(|written| *written == bytes)?;
+    }
+    Some(content)
+}
+
 /// The encoder and decoder of one archive's objects.
 #[derive(Clone, Debug)]
 pub struct Codec {
@@ -67,25 +111,36 @@ impl Codec {
         object.get(ID).and_then(|id| id.try_into().ok()).map_or(0, u64::from_le_bytes)
     }
 
-    /// Wraps up to 4 GiB of content.
+    /// Wraps content.
     ///
     /// # Errors
     /// Fails if the system has no source of random numbers.
     pub fn seal(&self, name: &str, content: &[u8]) -> Result<Bytes> {
+        self.seal_with(name, content, Blocks::default())
+    }
+
+    /// Wraps content that continues with `rest`.
+    pub(crate) fn seal_with(&self, name: &str, content: &[u8], rest: Blocks) -> Result<Bytes> {
         let mut object =
             [MAGIC, &[VERSION, self.key.is_some().into()][..], &self.id.to_le_bytes(), &[0; 16]]
                 .concat();
-        let mut body = lz4_flex::compress_prepend_size(content);
+        let mut blocks = Blocks::default();
+        blocks.push(content);
+        blocks.0.extend(rest.0);
+        object.reserve_exact(
+            blocks.0.iter().map(Vec::len).sum::<usize>() + AES_256_GCM.tag_len() + 4,
+        );
+        blocks.0.into_iter().for_each(|block| object.extend_from_slice(&block));
         if let Some(key) = &self.key {
-            aws_lc_rs::rand::fill(&mut object[ID.end..])
-                .and_then(|()| key.of_object(&object))
+            let (header, body) = object.split_at_mut(HEADER_BYTES);
+            let tag = aws_lc_rs::rand::fill(&mut header[ID.end..])
+                .and_then(|()| key.of_object(header))
                 .and_then(|(key, nonce)| {
-                    key.seal_in_place_append_tag(nonce, Aad::from(name), &mut body)
+                    key.seal_in_place_separate_tag(nonce, Aad::from(name), body)
                 })
                 .map_err(|_| ArchiveError::Unavailable(format!("{name} cannot be encrypted")))?;
+            object.extend_from_slice(tag.as_ref());
         }
-        object.reserve_exact(body.len() + 4);
-        object.extend_from_slice(&body);
         object.extend(checksum(name, &object));
         Ok(object.into())
     }
@@ -128,12 +183,7 @@ impl Codec {
                     .map_err(|_| usage("cannot be decrypted: check the key file"))?;
             }
         }
-        let sized = lz4_flex::block::uncompressed_size(body)
-            .ok()
-            .filter(|(bytes, _)| bytes / RATIO_MAX <= body.len());
-        sized
-            .and_then(|(bytes, block)| lz4_flex::decompress(block, bytes).ok())
-            .ok_or_else(|| damaged("invalid compression"))
+        decompress(body).ok_or_else(|| damaged("invalid compression"))
     }
 }
 

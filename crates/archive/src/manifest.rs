@@ -26,7 +26,7 @@ const GAP_MS: u64 = 10_000;
 const REPLAY_BYTES: u64 = 1 << 30;
 
 /// The contents of an object in the directory `log`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Segment {
     /// The state after the entries.
     pub manifest: Manifest,

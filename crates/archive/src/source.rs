@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The size in bytes at which a replica stops adding entries to a response.
-pub const RESPONSE_BYTES: usize = 512 << 10;
+pub const RESPONSE_BYTES: usize = 256 << 10;
 
 /// A request to one replica.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -32,6 +32,7 @@ const EVENT_NAMES: &[(&str, &str)] = &[
     ("getset", "set"),
     ("v.set", "set"),
     ("fenced-add", "set"),
+    ("fenced-mset", "set"),
     ("restore-native", "restore"),
     ("getdel", "del"),
     ("delex", "del"),

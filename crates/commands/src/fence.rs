@@ -21,6 +21,7 @@ use super::command::{
 use super::error::{CommandError, CommandResult};
 use super::{codes, dump, events, keys, strings};
 use quorate_base::ids::TableIndex;
+use quorate_base::meter::MeteredIterator;
 use quorate_batch::{Args, Op, OpCode, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Expires, FENCE_KEY, Tables};
@@ -46,6 +47,9 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "fenced-add", arity: 4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: 2, step: 1 }, run: data(codes::FENCED_ADD, add, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(1)",
             summary: "Is a short form of FENCED epoch SET key value NX.", syntax: "epoch key value" } },
+    Spec { name: "fenced-mset", arity: -4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: -1, step: 2 }, run: data(codes::FENCED_MSET, mset, Split::Gather),
+        doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(N) where N is the number of keys",
+            summary: "Is FENCED epoch SET key value for several keys of one slot.", syntax: "epoch key value [key value ...]" } },
 ];
 
 /// Returns the partition's fence, or 0 if it has none.
@@ -127,6 +131,23 @@ fn add(call: &mut Call<'_>) -> CommandResult {
         return Ok(());
     }
     call.tables.put(call.table, call.hash, key, value, Expires::Never);
+    call.reply.ok();
+    Ok(())
+}
+
+/// Runs the most common writes of a restore, whose keys arrive in order of slot.
+fn mset(call: &mut Call<'_>) -> CommandResult {
+    check(call)?;
+    let args = Some(call.args).filter(|args| args.len() % 2 == 1).ok_or(crate::error::SYNTAX)?;
+    for at in (1..args.len()).step_by(2).metered() {
+        call.tables.put(
+            call.table,
+            call.tables.hasher().hash(args.get(at)),
+            args.get(at),
+            args.get(at + 1),
+            Expires::Never,
+        );
+    }
     call.reply.ok();
     Ok(())
 }

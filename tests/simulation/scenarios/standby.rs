@@ -137,7 +137,7 @@ const WRITES: &[&str] = &[
     "ZUNIONSTORE z# 2 z# s#", "HINCRBY h# a #", "HSET h# b #", "HPEXPIRE h# 2# FIELDS 1 a", "XADD x# * a #",
     "SORT l# BY n* GET n* STORE sorted#", "SELECT 0", "SELECT 1", "SWAPDB 0 1", "MULTI|INCR n#|RPOPLPUSH l# l#|EXEC",
     "EVAL redis.call('rpush',KEYS[1],redis.call('incr','n#'));redis.call('pexpire','n#',2#) 1 l#",
-    "MULTI|CLUSTER CHECKPOINT 1 stale new|INCR n#|INCR n#|EXEC", "CLUSTER FENCE 5|FENCED 4 SET n# #|FENCED 5 SET n# #",
+    "MULTI|CLUSTER CHECKPOINT 1 stale new|INCR n#|INCR n#|EXEC", "CLUSTER FENCE 5|FENCED 4 SET n# #|FENCED 5 SET n# #|FENCED-MSET # n# #",
     "SET n# 5 PX 1|CLUSTER HOLD test|SET n# 1 PX 1|INCR n#|INCR n#|CLUSTER UNHOLD test",
 ];
 

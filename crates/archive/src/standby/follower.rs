@@ -451,7 +451,7 @@ pub async fn take_over(
         cluster.confirm_role().await?;
         manifest.take_over(id, is_forced);
         let is_lossless = manifest.writer.is_lossless;
-        match archive.create(&archive.seal_segment(Segment { manifest, runs: Vec::new() })?).await {
+        match archive.create(&archive.seal_segment(&manifest, Default::default())?).await {
             Err(ArchiveError::Exists(_)) => {
                 sequence = archive.last_sequence().await?.ok_or_else(no_backup)?
             }

@@ -188,7 +188,8 @@ pub(super) fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, jo
     let step = spec.keys.step as usize;
     match data.code {
         codes::CLUSTER_VERIFY => {}
-        codes::FENCED | codes::FENCED_ADD if fence::check_epoch(op.args, tables).is_err() => {}
+        codes::FENCED | codes::FENCED_ADD | codes::FENCED_MSET
+            if fence::check_epoch(op.args, tables).is_err() => {}
         _ if !has_keys => record_keyless(&op, tables, (now, header), journal),
         // The keys of `MSET` or `DEL` may be in different partitions of the standby.
         _ if matches!(data.split, Split::PerKey(_)) && op.args.len().is_multiple_of(step) => {

@@ -15,7 +15,7 @@ use super::{Cluster, Node, availability, functions, settings, show, unexpected_r
 use crate::output;
 use quorate_archive::archive::{Archive, PART_BYTES};
 use quorate_archive::codec::Codec;
-use quorate_archive::manifest::{Blob, Catalog, Chain, Chains, Manifest, Metadata, Segment};
+use quorate_archive::manifest::{Blob, Catalog, Chain, Chains, Manifest, Metadata};
 use quorate_archive::store;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex, TableSet};
 use quorate_commands::dump::export::ImageHandle;
@@ -306,9 +306,8 @@ impl BackupWriter {
             catalog: Catalog::Copied(metadata),
             ..Manifest::default()
         };
-        Ok(runtime.block_on(
-            archive.create(&archive.seal_segment(Segment { manifest, runs: Vec::new() })?),
-        )?)
+        Ok(runtime
+            .block_on(archive.create(&archive.seal_segment(&manifest, Default::default())?))?)
     }
 }
 

@@ -16,10 +16,12 @@ use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
 use clap::Args;
 use quorate_archive::manifest::{Catalog, Metadata};
 use quorate_base::ids::{Millis, TABLES, TableIndex, TableSet};
+use quorate_base::slots::slot_of;
+use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
 use quorate_store::pages::PagedItem;
-use quorate_store::value::Encoding;
+use quorate_store::value::{Encoding, Value as StoredValue};
 use std::collections::BTreeMap;
 
 use std::time::Duration;
@@ -28,6 +30,12 @@ use std::time::Duration;
 /// takes precedence. Chunking is needed because appends can grow a value beyond the limit for one
 /// argument.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
+
+/// The limits on the short strings that are sent together: the bytes of one key and value, the keys that are collected, and the keys of one
+/// command.
+const SHORT_BYTES_MAX: usize = 1 << 10;
+const COLLECTED_KEYS: u64 = 2_048;
+const MSET_KEYS: usize = 30;
 
 /// The number of keys between two updates of the progress, which read the clock.
 const PROGRESS_KEYS: u64 = 256;
@@ -183,6 +191,8 @@ impl Verified {
             args,
             piece_bytes,
             skipped: done,
+            strings: BTreeMap::new(),
+            unpassed: 0,
             progress: Progress::new("restoring", Unit::Keys, Some(keys)).resumed_at(done),
         };
         writer.writer.pass(done);
@@ -297,6 +307,7 @@ impl Verified {
             result?;
             writer.pass(merged.redundant());
         }
+        writer.send_strings()?;
         writer.writer.fence()
     }
 }
@@ -393,6 +404,10 @@ struct ItemWriter<'a> {
     piece_bytes: usize,
     /// The number of items still to skip because an earlier restore wrote them.
     skipped: u64,
+    /// The short keys and values that wait for others of their table and slot.
+    strings: BTreeMap<(TableIndex, u16), ArgvBuf>,
+    /// The number of items since those were last sent. The writer's position must stay before them.
+    unpassed: u64,
     progress: Progress,
     args: &'a RestoreArgs,
 }
@@ -407,20 +422,38 @@ impl ItemWriter<'_> {
             self.write(&item)?;
         }
         self.pass(1);
-        Ok(())
+        if self.unpassed >= COLLECTED_KEYS { self.send_strings() } else { Ok(()) }
     }
 
     /// Moves past `items` items, which have been written or need no write.
     fn pass(&mut self, items: u64) {
         let skipped = items.min(self.skipped);
         self.skipped -= skipped;
-        self.writer.pass(items - skipped);
-        if self.writer.position().is_multiple_of(PROGRESS_KEYS) {
-            self.progress.set_position(self.writer.position());
+        self.unpassed += items - skipped;
+    }
+
+    fn send_strings(&mut self) -> Result<(), String> {
+        for ((table, _), pairs) in std::mem::take(&mut self.strings) {
+            self.writer.select(table)?;
+            for args in Vec::from_iter(pairs.argv().from(0)).chunks(2 * MSET_KEYS) {
+                self.writer.write(&[&[&b"MSET"[..]], args].concat())?;
+            }
         }
+        self.writer.pass(std::mem::take(&mut self.unpassed));
+        self.progress.set_position(self.writer.position());
+        Ok(())
     }
 
     fn write(&mut self, item: &PagedItem<'_>) -> Result<(), String> {
+        if let (StoredValue::Encoded(Encoding::Plain, value), None) = (item.value, item.expires)
+            && item.key.len() + value.len() <= SHORT_BYTES_MAX.min(self.piece_bytes)
+            && self.tables.strong_class(item.table).is_some()
+        {
+            let pairs = self.strings.entry((item.table, slot_of(item.key).0)).or_default();
+            pairs.push(item.key);
+            pairs.push(value);
+            return Ok(());
+        }
         self.writer.select(item.table)?;
         match commands(*item, self.piece_bytes, self.tables.is_eventual(item.table)) {
             Commands::One(args) => self.writer.write(&args),

@@ -125,7 +125,7 @@ impl<'a> Writer<'a> {
             .fold(self.position, |least, write| least.min(write.position))
     }
 
-    /// Queues a command whose first argument is its only key.
+    /// Queues a command whose first argument is a key. Any other keys must have the same slot.
     ///
     /// # Errors
     /// Fails if this or an earlier write was rejected permanently, or has timed out.
@@ -429,6 +429,7 @@ impl WriteBatch {
             [set, _, _, nx] if set.as_ref() == b"SET" && nx.as_ref() == b"NX" => {
                 (Some("FENCED-ADD"), &args[1..3])
             }
+            [mset, pairs @ ..] if mset.as_ref() == b"MSET" => (Some("FENCED-MSET"), pairs),
             _ => (Some("FENCED"), args),
         };
         request.array(args.len() + name.map_or(0, |_| 2));
@@ -523,7 +524,9 @@ fn key_of(request: &[u8]) -> String {
     match Value::parse(request) {
         Ok(Some((Value::Array(args), _))) => match &args[..] {
             [Value::Bulk(name), _, _, Value::Bulk(key), ..] if name == b"FENCED" => show_key(key),
-            [Value::Bulk(name), _, Value::Bulk(key), _] if name == b"FENCED-ADD" => show_key(key),
+            [Value::Bulk(name), _, Value::Bulk(key), ..] if name.starts_with(b"FENCED-") => {
+                show_key(key)
+            }
             [_, Value::Bulk(key), ..] => show_key(key),
             _ => String::new(),
         },
