@@ -39,7 +39,11 @@ pub fn check(config: &Config) -> Result<Option<ArchiveKey>> {
     let invalid = |problem: String| Error::Config(format!("archive: {problem}"));
     quorate_archive::store::check(&archive.url).map_err(|error| invalid(error.into()))?;
     if source::scope(config.schema(), None, archive.caches).is_empty() {
-        return Err(invalid("all tables are caches or in memory: set archive.caches or a durability, or remove the setting".into()));
+        return Err(invalid(
+            "all tables are caches or in memory: set archive.caches or a durability, or remove \
+             the setting"
+                .into(),
+        ));
     }
     if archive.standby {
         config.check_roles().map_err(|problem| invalid(problem.into()))?;
@@ -72,6 +76,13 @@ impl Archiver {
             }
             let state = router.role();
             self.announce(state.role);
+            if let Some(time) = state
+                .promotion
+                .filter(|promotion| !promotion.is_lossless)
+                .and_then(|promotion| promotion.time)
+            {
+                log::info!(target: "archive", "the cluster was promoted without the old primary's writes after {}", quorate_archive::time::format(time));
+            }
             router.archive.send_replace(ArchiveStatus {
                 is_active: true,
                 role: state.role,
@@ -95,7 +106,9 @@ impl Archiver {
             ClusterRole::Demoting => "the cluster rejects writes, and stores its last cut in",
             ClusterRole::Fenced => "the cluster rejects writes, because another one has taken over",
             ClusterRole::Standby => "the cluster is a standby, and this node follows",
-            ClusterRole::Promoting => "the cluster is being promoted, and takes over",
+            ClusterRole::Resuming | ClusterRole::Promoting => {
+                "the cluster is being promoted, and takes over"
+            }
             ClusterRole::Restoring => {
                 "waiting for `admin promote` to restore the eventual tables from"
             }

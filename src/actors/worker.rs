@@ -60,7 +60,7 @@ use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
-use quorate_base::archive::ClusterRole;
+use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
@@ -204,9 +204,21 @@ impl WorkerState {
     }
 
     /// Adapts this thread to a new cluster map.
-    pub fn set_map(&self, map: &ClusterMap, role: ClusterRole) {
-        if self.node.replace_role(role) == ClusterRole::Primary && role != ClusterRole::Primary {
-            self.blocked.unblock_all();
+    pub fn set_map(&self, map: &ClusterMap, state: RoleState) {
+        match Some(self.node.replace_role(state))
+            .filter(|before| *before != state)
+            .map(|before| before.role)
+        {
+            Some(ClusterRole::Primary) if state.role != ClusterRole::Primary => {
+                self.blocked.unblock_all()
+            }
+            // A stalled `admin promote` would go on deleting keys.
+            Some(ClusterRole::Restoring) => self.clients.for_each(|client| {
+                if client.info.borrow().is_writable {
+                    client.signal.kill()
+                }
+            }),
+            _ => {}
         }
         self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));

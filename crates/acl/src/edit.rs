@@ -16,7 +16,7 @@ pub enum UsersEdit {
     /// `ACL LOAD`: replace all users with these, and record them as the node's declarations.
     Load(UserMap),
     /// A standby adopts its primary's users.
-    Follow(UserMap),
+    Follow(Box<Users>),
     /// `ACL SAVE`: record that the node's ACL file now contains these users.
     Saved(UserMap),
     /// Apply only the users that the node's configuration declared at startup.

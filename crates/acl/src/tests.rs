@@ -24,6 +24,32 @@ fn allows(rules: &str, command: &str) -> bool {
 }
 
 #[test]
+fn standby_keeps_only_the_users_that_it_declares_differently() {
+    let declaring = |rules: &[(&str, &str)]| {
+        let (mut users, parsed) = (
+            Users::default(),
+            rules
+                .iter()
+                .map(|(name, rules)| User::parse(name.as_bytes(), rules.as_bytes()).unwrap()),
+        );
+        users.declare(
+            NodeId(1),
+            &parsed.map(|user| (user.name().clone(), Arc::new(user))).collect(),
+        );
+        users
+    };
+    let mut primary = declaring(&[("app", "on >a"), ("ops", "off")]);
+    let mut standby = declaring(&[("app", "on >a"), ("ops", "on nopass"), ("default", "on >b")]);
+    primary.remove(b"app");
+    standby.follow(&primary);
+    assert!(standby.get(b"app").is_none());
+    assert!(
+        standby.authenticate(b"ops", None).is_some()
+            && standby.authenticate(b"default", None).is_none()
+    );
+}
+
+#[test]
 fn prefix_is_readable_only_if_all_its_keys_are() {
     let reads = |rules: &str| {
         User::parse(b"u", rules.as_bytes()).unwrap().rights().allow_reading_prefix(b"app:1")

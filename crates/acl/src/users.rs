@@ -313,14 +313,23 @@ impl Users {
         self.declared.retain(|_, declared| !declared.is_empty());
     }
 
-    /// Adopts another cluster's users. The default user and the declared ones stay, so the operator keeps access, and an open
-    /// primary cannot open its standby.
-    pub(super) fn follow(&mut self, all: &UserMap) {
-        let is_own = |name: &[u8]| {
-            name == DEFAULT || self.declared.values().any(|users| users.contains_key(name))
+    /// Adopts the users of a standby's primary. A user that the two clusters' files declare differently stays, so each site can have its
+    /// own operators. If only one cluster's default user needs a password, that one applies.
+    pub(super) fn follow(&mut self, primary: &Users) {
+        let declaration =
+            |users: &Users, name: &[u8]| users.declared.get(&LATEST)?.get(name).copied();
+        let [is_open, is_primary_open] =
+            [self, primary].map(|users| users.authenticate(DEFAULT, None).is_some());
+        let is_own = |name: &[u8]| match name == DEFAULT && is_open != is_primary_open {
+            true => is_primary_open,
+            false => {
+                declaration(self, name).is_some_and(|own| Some(own) != declaration(primary, name))
+            }
         };
-        self.by_name.retain(|name, _| is_own(name));
-        self.by_name.extend(all.clone().into_iter().filter(|(name, _)| !is_own(name)));
+        let own = self.by_name.clone().into_iter().filter(|(name, _)| is_own(name));
+        self.by_name = own
+            .chain(primary.by_name.clone().into_iter().filter(|(name, _)| !is_own(name)))
+            .collect();
     }
 
     pub(super) fn replace(&mut self, all: &UserMap) {

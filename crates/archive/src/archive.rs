@@ -123,6 +123,11 @@ impl Archive {
         archive.manifest(sequence).await.map(|head| (archive, Some(head)))
     }
 
+    /// Returns the id that all of its objects have.
+    pub fn id(&self) -> u64 {
+        self.codec.id
+    }
+
     /// Marks the location as this archive's, unless it belongs to another cluster or backup.
     pub async fn claim(&self) -> Result<()> {
         // The object exists by the second attempt, which shows whether the store refuses to overwrite it.
@@ -137,7 +142,11 @@ impl Archive {
                 created => created?,
             }
         }
-        Err(ArchiveError::Usage("the store overwrites objects despite If-None-Match: use one that supports conditional writes".into()))
+        Err(ArchiveError::Usage(
+            "the store overwrites objects despite If-None-Match: use one that supports \
+             conditional writes"
+                .into(),
+        ))
     }
 
     async fn id_in(&self, name: &str) -> Result<u64> {
@@ -303,6 +312,8 @@ pub(crate) fn no_backup() -> ArchiveError {
 /// Returns the error for an archive that this cluster may not write.
 pub(crate) fn foreign() -> ArchiveError {
     ArchiveError::Usage(
-        "the archive belongs to another cluster: give this cluster a new location".into(),
+        "the archive belongs to another cluster: give this cluster a new location, or set \
+         archive.standby"
+            .into(),
     )
 }

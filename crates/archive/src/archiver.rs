@@ -102,7 +102,7 @@ pub async fn run(
         draft.advance();
     }
     if draft.writer.id != setup.id {
-        return if draft.writer.former.contains(&setup.id) {
+        return if draft.writer.former.contains_key(&setup.id) {
             Ok(ClusterRole::Fenced)
         } else {
             Err(foreign())
@@ -366,9 +366,7 @@ impl LogWriter<'_> {
             let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
             draft.borrow_mut().mark.uptime =
                 uptime.saturating_add(started.elapsed().as_millis() as u64);
-            // Only Sessions reject the writes to eventual tables, so the last of them get one more round to arrive.
-            let is_final = setup.is_demoting && started.elapsed() >= INTERVAL;
-            self.round(is_final).await?;
+            self.round().await?;
             if draft.borrow().writer.is_final {
                 return Ok(());
             }
@@ -379,9 +377,9 @@ impl LogWriter<'_> {
     }
 
     /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing has changed.
-    async fn round(&mut self, is_final: bool) -> Result<()> {
+    async fn round(&mut self) -> Result<()> {
         let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
-        let scope = source.scope();
+        let (scope, is_demoting) = (source.scope(), self.archiver.setup.is_demoting);
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
         let (mut time, mut ends) = (source.now(), self.poll(&strong).await);
         // The logs of unchanged partitions still end at the last cut, and a lone partition is always at a cut.
@@ -409,7 +407,7 @@ impl LogWriter<'_> {
             || has_snapshot
             || ends.keys().any(|id| !self.reached.contains(id))
             || is_edited.get()
-            || is_final;
+            || is_demoting;
         if has_work {
             self.scope.clear();
             self.copy_logs(&scope, &mut ends).await?;
@@ -421,13 +419,35 @@ impl LogWriter<'_> {
         if absent.is_some() || !is_cut {
             return if self.runs.bytes == 0 { Ok(()) } else { self.store_segment().await };
         }
+        let mut awaited = None;
         if has_work {
             let reached = ends.into_keys().collect();
+            // A replica of an eventual table may have writes that no other has. Only Sessions reject these, so the last ones get one more round
+            // to arrive.
+            let lacks = |id: &&PartitionId| {
+                scope[id].is_serving
+                    && !(self.reached.contains(id) && BTreeSet::contains(&reached, id))
+            };
+            awaited = scope.keys().find(lacks).filter(|_| is_demoting).map(|id| {
+                format!(
+                    "waiting for partition {id} on node {}",
+                    source.replicas(*id).first().map_or(0, |node| node.0)
+                )
+            });
             is_edited.set(false);
             draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
             draft.borrow_mut().cut(time, &scope, &reached, &mut uploads.borrow_mut());
-            let is_restorable = draft.borrow().time().is_some();
-            draft.borrow_mut().writer.is_final = is_final && is_restorable;
+            let is_restorable = draft.borrow().time().is_some()
+                && scope.keys().all(|id| {
+                    !scope[id].is_serving
+                        || draft
+                            .borrow()
+                            .chains
+                            .0
+                            .get(id)
+                            .is_some_and(|chain| !matches!(chain.base, Base::Missing))
+                });
+            draft.borrow_mut().writer.is_final = is_demoting && awaited.is_none() && is_restorable;
             self.store_segment().await?;
             (self.scope, self.reached) = (scope, reached);
         }
@@ -435,7 +455,7 @@ impl LogWriter<'_> {
         if draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
             draft.backlog.confirmed = time;
             self.archiver.status.send_modify(|status| {
-                (status.newest, status.gaps, status.problem) = (Some(time), draft.gaps, None)
+                (status.newest, status.gaps, status.problem) = (Some(time), draft.gaps, awaited)
             });
         } else {
             self.archiver.report("snapshots are being uploaded".into());
@@ -453,7 +473,11 @@ impl LogWriter<'_> {
         let source = self.archiver.source;
         let poll = async |id: &PartitionId| match timeout(
             POLL_TIMEOUT,
-            source.send(*source.replicas(*id).first()?, *id, Request::End),
+            source.send(
+                *source.replicas(*id).first()?,
+                *id,
+                Request::End { is_demoting: self.archiver.setup.is_demoting },
+            ),
         )
         .await
         {

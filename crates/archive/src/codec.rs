@@ -42,7 +42,8 @@ impl ArchiveKey {
     pub fn new(secret: &[u8]) -> Result<ArchiveKey> {
         if secret.len() < KEY_BYTES_MIN {
             return Err(ArchiveError::Usage(format!(
-                "the archive's key has fewer than {KEY_BYTES_MIN} bytes: create one with `openssl rand -hex 32`"
+                "the archive's key has fewer than {KEY_BYTES_MIN} bytes: create one with `openssl \
+                 rand -hex 32`"
             )));
         }
         Ok(ArchiveKey(Salt::new(HKDF_SHA256, MAGIC).extract(secret)))

@@ -191,12 +191,17 @@ impl<'a> History<'a> {
             })
             .await?;
         match found.pop() {
-            Some(moment) if wanted.is_some() || found.is_empty() && !may_be_hidden && loss.is_none() => Ok(moment),
+            Some(moment)
+                if wanted.is_some() || found.is_empty() && !may_be_hidden && loss.is_none() =>
+            {
+                Ok(moment)
+            }
             Some(_) => Err(ArchiveError::Usage(format!(
                 "'{name}' may mean several landmarks: give the number that `admin history` shows"
             ))),
             None => Err(loss.unwrap_or(ArchiveError::Usage(format!(
-                "the archive has no landmark '{name}': see `admin history`; a new one appears within seconds"
+                "the archive has no landmark '{name}': see `admin history`; a new one appears \
+                 within seconds"
             )))),
         }
     }

@@ -68,6 +68,10 @@ pub struct Manifest {
     pub chains: Chains,
     /// The source of the users, functions and settings.
     pub catalog: Catalog,
+    /// The storage class of each strong table at the newest cut.
+    pub classes: BTreeMap<TableIndex, usize>,
+    /// The latest change of these classes.
+    pub table_move: Option<TableMove>,
     /// The segment at which the oldest unused snapshot was begun. Retention must spare it and the log after it.
     pub uploading_since: Option<u64>,
     /// The landmarks and the gap that this segment's cut has completed.
@@ -84,6 +88,25 @@ pub struct Manifest {
     pub backlog: Backlog,
 }
 
+/// A change of storage class between two restorable cuts. The moved tables were empty at that instant.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct TableMove {
+    /// The segment of the cut before the change.
+    pub before: u64,
+    /// The segment of the cut after it.
+    pub after: u64,
+    /// The tables that have moved, or have joined or left the archive.
+    pub tables: TableSet,
+}
+
+impl TableMove {
+    /// Returns whether a chain's log includes the change. A standby cannot start from such a chain.
+    pub(crate) fn is_in(self, chain: &Chain) -> bool {
+        chain.end.eventual.is_none()
+            && chain.since.is_some_and(|since| since.sequence <= self.after)
+    }
+}
+
 /// The cluster that writes an archive. Only a promotion replaces it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ArchiveWriter {
@@ -91,8 +114,8 @@ pub struct ArchiveWriter {
     pub id: u64,
     /// The first segment with this writer's partitions. No chain continues from an earlier one.
     pub timeline: u64,
-    /// The clusters that have been replaced. They must stop accepting writes.
-    pub former: BTreeSet<u64>,
+    /// The clusters that have been replaced, each with the segment that did it. They must stop accepting writes.
+    pub former: BTreeMap<u64, u64>,
     /// Whether the writer had stopped accepting writes before this cut.
     pub is_final: bool,
     /// Whether the writer began with all acknowledged writes.
@@ -337,7 +360,9 @@ impl Manifest {
             writer.is_final || is_own && (writer.is_lossless || self.has_cut_of_writer());
         (self.writer.is_final, self.writer.is_lossless) = (false, is_lossless);
         if !is_own || is_forced {
-            self.writer.former.insert(std::mem::replace(&mut self.writer.id, id));
+            self.writer
+                .former
+                .insert(std::mem::replace(&mut self.writer.id, id), self.mark.sequence);
             self.writer.timeline = self.mark.sequence;
             (self.chains, self.finder, self.token, self.uploading_since) = Default::default();
         }
@@ -417,6 +442,7 @@ impl Manifest {
         {
             return;
         }
+        self.note_classes(scope);
         let backlog =
             std::mem::replace(&mut self.backlog, Backlog { confirmed: time, ..Backlog::default() });
         match self.newest {
@@ -430,6 +456,23 @@ impl Manifest {
         }
         self.gaps = self.gaps.saturating_add(self.events.gap.is_some().into());
         self.newest = Some((self.mark.sequence, time));
+    }
+
+    fn note_classes(&mut self, scope: &Scope) {
+        let classes: BTreeMap<_, _> = scope
+            .values()
+            .filter(|one| one.is_in_cuts)
+            .flat_map(|one| one.tables.iter().map(|table| (table, one.class)))
+            .collect();
+        if let Some((before, _)) =
+            self.newest.filter(|_| self.has_cut_of_writer() && classes != self.classes)
+        {
+            let tables = TableIndex::all()
+                .filter(|table| classes.get(table) != self.classes.get(table))
+                .collect();
+            self.table_move = Some(TableMove { before, after: self.mark.sequence, tables });
+        }
+        self.classes = classes;
     }
 
     /// Gives up the unreachable eventual replicas whose log spans more than `span_ms`, if another replica has their keys. They
@@ -481,7 +524,8 @@ impl Manifest {
             (!chain.end.is_sealed || is_catalog && !self.chains.has_children(**id))
                 && (!restorable.contains(id)
                     || !chain.parents().is_empty()
-                    || chain.since.is_some_and(is_long))
+                    || chain.since.is_some_and(is_long)
+                    || self.table_move.is_some_and(|moved| moved.is_in(chain)))
         };
         let mut due: Vec<_> = self.chains.0.iter().filter(is_due).map(|(id, _)| *id).collect();
         due.sort_by_key(|id| {

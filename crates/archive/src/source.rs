@@ -20,7 +20,10 @@ pub const RESPONSE_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Returns the end of the log, if the replica leads.
-    End,
+    End {
+        /// Whether the node must also know that the cluster rejects writes.
+        is_demoting: bool,
+    },
     /// Returns entries after a position, up to an index.
     Entries(LogPosition, u64),
     /// Frees the entries up to this index, which are stored.
@@ -70,6 +73,8 @@ pub struct Archived {
     pub slots: SlotRange,
     /// Its tables, unless only its catalog is archived.
     pub tables: TableSet,
+    /// The index of its storage class.
+    pub class: usize,
     /// Whether it serves strong tables, so that a cut must include it.
     pub is_in_cuts: bool,
     /// Whether it serves its slots.
@@ -107,8 +112,16 @@ pub fn scope(schema: &Schema, catalog: Option<PartitionId>, includes_caches: boo
             let tables = archived_tables(schema, id, includes_caches).unwrap_or_default();
             let is_serving = extent.stage == Stage::Serving && !tables.is_empty();
             let is_in_cuts = is_serving && !schema.class_of(id)?.is_eventual();
-            (!tables.is_empty() || Some(id) == catalog)
-                .then_some((id, Archived { slots: extent.slots, tables, is_in_cuts, is_serving }))
+            (!tables.is_empty() || Some(id) == catalog).then_some((
+                id,
+                Archived {
+                    slots: extent.slots,
+                    tables,
+                    class: schema.range_of(id),
+                    is_in_cuts,
+                    is_serving,
+                },
+            ))
         })
         .collect()
 }

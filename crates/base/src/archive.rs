@@ -37,6 +37,8 @@ pub enum ClusterRole {
     Primary,
     /// It archives its last writes.
     Demoting,
+    /// It cancels a demotion that had not finished, and keeps its data in any case.
+    Resuming,
     /// It has been replaced, and keeps its data because the archive may lack some of it.
     Fenced,
     /// It follows the archive.
@@ -65,6 +67,8 @@ pub struct RoleState {
 pub struct Promotion {
     /// The time of the last cut that it has applied, or `None` if its data is its own.
     pub time: Option<Millis>,
+    /// The id of that cut's archive, and its timeline.
+    pub source: Option<(u64, u64)>,
     /// Whether the old primary had stopped its writes before that cut.
     pub is_lossless: bool,
 }

@@ -134,6 +134,16 @@ fn shutdown(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
 }
 
 fn role(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    if call.stats.role.role != quorate_base::archive::ClusterRole::Primary {
+        // A standby knows no address of its primary.
+        reply.array(5);
+        reply.bulk(b"slave");
+        reply.bulk(b"");
+        reply.int(0);
+        reply.bulk(b"connected");
+        reply.int(call.stats.applied_entries as i64);
+        return Ok(());
+    }
     reply.array(3);
     reply.bulk(b"master");
     reply.int(call.stats.applied_entries as i64);

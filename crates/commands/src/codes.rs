@@ -90,7 +90,7 @@ opcodes! {
     SEAL = 495, CANCEL_SEAL = 496,
 
     // The archive
-    CUT = 497, READ_LOG = 498, REPLAY = 499, FETCH = 500, FENCED_MSET = 501,
+    CUT = 497, READ_LOG = 498, REPLAY = 499, COUNT_KEYS = 500, FENCED_MSET = 501,
 }
 
 /// The opcode that runs a script on a Bucket.

@@ -566,7 +566,8 @@ impl Spec {
     /// missing value.
     #[inline]
     pub(crate) fn has_complete_pairs(&self, len: usize) -> bool {
-        self.keys.step <= 1 || (len - 1).is_multiple_of(self.keys.step as usize)
+        self.keys.step <= 1
+            || len.saturating_sub(self.keys.first as usize).is_multiple_of(self.keys.step as usize)
     }
 
     /// Returns `Access::Write` if the command has the `WRITE` flag, and `Access::Read` otherwise.

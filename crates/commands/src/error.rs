@@ -138,7 +138,7 @@ pub fn refusal_text(refusal: &Refusal) -> String {
             format!("CLUSTERDOWN node {node} cannot be reached: the command was not executed")
         }
         Refusal::Replaced => REPLACED.into(),
-Refusal::ReadOnly => "READONLY You can't write against a standby: see `admin status`".into(),
+Refusal::ReadOnly => "READONLY You can't write against a cluster that is not the primary".into(),
 Refusal::Loading => "LOADING the standby is loading from the archive".into(),
         Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
         Refusal::NoLeader(partition) if partition.is_closed() => {

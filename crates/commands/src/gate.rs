@@ -4,20 +4,23 @@
 //!
 //! | State | Commands | Result |
 //! | --- | --- | --- |
-//! | The cluster is not the primary | Writes, and on a standby all commands on eventual tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
+//! | The cluster is not the primary | Writes, and on a standby also changes of users and reads of eventual tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
 //! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
 //! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
 //! | The client is not on the cluster port | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
 //! | The node has not joined its cluster | Commands that access keys, need the subscribers of other nodes, or lack the `LOADING` flag | [`Rejection::Loading`] |
 //! | The setting `quorate-read-only` is on | Writes, except those of a client that has sent `CLUSTER WRITABLE` | [`Rejection::ReadOnly`] |
 
+use super::argv::{Argv, table_index};
 use super::command::client::Client;
-use super::command::{ADMIN, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE};
+use super::command::{
+    ADMIN, AclCommand, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE,
+};
 use super::pubsub::is_allowed_while_subscribed;
 use super::spec::full_name;
 use super::unsupported::NO_CLUSTER_MODE;
 use quorate_base::archive::ClusterRole;
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{NodeId, TableIndex};
 use quorate_batch::refusal::Refusal;
 use quorate_cluster::barrier::Readiness;
 
@@ -38,7 +41,7 @@ pub enum Rejection {
     /// Only the primary accepts writes.
     Standby,
     /// A standby has no current copy of an eventual table.
-    NotFollowed,
+    NotFollowed(TableIndex),
 }
 
 impl Rejection {
@@ -52,8 +55,8 @@ impl Rejection {
                 full_name(spec)
             ),
             Rejection::Standby => crate::error::refusal_text(&Refusal::ReadOnly),
-            Rejection::NotFollowed => {
-                "ERR a standby gets its eventual tables only when it is promoted".into()
+            Rejection::NotFollowed(table) => {
+                format!("ERR a standby gets the eventual table {table} only when it is promoted")
             }
             Rejection::NoClusterMode => NO_CLUSTER_MODE.into(),
             Rejection::ReadOnly => "READONLY You can't write against a cluster that follows \
@@ -67,25 +70,34 @@ impl Rejection {
     }
 }
 
-/// Checks a command against the cluster's role. `is_eventual` describes the client's table.
+/// Checks a command against the cluster's role.
 ///
 /// # Errors
 /// See the module's table.
 pub fn check_role(
-    spec: &Spec,
+    (spec, argv): (&Spec, Argv<'_>),
     client: &Client,
     role: ClusterRole,
-    is_eventual: bool,
+    is_eventual: impl Fn(TableIndex) -> bool,
 ) -> Result<(), Rejection> {
+    let is_read = |table: &TableIndex| match spec.name {
+        "backup" | "sync" => {
+            !argv.from(0).skip(4).any(|skipped| table_index(skipped) == Ok(*table))
+        }
+        _ => *table == client.table && spec.data().is_some() && spec.flags & ADMIN == 0,
+    };
     match role {
         ClusterRole::Primary => Ok(()),
         ClusterRole::Restoring if client.is_writable => Ok(()),
         _ if changes_data(spec) => Err(Rejection::Standby),
-        ClusterRole::Demoting | ClusterRole::Fenced => Ok(()),
-        _ if is_eventual && spec.data().is_some() && spec.flags & ADMIN == 0 => {
-            Err(Rejection::NotFollowed)
+        ClusterRole::Demoting | ClusterRole::Resuming | ClusterRole::Fenced => Ok(()),
+        _ if matches!(spec.run, Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers)) => {
+            Err(Rejection::Standby)
         }
-        _ => Ok(()),
+        _ => TableIndex::all()
+            .filter(is_read)
+            .find(|table| is_eventual(*table))
+            .map_or(Ok(()), |table| Err(Rejection::NotFollowed(table))),
     }
 }
 

@@ -3,6 +3,7 @@
 
 use super::histogram::LatencyHistogram;
 use super::settings::Settings;
+use quorate_base::archive::RoleState;
 use quorate_base::ids::{Millis, TABLES};
 use quorate_pubsub::MessageCounts;
 
@@ -21,6 +22,10 @@ pub struct NodeStats {
     /// The time of the last `SAVE` or `BGSAVE` on this node, or 0. Each worker thread has its own
     /// copy.
     pub saved_at: Millis,
+    /// The cluster's role, as this worker thread knows it.
+    pub role: RoleState,
+    /// The setting `archive.caches`.
+    pub archives_caches: bool,
     /// The id of this incarnation of the node, as 40 hexadecimal digits.
     pub run_id: String,
     /// The node's id.

@@ -295,6 +295,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let applied = self.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
         LogEnd {
             position: self.tail.end(),
+            mebibytes: self.replica.tables().keyspace.sizes().total() as u64 >> 20,
             committed: applied.map(|(txn, _)| *txn).collect(),
             is_sealed: self.replica.tables().seal().is_some(),
             eventual: self.replica.tables().eventual().map(|copy| (copy.group, copy.rules)),

@@ -68,6 +68,8 @@ pub struct LogEnd {
     pub committed: Vec<TxnId>,
     /// Whether a split or merge has frozen the keys.
     pub is_sealed: bool,
+    /// The size of the keys in MiB, by which a standby judges whether they fit.
+    pub mebibytes: u64,
     /// For a replica of eventual tables, the id that all replicas of its keys share, and each table's conflict rule.
     pub eventual: Option<(PartitionId, [Option<SiblingRule>; TABLES])>,
 }

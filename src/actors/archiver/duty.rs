@@ -4,7 +4,9 @@
 
 use crate::actors::catalog::query_catalog;
 use crate::actors::env::NodeEnv;
-use crate::actors::messages::coordinator::{BeginWithin, Start};
+use crate::actors::messages::coordinator::{
+    BeginInteractive, BeginWithin, Proceed, Start, TxnEvent,
+};
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::messages::map_store::Edit;
 use crate::actors::messages::users::Change;
@@ -23,7 +25,7 @@ use quorate_archive::standby::{CatalogCopy, Committer, Follower, LocalCluster, t
 use quorate_archive::store::RetryingStore;
 use quorate_base::archive::{ArchiveStatus, ClusterRole, Promotion, RoleState};
 use quorate_base::class::Durability;
-use quorate_base::ids::{Millis, NodeId, PartitionId};
+use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex};
 use quorate_base::rules::limit;
 use quorate_base::schema::Schema;
 use quorate_batch::refusal::Refusal;
@@ -36,19 +38,21 @@ use quorate_commands::catalog::{CatalogQuery, NO_LIBRARIES};
 use quorate_config::ArchiveConfig;
 use quorate_lua::Sha;
 use quorate_partition::tail::LogEnd;
+use quorate_store::key_state::KeyState;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::protocol::{TxnRequest, TxnResult};
+use quorate_txn::coordinator::NextStep;
+use quorate_txn::protocol::{TxnPart, TxnRequest, TxnResult};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
-use tokio::time::sleep;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{sleep, timeout};
 
 /// How long a new token waits for a catalog with `durability: interval` to sync it. A cluster that lost a token after
 /// storing it could not continue its archive.
 const SYNC_DELAY: Duration = Duration::from_secs(3);
 
-const UNKNOWN_TOKEN: &str = "the archive belongs to another cluster with the same id: one was started from \
-                             copied disks, or has lost data; give this cluster a new location, or \
-                             take the archive over with `admin promote --force`";
+const UNKNOWN_TOKEN: &str = "the archive belongs to another cluster with the same id: one was \
+                             started from copied disks, or has lost data; give this cluster a new \
+                             location, or take the archive over with `admin promote --force`";
 
 /// The limits of a segment, as 1/n of the node's memory and in bytes. It is copied twice on its way out.
 const SEGMENT_PART: usize = 128;
@@ -60,7 +64,18 @@ const BATCH_PART: usize = 64;
 /// How long that transaction waits for leaders and locks before it is planned again.
 const BATCH_WAIT: Duration = Duration::from_secs(3);
 
-const FENCED: &str = "another cluster has been promoted: save any newer writes with `admin backup`, and then run `admin demote --force`";
+/// How long a forced promotion waits for the store.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
+
+/// The percentage of its memory that a standby may fill with keys. It exceeds a primary's limit, so equal nodes always suffice.
+const KEYS_PERCENT: u64 = 70;
+
+const NOT_FOLLOWED: &str = "the location lacks the archive that the cluster has followed, so the \
+                            old primary is not fenced: correct that, or repeat `admin promote \
+                            --force` to use this location";
+
+const FENCED: &str = "another cluster has been promoted: save any newer writes with `admin \
+                      backup`, and then run `admin demote --force`";
 
 /// One node's work for one epoch of the cluster's role.
 pub(super) struct Duty<'a> {
@@ -79,12 +94,8 @@ impl Duty<'_> {
     pub(super) async fn run(&self) -> Result<()> {
         let state = self.state;
         let next = match state.role {
-            ClusterRole::Primary if state.is_forced => {
-                if let (archive, Some(_)) = self.open_related().await? {
-                    take_over(&archive, self, self.id, true).await?;
-                }
-                RoleState { promotion: state.promotion, ..state.then(ClusterRole::Primary) }
-            }
+            ClusterRole::Primary if state.is_forced => self.take_over_later().await?,
+            ClusterRole::Resuming => self.resume().await?,
             ClusterRole::Primary => state.then(self.archive().await?),
             ClusterRole::Demoting => {
                 self.close().await?;
@@ -109,14 +120,7 @@ impl Duty<'_> {
                     .follow(self.config.delay)
                     .await? {}
             }
-            ClusterRole::Promoting if state.is_forced => match self.close().await? {
-                committer if committer.is_loading() => state.then(ClusterRole::Standby),
-                mut committer => {
-                    let promotion =
-                        Some(Promotion { time: committer.open().await?, is_lossless: false });
-                    RoleState { is_forced: true, promotion, ..state.then(ClusterRole::Primary) }
-                }
-            },
+            ClusterRole::Promoting if state.is_forced => self.promote_by_force().await?,
             ClusterRole::Promoting => self.promote().await?,
             ClusterRole::Restoring => return Ok(()),
         };
@@ -147,13 +151,22 @@ impl Duty<'_> {
     }
 
     async fn promote(&self) -> Result<RoleState> {
-        let (archive, _) = self.open_related().await?;
-        let mut follower = Follower::new(&archive, self.close().await?, self.id, false).await?;
+        let archive = match self.open_related().await {
+            // The promotion must not wait for a corrected setting, and then depose a healthy primary.
+            Err(ArchiveError::Usage(_)) => return Ok(self.state.then(ClusterRole::Standby)),
+            opened => opened?.0,
+        };
+        let mut follower = match Follower::new(&archive, self.close().await?, self.id, false).await
+        {
+            Err(ArchiveError::Usage(_)) => return Ok(self.state.then(ClusterRole::Standby)),
+            follower => follower?,
+        };
         // A standby that cannot catch up must not stop a primary that still works.
         follower.catch_up(Millis::LATEST).await?;
-        let is_lossless = take_over(&archive, self, self.id, false).await?;
+        let writer = take_over(&archive, self, (self.id, false), |_| true).await?;
         let cut = follower.catch_up(Millis::LATEST).await?;
-        let promotion = Some(Promotion { time: follower.committer.open().await?, is_lossless });
+        follower.committer.open().await?;
+        let promotion = Some(follower.committer.promotion(writer.is_lossless));
         let has_eventual = cut.writer.id != self.id
             && cut.chains.0.values().any(|chain| chain.end.eventual.is_some());
         Ok(RoleState {
@@ -164,6 +177,66 @@ impl Duty<'_> {
                 ClusterRole::Primary
             })
         })
+    }
+
+    /// Opens the partitions with their present state, whether or not the store answers.
+    async fn promote_by_force(&self) -> Result<RoleState> {
+        let mut committer = self.close().await?;
+        if committer.is_loading() {
+            return Ok(self.state.then(ClusterRole::Standby));
+        }
+        let promotion = committer.promotion(false);
+        let attempt = async {
+            let (archive, _) = self.open_followed(promotion).await?;
+            take_over(&archive, self, (self.id, true), |_| true).await
+        };
+        let is_forced = !matches!(timeout(TAKEOVER_WAIT, attempt).await, Ok(Ok(_)));
+        committer.open().await?;
+        Ok(RoleState {
+            is_forced,
+            promotion: Some(promotion),
+            ..self.state.then(ClusterRole::Primary)
+        })
+    }
+
+    /// Completes a forced promotion once the store answers. If yet another cluster has been promoted meanwhile, that one stays.
+    async fn take_over_later(&self) -> Result<RoleState> {
+        let (promotion, mut role) =
+            (self.state.promotion.unwrap_or_default(), ClusterRole::Primary);
+        if let (archive, Some(_)) = self.open_followed(promotion).await? {
+            let writer = take_over(&archive, self, (self.id, true), |writer| {
+                promotion.source == Some((archive.id(), writer.timeline))
+            })
+            .await?;
+            if writer.id != self.id {
+                role = ClusterRole::Fenced;
+            }
+        }
+        Ok(RoleState { promotion: self.state.promotion, ..self.state.then(role) })
+    }
+
+    /// Cancels a demotion. The new segment revokes a final cut that may be on its way.
+    async fn resume(&self) -> Result<RoleState> {
+        if let (archive, Some(_)) = self.open().await? {
+            let writer = take_over(&archive, self, (self.id, false), |_| false).await?;
+            if writer.id != self.id && writer.former.contains_key(&self.id) {
+                return Ok(self.state.then(ClusterRole::Fenced));
+            }
+        }
+        self.close().await?.open().await?;
+        Ok(RoleState {
+            promotion: Some(Promotion { is_lossless: true, ..Promotion::default() }),
+            ..self.state.then(ClusterRole::Primary)
+        })
+    }
+
+    /// Opens the archive from which a promoted cluster has its data. An unmounted directory looks like a new location.
+    async fn open_followed(&self, promotion: Promotion) -> Result<(Archive, Option<Manifest>)> {
+        let (archive, head) = self.open_related().await?;
+        if promotion.source.is_some_and(|(id, _)| head.is_none() || id != archive.id()) {
+            return Err(ArchiveError::Usage(NOT_FOLLOWED.into()));
+        }
+        Ok((archive, head))
     }
 
     async fn open(&self) -> Result<(Archive, Option<Manifest>)> {
@@ -245,6 +318,51 @@ impl LocalCluster for Duty<'_> {
         })
     }
 
+    fn read_keys(
+        &self,
+        parts: Vec<(PartitionId, TxnPart)>,
+    ) -> LocalBoxFuture<'_, (TxnResult, Vec<KeyState>)> {
+        let ((events, mut received), coordinator) =
+            (mpsc::unbounded_channel(), self.router.coordinator.clone());
+        coordinator.do_send(BeginInteractive {
+            parts,
+            limits: WaitLimits { leader: BATCH_WAIT, locks: BATCH_WAIT },
+            events,
+        });
+        // The task releases the locks even if the duty ends meanwhile.
+        let task = actix_rt::spawn(async move {
+            let mut states = Vec::new();
+            loop {
+                match received.recv().await? {
+                    TxnEvent::Locked(txn, reads) => {
+                        states = reads.into_iter().flat_map(|read| read.snapshots).collect();
+                        coordinator.do_send(Proceed(
+                            txn,
+                            NextStep::commit(Default::default(), Replies::default()),
+                        ));
+                    }
+                    TxnEvent::Ended(result) => return Some((result, states)),
+                }
+            }
+        });
+        Box::pin(async {
+            task.await.ok().flatten().unwrap_or((TxnResult::Refused(Refusal::Stopping), Vec::new()))
+        })
+    }
+
+    fn capacity(&self) -> u64 {
+        let map = self.router.map();
+        let replicas = TableIndex::all()
+            .map(|table| map.schema.definition(table).0.of_keys())
+            .filter(|class| class.uses_raft())
+            .map(|class| class.replicas)
+            .min()
+            .unwrap_or(1);
+        (self.router.memory.node.part(1) as u64 >> 20) * KEYS_PERCENT / 100
+            * map.members.len() as u64
+            / u64::from(replicas.max(1))
+    }
+
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async {
             let map = query_catalog(self.router, CatalogQuery::Map(0), ClusterMap::parse)
@@ -279,7 +397,7 @@ impl LocalCluster for Duty<'_> {
             }
             let (reply, stored) = oneshot::channel();
             self.router.users.do_send(Change(
-                UsersEdit::Follow(Users::parse(users).unwrap_or_default().all().clone()),
+                UsersEdit::Follow(Users::parse(users).unwrap_or_default().into()),
                 reply,
             ));
             stored.await.map_err(no_catalog)?.map(drop).map_err(ArchiveError::Unavailable)

@@ -29,7 +29,16 @@ impl Bucket {
             return respond(Response::Nothing);
         };
         match request {
-            Request::End if partition.is_led_here() => respond(Response::End(partition.log_end())),
+            Request::End { is_demoting }
+                if partition.is_led_here()
+                    && (!is_demoting
+                        || self
+                            .worker
+                            .as_ref()
+                            .is_some_and(|worker| worker.node.is_read_only())) =>
+            {
+                respond(Response::End(partition.log_end()))
+            }
             Request::Entries(start, last) => {
                 respond(match partition.tail().read(start, last, RESPONSE_BYTES) {
                     Some(run) => Response::Entries(partition.replica().parents().to_vec(), run),
@@ -50,7 +59,7 @@ impl Bucket {
                     respond(response);
                 });
             }
-            Request::End | Request::Snapshot(_) => respond(Response::Nothing),
+            Request::End { .. } | Request::Snapshot(_) => respond(Response::Nothing),
         }
     }
 }

@@ -69,7 +69,7 @@ impl Handler<SetMap> for Bucket {
         }
         self.core.set_placement(placement);
         configure_core(&mut self.core, own, &map, &config);
-        worker.set_map(&map, config.role(map.role).role);
+        worker.set_map(&map, config.role(map.role));
         for node in &map.removed {
             if self.core.node_removed(*node, now, &mut self.out) {
                 worker.on_node_down(*node, true, true);

@@ -54,7 +54,8 @@ impl Bucket {
             return;
         }
         let tables = self.core.partitions().map(|partition| partition.replica().tables());
-        let holds: BTreeSet<String> = tables.flat_map(Tables::holds).map(str::to_owned).collect();
+        let holds: BTreeSet<String> =
+            tables.flat_map(Tables::removable_holds).map(str::to_owned).collect();
         for name in holds.difference(&self.holds) {
             log::warn!(target: "node", "hold '{name}' suspends expiry and eviction until CLUSTER UNHOLD");
         }
@@ -99,7 +100,7 @@ impl PartitionReport {
             unresolved: replica.intents().len() + replica.outcomes().len(),
             idle: partition.is_idle(),
             quiescent: false,
-            holds: tables.holds().map(str::to_owned).collect(),
+            holds: tables.removable_holds().map(str::to_owned).collect(),
             peer_replicas: Vec::new(),
             verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
                 [token, digest].map(|number| format!("{number:016x}"))

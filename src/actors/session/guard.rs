@@ -297,12 +297,9 @@ pub(super) fn check_state(
     client: &Client,
     worker: &WorkerState,
 ) -> Result<(), String> {
-    let checked = gate::check_role(
-        spec,
-        client,
-        worker.node.role(),
-        worker.setup.slot_map.is_eventual(client.table),
-    )
+    let checked = gate::check_role((spec, argv), client, worker.node.role(), |table| {
+        worker.setup.slot_map.is_eventual(table)
+    })
     .and_then(|()| gate::check(spec, client, worker.node.readiness(), worker.node.is_read_only()));
     if worker.monitors.any() && gate::is_monitored(spec, &checked) {
         worker.monitors.feed(client, argv);

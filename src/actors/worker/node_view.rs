@@ -3,7 +3,7 @@
 use super::setup::WorkerSetup;
 use crate::actors::messages::users;
 use crate::actors::router::Router;
-use quorate_base::archive::ClusterRole;
+use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_cluster::availability::{AvailabilityEvent, HostSet};
 use quorate_cluster::barrier::Readiness;
@@ -26,7 +26,7 @@ pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
     is_read_only: Cell<bool>,
-    role: Cell<ClusterRole>,
+    role: Cell<RoleState>,
     /// Whether the node is formed and not read-only. Every request reads this.
     accepts_all: Cell<bool>,
     stats: RefCell<Arc<NodeStats>>,
@@ -46,7 +46,7 @@ impl NodeView {
         NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
             is_read_only: Cell::new(setup.settings.is_read_only()),
-            role: Cell::new(router.role().role),
+            role: Cell::new(router.role()),
             accepts_all: Cell::new(false),
             router,
             stats: RefCell::default(),
@@ -78,11 +78,12 @@ impl NodeView {
 
     /// Returns whether the cluster is a primary or a standby.
     pub fn role(&self) -> ClusterRole {
-        self.role.get()
+        self.role.get().role
     }
 
-    pub(super) fn replace_role(&self, role: ClusterRole) -> ClusterRole {
+    pub(super) fn replace_role(&self, role: RoleState) -> RoleState {
         let before = self.role.replace(role);
+        Arc::make_mut(&mut self.stats.borrow_mut()).role = role;
         self.accepts_all.set(self.serves() && !self.is_read_only());
         before
     }
@@ -129,7 +130,18 @@ impl NodeView {
     /// Returns a copy of `stats` with this thread's settings and time of the last `SAVE`.
     pub fn with_settings(&self, stats: &NodeStats) -> NodeStats {
         let own = self.stats.borrow();
-        NodeStats { settings: own.settings.clone(), saved_at: own.saved_at, ..stats.clone() }
+        NodeStats {
+            settings: own.settings.clone(),
+            saved_at: own.saved_at,
+            role: self.role.get(),
+            archives_caches: self
+                .router
+                .config()
+                .archive
+                .as_ref()
+                .is_some_and(|archive| archive.caches),
+            ..stats.clone()
+        }
     }
 
     /// Records the time of a `SAVE`.

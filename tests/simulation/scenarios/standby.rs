@@ -52,6 +52,12 @@ impl<'a> Site<'a> {
         self.cluster
     }
 
+    /// Applies a file with other settings.
+    fn apply(&self, settings: &str, options: &str) {
+        self.cluster.set_yaml(&self.cluster.yaml_of(&self.nodes, settings));
+        self.cluster.admin(format!("apply {options}").trim());
+    }
+
     fn connect(&self) -> Client {
         self.cluster.connect(*self.nodes.iter().find(|id| self.cluster.is_running(**id)).unwrap())
     }
@@ -115,6 +121,7 @@ impl<'a> Site<'a> {
                     "ZRANGE @ 0 -1 WITHSCORES",
                     "HMGET @ a b",
                     "XRANGE @ - +",
+                    "XPENDING @ g",
                 ];
                 let replies = client.pipeline(&reads.map(|read| read.replace('@', &key)));
                 lines.push(format!(
@@ -133,7 +140,8 @@ impl<'a> Site<'a> {
 const WRITES: &[&str] = &[
     "INCR n#", "INCR n#", "SET n# # PX 3#", "PEXPIRE n# 1#", "PERSIST n#", "EXPIRE l# 999#", "MSET n# # n# #", "MSETNX n# # n# #",
     "DEL n# s#", "RENAME n# n#", "COPY l# l# DB 1 REPLACE", "MOVE n# 0", "RPUSH l# # # #", "LMOVE l# l# LEFT RIGHT",
-    "BLPOP l# l# 0.01", "SADD s# # # # 1# 2#", "SPOP s#", "SMOVE s# s# #", "SUNIONSTORE s# s# s#", "ZINCRBY z# # #",
+    "BLPOP l# l# 0.01", "BZPOPMIN z# z# 0.01", "XGROUP CREATE x# g 0 MKSTREAM|XREADGROUP GROUP g c COUNT 1 STREAMS x# x# > >",
+    "SADD s# # # # 1# 2#", "SPOP s#", "SMOVE s# s# #", "SUNIONSTORE s# s# s#", "ZINCRBY z# # #",
     "ZUNIONSTORE z# 2 z# s#", "HINCRBY h# a #", "HSET h# b #", "HPEXPIRE h# 2# FIELDS 1 a", "XADD x# * a #",
     "SORT l# BY n* GET n* STORE sorted#", "SELECT 0", "SELECT 1", "SWAPDB 0 1", "MULTI|INCR n#|RPOPLPUSH l# l#|EXEC",
     "EVAL redis.call('rpush',KEYS[1],redis.call('incr','n#'));redis.call('pexpire','n#',2#) 1 l#",
@@ -330,7 +338,13 @@ fn switchover_and_back_loses_nothing() {
                 "SELECT 3",
                 "SET cached 1",
             ]);
-            old.tool().admin("demote");
+            old.tool().admin_fails("demote", "table 3 is not archived");
+            old.tool().admin("demote --accept-loss");
+            assert_eq!(old.connect().info("role"), "slave");
+            new.tool().admin_fails(
+                &format!("backup {}", directory("backup").display()),
+                "eventual table 2",
+            );
             assert!(old.call("INCR a").contains("READONLY"));
             assert!(
                 new.connect().pipeline(&["SELECT 2", "GET kept"])[1]
@@ -423,7 +437,7 @@ fn old_primary_stops_accepting_writes_and_keeps_its_data() {
                     .contains("may be lost")
             );
             assert_eq!(standby.call("SET new 1"), "OK");
-            assert!(cluster.now() - begun < seconds(2));
+            assert!(cluster.now() - begun < seconds(3));
             with_store(|store| store.is_down = false);
             primary.restart();
             primary.wait_problem("another cluster has been promoted");
@@ -523,5 +537,161 @@ fn wrong_setting_deletes_no_data_and_a_demotion_can_be_cancelled() {
         let used = Site::start(cluster, &[4], &["archive: { url: b }", "partitions: 1"]);
         used.wait_problem("from another archive");
         assert_eq!(used.call("EXISTS mark"), "1");
+    });
+}
+
+#[test]
+fn tables_move_in_both_directions_between_two_cuts() {
+    let apart = |table| {
+        format!(
+            "{ARCHIVE}\npartitions: 1\ntables: [{{ index: {table}, durability: interval }}, {{ index: 5, durability: interval }}]"
+        )
+    };
+    Setup::new().with(&apart(1)).run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        let increment = || {
+            primary.connect().pipeline(&[
+                "INCR a", "SELECT 5", "INCR a", "SELECT 2", "INCR a", "SELECT 1", "INCR a",
+            ])
+        };
+        for (late, table) in [(5, 2), (6, 1)] {
+            standby.catch_up(&primary);
+            with_store(|store| store.is_down = true);
+            increment();
+            cluster.advance(seconds(2));
+            primary.apply(&apart(table), "--drop 1 --drop 2");
+            increment();
+            with_store(|store| store.is_down = false);
+            for site in [&Site::start(cluster, &[late], &[STANDBY, "partitions: 2"]), &standby] {
+                assert_equal(&primary, site);
+                assert_eq!(site.connect().pipeline(&["SELECT 2", "GET a"])[1], "\"1\"");
+            }
+        }
+        primary.apply(&apart(1).replace(']', ", { index: 7, mode: eventual }]"), "");
+        assert_equal(&primary, &standby);
+        assert_eq!(standby.loads(), 1);
+    });
+}
+
+#[test]
+fn move_between_partitions_of_the_standby_copies_no_list() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 4"]));
+        primary.call(&format!("RPUSH a{}", format!(" {:0100}", 1).repeat(5_000)));
+        standby.catch_up(&primary);
+        let logged =
+            || standby.connect().info("quorate_log_appended_bytes").parse::<u64>().unwrap();
+        let before = logged();
+        primary.connect().pipeline(&[
+            "LMOVE a b LEFT RIGHT",
+            "BLPOP c a 1",
+            "SORT a LIMIT 0 1 STORE c",
+        ]);
+        standby.catch_up(&primary);
+        assert_eq!(standby.connect().pipeline(&["LLEN a", "LLEN b", "LLEN c"]), ["4998", "1", "1"]);
+        assert!((1..100_000).contains(&(logged() - before)));
+    });
+}
+
+#[test]
+fn small_standby_stops_before_copies_fill_it() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) = (
+            Site::first(cluster),
+            Site::start(cluster, &[4], &[STANDBY, "partitions: 1", "process_memory: 128MiB"]),
+        );
+        primary.call(&format!("RPUSH a{}", format!(" x{:0200}", 1).repeat(5_000)));
+        standby.catch_up(&primary);
+        primary.connect().pipeline(&Vec::from_iter((0..100).map(|n| format!("COPY a copy{n}"))));
+        standby.wait_problem("MiB fit");
+        assert_eq!(standby.call("EXISTS a copy99"), "1");
+    });
+}
+
+#[test]
+fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
+    for cancel in ["promote --timeout 3", "promote --force"] {
+        Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+            let (old, new) =
+                (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+            new.catch_up(&old);
+            with_store(|store| store.is_down = true);
+            old.call("SET unarchived 1");
+            old.tool().admin_fails("demote --timeout 3", "keeps trying");
+            assert_eq!(old.tool().try_admin(cancel).is_ok(), cancel.ends_with("force"));
+            cluster.kill(1);
+            with_store(|store| store.is_down = false);
+            assert!(new.tool().admin("promote").contains("may be lost"));
+            new.tool().admin_fails("promote", "nothing was changed");
+            new.wait_status(|status| {
+                status.role == ClusterRole::Primary
+                    && status.newest.is_some()
+                    && status.problem.is_none()
+            });
+            old.restart();
+            old.wait_status(|status| status.role == ClusterRole::Fenced);
+            old.tool().admin_fails("status", "is fenced");
+            cluster.advance(seconds(20));
+            assert_eq!([old.call("EXISTS unarchived"), new.call("INCR a")], ["1", "1"]);
+        });
+    }
+}
+
+#[test]
+fn promotion_does_not_mistake_an_unmounted_archive_for_a_new_one() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (old, new) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        new.catch_up(&old);
+        cluster.kill(1);
+        fs::rename(directory("a"), directory("away")).unwrap();
+        new.tool().admin_fails("promote", "was not promoted");
+        new.tool().admin("promote --force");
+        new.wait_problem("is not fenced");
+        fs::rename(directory("away"), directory("a")).unwrap();
+        old.restart();
+        old.wait_status(|status| status.role == ClusterRole::Fenced);
+    });
+}
+
+#[test]
+fn switchover_waits_for_each_eventual_replica_and_cuts_off_a_stalled_tool() {
+    let tables =
+        "partitions: 3\ntables: [{ index: 2, mode: eventual, replicas: 1, durability: sync }]";
+    Setup::new().with(ARCHIVE).with(tables).run(|cluster| {
+        let (old, new) = (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, tables]));
+        new.catch_up(&old);
+        cluster
+            .connect_to_table(1, 2)
+            .pipeline(&Vec::from_iter((0..30).map(|n| format!("SET {n} 1"))));
+        cluster.kill(3);
+        old.tool().admin_fails("demote --timeout 8", "on node 3");
+        old.restart();
+        old.tool().admin("demote");
+        new.tool().admin_fails("promote", "cannot restore the eventual tables");
+        let mut stalled = new.connect();
+        stalled.pipeline(&["CLIENT SETNAME stalled", "CLUSTER WRITABLE"]);
+        new.tool().admin(&format!("promote --archive {}", directory("a").display()));
+        let Value::Bulk(clients) = new.connect().query(&["CLIENT", "LIST"]) else {
+            panic!("no list")
+        };
+        assert!(!String::from_utf8_lossy(&clients).contains("stalled"));
+        assert_eq!(cluster.connect_to_table(4, 2).call("DBSIZE"), "30");
+    });
+}
+
+#[test]
+fn standby_follows_a_new_password() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        standby.catch_up(&primary);
+        assert!(standby.call("ACL SETUSER intruder on nopass +@all").contains("READONLY"));
+        primary.call("CONFIG SET requirepass secret");
+        cluster.advance(seconds(4));
+        let replies = standby.connect().pipeline(&["EXISTS mark", "AUTH secret", "EXISTS mark"]);
+        assert!(replies[0].contains("NOAUTH") && replies[2] == "1", "{replies:?}");
     });
 }

@@ -4,14 +4,14 @@
 //! a node that has lost the follower's job, therefore changes nothing.
 //!
 //! A batch normally ends at a state that the primary had. If the next such state is too far away for one transaction, as during the
-//! first load, the batch also makes all partitions reply `-LOADING`. The batch that reaches that state ends this.
+//! first load, the batch also makes all partitions reply `-LOADING`. Reads resume once a batch reaches such a state.
 
 use super::routing::{GatheredKeys, PartitionBatches, PartitionLayout};
 use super::shadows::CatalogCopy;
 use crate::error::{ArchiveError, Result};
 use crate::source::{decode, encode};
 use futures::future::LocalBoxFuture;
-use quorate_base::archive::ArchiveStatus;
+use quorate_base::archive::{ArchiveStatus, Promotion};
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::Schema;
@@ -22,8 +22,9 @@ use quorate_batch::refusal::Refusal;
 use quorate_commands::standby::{self, CHECKPOINT_KEY, RangeAction, RangeChange, SHADOWS_KEY};
 use quorate_commands::{Redis, refusal_text};
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::{ClientAccess, KeyHasher};
-use quorate_txn::protocol::{Mode, TxnRequest, TxnResult};
+use quorate_store::tables::{Access, ClientAccess, KeyHasher};
+use quorate_txn::lock_requests::merge;
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,11 +34,16 @@ use tokio::time::sleep;
 /// The delay before a failed transaction is repeated.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// A batch that is free to end does so at 1/n of its limit, because readers wait while it is applied.
+/// A batch ends at the first consistent state after 1/n of its limit, because readers wait while it is applied.
 const SMALL_PART: usize = 8;
 
-/// The bytes of a batch that take about as long as deleting one key.
+/// The cost of deleting one key, counted as bytes of a batch.
 const KEY_BYTES: usize = 128;
+
+/// A batch with this many heavy commands spans at most this many ms of the primary's time, because a Bucket applies it without
+/// yielding.
+const HEAVY_MANY: usize = 32;
+const HEAVY_SPAN_MS: u64 = 2_000;
 
 /// A standby's access to its own cluster.
 pub trait LocalCluster {
@@ -49,6 +55,13 @@ pub trait LocalCluster {
     fn schema(&self) -> Option<Schema>;
     /// Runs a transaction.
     fn transact(&self, request: TxnRequest) -> LocalBoxFuture<'_, TxnResult>;
+    /// Returns copies of the locked keys. Large collections share their blocks with this node's replica, if it has one.
+    fn read_keys(
+        &self,
+        parts: Vec<(PartitionId, TxnPart)>,
+    ) -> LocalBoxFuture<'_, (TxnResult, Vec<KeyState>)>;
+    /// Returns the MiB of keys that the cluster can hold.
+    fn capacity(&self) -> u64;
     /// Fails unless the catalog still has the role on which this node acts.
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>>;
     /// Stores the primary's users and function libraries.
@@ -76,7 +89,7 @@ pub(super) struct AppliedCut {
     pub timeline: u64,
     pub sequence: u64,
     pub time: Millis,
-    pub tables: TableSet,
+
     pub catalog: Option<PartitionId>,
 }
 
@@ -93,6 +106,8 @@ pub struct Committer<'a> {
     /// The cut from which the changes are counted, and their number so far, with those that an earlier committer has applied.
     since: (Option<AppliedCut>, u64),
     pending: Batch,
+    /// The number of heavy commands in the batch, and the primary's time of the first.
+    heavy: (usize, Option<Millis>),
     /// The cost of the pending changes of whole ranges, in bytes, and the key counts from which it is estimated.
     range_bytes: usize,
     key_counts: BTreeMap<TableIndex, usize>,
@@ -108,7 +123,7 @@ impl<'a> Committer<'a> {
         bytes_max: usize,
         (id, epoch): (u64, u32),
     ) -> Result<Committer<'a>> {
-        let (stored, since, pending, range_bytes, key_counts) = Default::default();
+        let (stored, since, heavy, pending, range_bytes, key_counts) = Default::default();
         let mut committer = Committer {
             cluster,
             hasher,
@@ -118,6 +133,7 @@ impl<'a> Committer<'a> {
             id,
             since,
             pending,
+            heavy,
             range_bytes,
             key_counts,
         };
@@ -142,10 +158,18 @@ impl<'a> Committer<'a> {
         .await
     }
 
-    /// Makes the partitions accept writes. Returns the time of the last cut that they have applied.
-    pub async fn open(&mut self) -> Result<Option<Millis>> {
-        self.commit(StandbyCheckpoint { access: ClientAccess::Open, ..self.stored }, None).await?;
-        Ok(self.stored.cut.map(|cut| cut.time))
+    /// Makes the partitions accept writes.
+    pub async fn open(&mut self) -> Result<()> {
+        self.commit(StandbyCheckpoint { access: ClientAccess::Open, ..self.stored }, None).await
+    }
+
+    /// Describes a promotion with the present state.
+    pub fn promotion(&self, is_lossless: bool) -> Promotion {
+        Promotion {
+            time: self.stored.cut.map(|cut| cut.time),
+            source: self.stored.cut.map(|cut| (cut.archive, cut.timeline)),
+            is_lossless,
+        }
     }
 
     /// Returns whether the cluster has only part of a state.
@@ -156,9 +180,10 @@ impl<'a> Committer<'a> {
     /// Makes a new standby reject reads until its first load has ended. Fails if it has keys, which that load would delete.
     pub async fn begin_empty(&mut self) -> Result<()> {
         for table in TableIndex::all() {
-            if !self.is_loading() && self.count_keys(table).await > 0 {
+            if !self.is_loading() && self.count_keys(table).await? > 0 {
                 return Err(ArchiveError::Usage(format!(
-                    "table {table} has keys: remove archive.standby, or delete all keys with `admin demote --force`"
+                    "table {table} has keys: remove archive.standby, or delete all keys with \
+                     `admin demote --force`"
                 )));
             }
         }
@@ -171,6 +196,11 @@ impl<'a> Committer<'a> {
 
     /// Fails unless these tables can hold the primary's keys.
     pub(super) async fn check_tables(&self, tables: TableSet) -> Result<()> {
+        if tables.is_empty() {
+            return Err(ArchiveError::Usage(
+                "the primary archives no strong table: set its archive.caches".into(),
+            ));
+        }
         let layout = self.layout().await;
         let is_unfit = |table: &_| {
             layout.partitions(*table).first().is_none_or(|(_, id)| !layout.logged.contains(id))
@@ -182,13 +212,14 @@ impl<'a> Committer<'a> {
         })
     }
 
-    /// Starts a load, whose first batch deletes all keys.
-    pub(super) fn begin_load(&mut self) {
-        (self.since, self.pending, self.range_bytes) = Default::default();
+    /// Starts a load, by deleting all keys.
+    pub(super) async fn begin_load(&mut self) -> Result<()> {
+        (self.since, self.pending) = Default::default();
         RangeChange::new(RangeAction::Clear, TableIndex::all()).push(&mut self.pending);
+        self.commit_part(ClientAccess::Loading).await
     }
 
-    /// Returns whether an earlier committer has applied changes that have not been added again yet.
+    /// Returns whether the next change is skipped, because an earlier committer has applied it.
     fn is_ahead(&self) -> bool {
         self.since.0.is_some() && self.since.1 < self.stored.changes
     }
@@ -196,16 +227,24 @@ impl<'a> Committer<'a> {
     /// Adds changes to the batch.
     pub(super) async fn add(&mut self, changes: &Batch) -> Result<()> {
         for change in changes.iter() {
-            if self.bytes() > self.bytes_max / if self.is_loading() { SMALL_PART } else { 1 } {
+            let time = standby::time_if_heavy(&change);
+            let is_slow = self.heavy.0 >= HEAVY_MANY
+                && time
+                    .zip(self.heavy.1)
+                    .is_some_and(|(time, first)| time.0.abs_diff(first.0) > HEAVY_SPAN_MS);
+            if is_slow
+                || self.bytes() > self.bytes_max / if self.is_loading() { SMALL_PART } else { 1 }
+            {
                 self.commit_part(ClientAccess::Loading).await?;
             }
             if !self.is_ahead() {
                 self.pending.push_op(&change);
+                self.heavy = (self.heavy.0 + usize::from(time.is_some()), self.heavy.1.or(time));
                 if let Some(range) = RangeChange::read(&change).filter(|range| {
                     range.slots != SlotRange::ALL && range.action != RangeAction::Purge
                 }) {
                     for table in range.tables {
-                        self.range_bytes += self.count_keys(table).await
+                        self.range_bytes += self.count_keys(table).await?
                             * KEY_BYTES
                             * usize::from(range.slots.count())
                             / usize::from(SLOTS);
@@ -223,7 +262,7 @@ impl<'a> Committer<'a> {
 
     /// Returns whether the batch should end at the next state that the primary had.
     pub(super) fn is_due(&self) -> bool {
-        self.bytes() > self.bytes_max / SMALL_PART
+        self.heavy.0 > 0 || self.bytes() > self.bytes_max / SMALL_PART
     }
 
     /// Commits the batch between two cuts.
@@ -265,7 +304,7 @@ impl<'a> Committer<'a> {
         };
         loop {
             let parts = self.plan(next, shadows.clone()).await?;
-            let replies = self.attempt(Mode::Write, parts).await;
+            let replies = self.attempt(Mode::Write, parts).await?;
             if replies.is_some_and(|replies| !replies.iter().any(|reply| Redis::has_failed(reply)))
             {
                 break;
@@ -277,7 +316,8 @@ impl<'a> Committer<'a> {
                 _ => return Err(superseded()),
             }
         }
-        (self.stored, self.pending, self.range_bytes) = (next, Batch::new(), 0);
+        self.stored = next;
+        (self.pending, self.range_bytes, self.heavy) = Default::default();
         self.report_applied();
         Ok(())
     }
@@ -296,18 +336,19 @@ impl<'a> Committer<'a> {
         shadows: Option<Vec<u8>>,
     ) -> Result<PartitionBatches> {
         let (layout, now) = (self.layout().await, self.cluster.wall_clock());
-        let (mut gathered, mut changes) =
-            (GatheredKeys::find(&self.pending, &layout), PartitionBatches::new());
-        let states = loop {
+        let mut gathered = GatheredKeys::find(&self.pending, &layout)?;
+        let mut changes = loop {
             let fetched = self.fetch(&Vec::from_iter(gathered.keys())).await?;
-            if let Some(states) = gathered.evaluate(&self.pending, fetched, self.hasher, now) {
-                break states;
+            if let Some(changes) =
+                gathered.divide((&self.pending, &layout), fetched, self.hasher, now)
+            {
+                break changes;
             }
         };
         let keeper = layout.partition(TableIndex::CATALOG, SHADOWS_KEY);
-        changes.extend(keeper.map(|id| (id, Batch::new())));
-        layout.route(&self.pending, &gathered, &mut changes)?;
-        layout.route(&states, &GatheredKeys::default(), &mut changes)?;
+        keeper.into_iter().for_each(|id| {
+            changes.entry(id).or_default();
+        });
         if (next.access, next.epoch, next.cut.is_some())
             != (self.stored.access, self.stored.epoch, true)
         {
@@ -347,59 +388,64 @@ impl<'a> Committer<'a> {
     }
 
     async fn read_key(&self, key: &[u8]) -> Result<Vec<u8>> {
-        let held =
-            self.fetch(&[(TableIndex::CATALOG, key)]).await?.pop().and_then(|state| state.held);
+        let held = self
+            .fetch(&[(TableIndex::CATALOG, key)])
+            .await?
+            .into_iter()
+            .find(|state| state.key == key)
+            .and_then(|state| state.held);
         Ok(held.map(|held| held.value.borrow().content().to_vec()).unwrap_or_default())
     }
 
     async fn fetch(&self, keys: &[(TableIndex, &[u8])]) -> Result<Vec<KeyState>> {
-        let replies = self
-            .read(|layout, parts| {
-                for &(table, key) in keys {
-                    layout.partition(table, key).into_iter().for_each(|id| {
-                        standby::push_fetch(parts.entry(id).or_default(), id, table, Some(key))
-                    });
-                }
-            })
-            .await;
-        let states = replies.iter().map(|reply| decode(reply)).collect::<Option<_>>();
-        states.ok_or_else(|| ArchiveError::Usage(TOO_LARGE.into()))
-    }
-
-    async fn count_keys(&mut self, table: TableIndex) -> usize {
-        if let Some(count) = self.key_counts.get(&table) {
-            return *count;
+        let lock = |table, key: &[u8]| LockRequest {
+            key: LockKey::Key(table, key.to_vec()),
+            access: Access::Read,
+        };
+        while !keys.is_empty() {
+            let (layout, mut locks) = (self.layout().await, BTreeMap::new());
+            for &(table, key) in keys {
+                // The key of the catalog lets the read into a loading partition.
+                layout.partition(table, key).into_iter().for_each(|id| {
+                    locks
+                        .entry(id)
+                        .or_insert_with(|| vec![lock(TableIndex::CATALOG, CHECKPOINT_KEY)])
+                        .push(lock(table, key))
+                });
+            }
+            let parts = locks
+                .into_iter()
+                .map(|(id, locks)| (id, TxnPart { locks: merge(locks), ..TxnPart::default() }));
+            let (result, states) = self.cluster.read_keys(parts.collect()).await;
+            if self.replies_of(result).await?.is_some() {
+                return Ok(states);
+            }
         }
-        let replies = self
-            .read(|layout, parts| {
-                layout.partitions(table).iter().for_each(|(_, id)| {
-                    standby::push_fetch(parts.entry(*id).or_default(), *id, table, None)
-                })
-            })
-            .await;
-        *self
-            .key_counts
-            .entry(table)
-            .or_insert(replies.iter().filter_map(|reply| decode::<usize>(reply)).sum())
+        Ok(Vec::new())
     }
 
-    /// Repeats a read until it succeeds. It is planned anew each time, because partitions may split.
-    async fn read(&self, plan: impl Fn(&PartitionLayout, &mut PartitionBatches)) -> Vec<Vec<u8>> {
-        loop {
+    async fn count_keys(&mut self, table: TableIndex) -> Result<usize> {
+        while !self.key_counts.contains_key(&table) {
             let mut parts = PartitionBatches::new();
-            plan(&self.layout().await, &mut parts);
-            if parts.is_empty() {
-                return Vec::new();
-            }
-            if let Some(replies) = self.attempt(Mode::Read, parts).await {
-                return replies;
-            }
-            sleep(RETRY).await;
+            self.layout()
+                .await
+                .partitions(table)
+                .iter()
+                .for_each(|(_, id)| standby::push_count(parts.entry(*id).or_default(), *id, table));
+            let replies = if parts.is_empty() {
+                Some(Vec::new())
+            } else {
+                self.attempt(Mode::Read, parts).await?
+            };
+            let count = |reply: &Vec<u8>| Some(u64::from_le_bytes(*reply.first_chunk()?) as usize);
+            self.key_counts
+                .extend(replies.map(|replies| (table, replies.iter().filter_map(count).sum())));
         }
+        Ok(self.key_counts[&table])
     }
 
-    /// Runs a transaction once. Returns its replies, or reports why it has failed.
-    async fn attempt(&self, mode: Mode, parts: PartitionBatches) -> Option<Vec<Vec<u8>>> {
+    /// Runs a transaction once. The caller plans each attempt anew, because partitions may split.
+    async fn attempt(&self, mode: Mode, parts: PartitionBatches) -> Result<Option<Vec<Vec<u8>>>> {
         let parts = parts.into_iter().map(|(id, batch)| (id, batch.into())).collect();
         let request = TxnRequest {
             mode,
@@ -408,25 +454,34 @@ impl<'a> Committer<'a> {
             is_all_or_nothing: mode == Mode::Write,
             allowance: 0,
         };
-        let problem = match self.cluster.transact(request).await {
+        self.replies_of(self.cluster.transact(request).await).await
+    }
+
+    /// Returns a transaction's replies. If it should be repeated instead, reports the reason and waits.
+    async fn replies_of(&self, result: TxnResult) -> Result<Option<Vec<Vec<u8>>>> {
+        let problem = match result {
             TxnResult::Done(parts) => {
-                return Some(
+                return Ok(Some(
                     parts
                         .iter()
                         .flat_map(|replies| (0..replies.len()).map(|at| replies.get(at).to_vec()))
                         .collect(),
-                );
+                ));
             }
-            TxnResult::Refused(Refusal::CostLimit) => TOO_LARGE.into(),
+            TxnResult::Refused(Refusal::CostLimit) => {
+                return Err(ArchiveError::Usage(TOO_LARGE.into()));
+            }
             TxnResult::Refused(Refusal::Exhausted) => {
-                "the nodes lack the memory for the primary's data: give them more, or add nodes"
-                    .into()
+                Some("the nodes are short of memory: give them more, or add nodes".into())
             }
-            TxnResult::Refused(refusal) | TxnResult::Unknown(refusal) => refusal_text(&refusal),
-            TxnResult::Changed | TxnResult::Deferred(..) => return None,
+            TxnResult::Refused(refusal) | TxnResult::Unknown(refusal) => {
+                Some(refusal_text(&refusal))
+            }
+            TxnResult::Changed | TxnResult::Deferred(..) => None,
         };
-        self.cluster.status().send_modify(|status| status.problem = Some(problem));
-        None
+        self.cluster.status().send_modify(|status| status.problem = problem);
+        sleep(RETRY).await;
+        Ok(None)
     }
 
     async fn layout(&self) -> PartitionLayout {
@@ -439,7 +494,8 @@ impl<'a> Committer<'a> {
     }
 }
 
-const TOO_LARGE: &str = "a command of the primary needs large keys of several partitions: join them with `admin partitions merge`";
+const TOO_LARGE: &str = "a command of the primary needs large keys of several partitions: give \
+                         the standby fewer partitions";
 
 fn superseded() -> ArchiveError {
     ArchiveError::Unavailable("another node has advanced the standby".into())

@@ -1,19 +1,20 @@
 //! Reads an archive into a standby, from cut to cut.
 //!
-//! The follower starts on a segment only once a later cut is stored. It could not finish otherwise, if the primary were lost. Where
+//! The follower starts on a segment only once a later cut is stored. Otherwise the loss of the primary could strand the standby between cuts. Where
 //! the log is *broken*, by a gap, a lost object or a promotion, it loads the snapshots again.
 
 use super::committer::{AppliedCut, Committer, LocalCluster};
 use super::shadows::{CatalogCopy, Shadow, Shadows, needed_chains};
 use crate::archive::{Archive, no_backup, segment_name};
 use crate::error::{ArchiveError, Result};
-use crate::manifest::{Base, Catalog, Chain, Manifest, Segment};
+use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
+use quorate_batch::Batch;
 
 use crate::time;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_base::ids::{Millis, PartitionId, TableSet};
-use quorate_commands::standby::pieces;
+use quorate_commands::standby::{RangeAction, RangeChange, pieces};
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::snapshot::Restorer;
 use quorate_partition::tail::LogRun;
@@ -53,18 +54,23 @@ pub struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    /// Continues from the checkpoint. A standby of another archive is overwritten only if it `is_forced`.
+    /// Continues from the checkpoint. If it `is_forced`, it starts with a load instead.
     pub async fn new(
         archive: &'a Archive,
         committer: Committer<'a>,
         id: u64,
         is_forced: bool,
     ) -> Result<Follower<'a>> {
-        let mut cut = committer.stored.cut;
-        if cut.take_if(|cut| cut.archive != archive.codec.id).is_some()
-            && !(is_forced && committer.stored.epoch < committer.epoch)
-        {
-            return Err(ArchiveError::Usage("the standby's data is from another archive: correct archive.url, or delete the data with `admin demote --force`".into()));
+        let mut cut = committer
+            .stored
+            .cut
+            .filter(|_| !is_forced || committer.stored.epoch == committer.epoch);
+        if cut.is_some_and(|cut| cut.archive != archive.codec.id) {
+            return Err(ArchiveError::Usage(
+                "the standby's data is from another archive: correct archive.url, or delete the \
+                 data with `admin demote --force`"
+                    .into(),
+            ));
         }
         let shadows = Shadows::restore(&committer.read_shadows().await?, committer.hasher);
         cut = cut.filter(|_| shadows.is_some());
@@ -131,6 +137,11 @@ impl<'a> Follower<'a> {
         let (mut manifest, is_due) = (self.archive.manifest(last).await?, |manifest: &Manifest| {
             manifest.newest.is_some_and(|(_, time)| time <= due)
         });
+        let replaced_at = if manifest.writer.id == self.id {
+            Some(last)
+        } else {
+            manifest.writer.former.get(&self.id).copied()
+        };
         if !is_due(&manifest) {
             let oldest = self.archive.oldest_manifest(manifest.oldest, last).await?;
             if !is_due(&oldest) {
@@ -145,16 +156,19 @@ impl<'a> Follower<'a> {
         }
         let segment = self.archive.segment(manifest.newest.ok_or_else(no_backup)?.0).await?;
         let cut = segment.manifest.clone();
-        // A demoted primary keeps its own data until its successor has stored a cut.
+        // A demoted primary keeps its own data until a cut of its successor is due.
         let is_own = self.committer.stored.cut.is_none()
             && !self.committer.is_loading()
-            && cut.writer.id == self.id;
+            && (cut.writer.id == self.id
+                || due < Millis::LATEST && Some(cut.mark.sequence) < replaced_at);
         if !is_own
             && self.committer.stored.access != ClientAccess::Open
             && self.cut.is_none_or(|applied| applied.sequence < cut.mark.sequence)
         {
             self.advance(segment).await?;
         }
+        // `ACL LOAD` may have replaced the users.
+        self.catalog = None;
         self.copy_catalog().await?;
         Ok(cut)
     }
@@ -162,24 +176,47 @@ impl<'a> Follower<'a> {
     /// Applies everything up to a segment that has a cut.
     async fn advance(&mut self, segment: Segment) -> Result<()> {
         let goal = segment.manifest.clone();
-        self.committer.check_tables(strong_tables(&goal)).await?;
+        self.committer.check_tables(goal.classes.keys().copied().collect()).await?;
+        self.check_size(&goal)?;
         if let Some(cut) = self.cut.filter(|cut| cut.timeline == goal.writer.timeline) {
             match self.replay(cut.sequence + 1, segment, true).await {
-                Ok(true) => return self.copy_catalog().await,
-                // A load would need the lost segment too.
+                Ok(true) => return Ok(()),
+                Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
+                // A load gets past a segment that is lost or does not fit, but only if all snapshots are newer.
                 Err(error)
-                    if !error.is_loss()
-                        || goal.chains.first_segment().is_some_and(|first| {
-                            self.cut.is_some_and(|cut| first <= cut.sequence + 1)
-                        }) =>
+                    if goal.chains.first_segment().is_some_and(|first| {
+                        self.cut.is_some_and(|cut| first <= cut.sequence + 1)
+                    }) =>
                 {
                     return Err(error);
                 }
                 _ => {}
             }
         }
-        self.load(goal).await?;
-        self.copy_catalog().await
+        self.load(goal).await
+    }
+
+    /// Fails if the primary's keys do not fit. The size of a batch does not show that, because `COPY` is short.
+    fn check_size(&self, manifest: &Manifest) -> Result<()> {
+        let (size, capacity) = (
+            needed_chains(manifest)
+                .filter_map(|(_, chain, tables)| tables.map(|_| chain.end.mebibytes))
+                .fold(0, u64::saturating_add),
+            self.committer.cluster.capacity(),
+        );
+        if size <= capacity {
+            return Ok(());
+        }
+        Err(ArchiveError::Usage(format!(
+            "the primary's log reaches {size} MiB of keys, but only {capacity} MiB fit: give the \
+             nodes more memory, or add nodes"
+        )))
+    }
+
+    /// Commits at a cut. The users come first, so that no key is readable under older rules.
+    async fn commit(&mut self, cut: AppliedCut) -> Result<()> {
+        self.copy_catalog().await?;
+        self.committer.commit_cut(cut, self.shadows.save()).await
     }
 
     /// Applies the segments from `first` up to `last`. If `is_visible`, clients may see the states in between. Returns false if the log
@@ -195,16 +232,19 @@ impl<'a> Follower<'a> {
                 return Ok(false);
             }
             let Some(cut) = self.describe(&manifest) else { continue };
-            if self
-                .cut
-                .is_some_and(|before| before.tables.iter().any(|table| !cut.tables.contains(table)))
-                || self.shadows.reach_cut(&manifest).is_none()
-            {
-                return Ok(false);
+            let Some(deferred) = self.shadows.reach_cut(&manifest) else { return Ok(false) };
+            // The archive may lack the last entries of a partition that has no table left.
+            let (mut flush, moved) =
+                (Batch::new(), manifest.table_move.filter(|moved| moved.after == cut.sequence));
+            moved.iter().for_each(|moved| {
+                RangeChange::new(RangeAction::Clear, moved.tables.iter()).push(&mut flush)
+            });
+            for changes in [flush].into_iter().chain(deferred) {
+                self.committer.add(&changes).await?;
             }
             self.cut = Some(cut);
             if cut.sequence == goal || is_visible && self.committer.is_due() {
-                self.committer.commit_cut(cut, self.shadows.save()).await?;
+                self.commit(cut).await?;
             }
         }
         Ok(true)
@@ -233,7 +273,7 @@ impl<'a> Follower<'a> {
             .count()
             == 1
             && self.shadows.serving() == 1;
-        self.shadows.begin_segment(manifest);
+
         self.early.extend(runs);
         loop {
             let runs =
@@ -245,12 +285,13 @@ impl<'a> Follower<'a> {
                 break;
             }
         }
-        self.shadows.end_segment(manifest);
+
         self.early.retain(|(id, _)| {
             manifest.chains.0.get(id).is_some_and(|chain| !chain.parents().is_empty())
         });
         Ok(self.early.iter().map(|(_, run)| run.bytes.len()).sum::<usize>()
-            <= self.committer.bytes_max)
+            + self.shadows.deferred_bytes()
+            <= 2 * self.committer.bytes_max)
     }
 
     async fn apply_runs(
@@ -259,6 +300,7 @@ impl<'a> Follower<'a> {
         runs: Vec<(PartitionId, LogRun)>,
         may_commit: bool,
     ) -> Result<bool> {
+        self.check_size(manifest)?;
         let mut results = ApplyResults::default();
         for (id, run) in runs {
             let (Some(shadow), mut before) = (self.shadows.0.get_mut(&id), run.start) else {
@@ -273,7 +315,7 @@ impl<'a> Follower<'a> {
                 }
             }
             self.committer.add(&shadow.take_changes()).await?;
-            if may_commit && self.committer.is_due() {
+            if may_commit && self.shadows.deferred_bytes() == 0 && self.committer.is_due() {
                 self.committer.commit_part(ClientAccess::ReadOnly).await?;
             }
         }
@@ -290,7 +332,7 @@ impl<'a> Follower<'a> {
             archive: self.archive.codec.id,
             timeline: manifest.writer.timeline,
             sequence: manifest.mark.sequence,
-            tables: strong_tables(manifest),
+
             catalog,
         })
     }
@@ -306,8 +348,8 @@ impl<'a> Follower<'a> {
         }
         log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
         (self.shadows, self.cut, self.early) = Default::default();
-        self.committer.begin_load();
-        // Each snapshot is loaded where its log begins, so that no earlier flush can hit a table that has moved.
+        self.committer.begin_load().await?;
+        // Each snapshot is loaded where its log begins, because earlier segments may have lost entries.
         let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
         let chains: Vec<_> = needed_chains(&base).collect();
         let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
@@ -321,14 +363,13 @@ impl<'a> Follower<'a> {
                 self.load_snapshot(id, chain, tables).await?;
             }
             runs.retain(|(id, _)| base.chains.0.get(id).is_some_and(|chain| chain.since.is_some()));
-            self.shadows.begin_segment(&manifest);
+
             self.apply_runs(&manifest, runs, false).await?.then_some(()).ok_or_else(broken)?;
-            self.shadows.end_segment(&manifest);
         }
         let cut = self.shadows.reach_cut(&base).and(self.describe(&base)).ok_or_else(broken)?;
         self.cut = Some(cut);
         if last == goal.mark.sequence {
-            self.committer.commit_cut(cut, self.shadows.save()).await?;
+            self.commit(cut).await?;
         } else if !self.replay(last + 1, archive.segment(goal.mark.sequence).await?, false).await? {
             return Err(broken());
         }
@@ -356,33 +397,33 @@ impl<'a> Follower<'a> {
             .await
     }
 
-    /// Returns the latest cut up to `goal` whose partitions need no parents. A recent split is then replayed like a new one.
+    /// Returns the latest cut up to `goal` whose snapshots follow all splits, merges and moves of tables. A recent one is then replayed
+    /// like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
-        let mut base = goal.clone();
-        while let Some(born) = base
-            .chains
-            .0
-            .values()
-            .filter(|chain| !chain.parents().is_empty())
-            .map(|chain| chain.since.map_or(0, |since| since.sequence))
-            .min()
-        {
-            let earlier =
-                self.archive.manifest(born.min(base.mark.sequence).saturating_sub(1)).await?.newest;
-            let Some((cut, _)) =
-                earlier.filter(|(cut, _)| (goal.writer.timeline..base.mark.sequence).contains(cut))
-            else {
-                break;
+        let (mut base, waiting) = (goal.clone(), || {
+            ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
+        });
+        loop {
+            let children = base.chains.0.values().filter(|chain| !chain.parents().is_empty());
+            let moved = base.table_move.filter(|moved| {
+                needed_chains(&base)
+                    .any(|(_, chain, tables)| tables.is_some() && moved.is_in(chain))
+            });
+            let before = children
+                .map(|chain| chain.since.unwrap_or(base.mark).sequence.saturating_sub(1))
+                .chain(moved.map(|moved| moved.before))
+                .min();
+            let Some(before) = before else {
+                return Some(base).filter(|base| base.gaps == goal.gaps).ok_or_else(waiting);
             };
-            base = self.archive.manifest(cut).await?;
+            let earlier = self
+                .archive
+                .manifest(before)
+                .await?
+                .newest
+                .filter(|(cut, _)| (goal.writer.timeline..base.mark.sequence).contains(cut));
+            base = self.archive.manifest(earlier.ok_or_else(waiting)?.0).await?;
         }
-        if base.chains.0.values().any(|chain| !chain.parents().is_empty()) || base.gaps != goal.gaps
-        {
-            return Err(ArchiveError::Unavailable(
-                "waiting for snapshots of the primary's new partitions".into(),
-            ));
-        }
-        Ok(base)
     }
 
     /// Creates a shadow, and adds the keys of its snapshot unless it serves no `tables`.
@@ -390,11 +431,13 @@ impl<'a> Follower<'a> {
         &mut self,
         id: PartitionId,
         chain: &Chain,
-        tables: TableSet,
+        tables: Option<TableSet>,
     ) -> Result<()> {
         let (hasher, now) = (self.committer.hasher, self.committer.cluster.wall_clock());
         let Base::Snapshot(blob, index) = &chain.base else {
-            self.shadows.0.insert(id, Shadow::new(Replica::new(id, hasher), 0, chain, tables));
+            self.shadows
+                .0
+                .insert(id, Shadow::new(Replica::new(id, hasher), 0, chain.slots, tables));
             return Ok(());
         };
         let (mut restorer, damaged) =
@@ -404,16 +447,17 @@ impl<'a> Follower<'a> {
         for number in 0..blob.parts {
             for chunk in self.archive.read(&blob.part(number)).await?.chunks(DECODED_BYTES) {
                 restorer.push(chunk).map_err(damaged)?;
-                for key in restorer.take_keys().iter().filter(|_| !tables.is_empty()) {
+                for key in restorer.take_keys().iter().filter(|_| tables.is_some()) {
                     for piece in pieces(key, hasher, now) {
                         self.committer.add(&piece).await?;
                     }
                 }
             }
         }
-        self.shadows
-            .0
-            .insert(id, Shadow::new(restorer.finish().map_err(damaged)?, *index, chain, tables));
+        self.shadows.0.insert(
+            id,
+            Shadow::new(restorer.finish().map_err(damaged)?, *index, chain.slots, tables),
+        );
         Ok(())
     }
 
@@ -427,35 +471,31 @@ impl<'a> Follower<'a> {
     }
 }
 
-fn strong_tables(cut: &Manifest) -> TableSet {
-    needed_chains(cut).flat_map(|(.., tables)| tables.iter()).collect()
-}
-
-/// Makes the cluster `id` the archive's writer. Returns whether the archive has all acknowledged writes.
+/// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the writer afterwards.
 ///
-/// The old writer needs the same name for its next segment, and the store accepts only one of the two. Each of its cuts thus either
-/// precedes the promotion, or is never stored.
+/// Both clusters try to create the next segment, and the store accepts only one. If this cluster wins, the old writer can store no
+/// further cut. Otherwise this one tries again.
 ///
 /// # Errors
 /// Fails if the newest segment is lost, or if the cluster's role has changed.
 pub async fn take_over(
     archive: &Archive,
     cluster: &dyn LocalCluster,
-    id: u64,
-    is_forced: bool,
-) -> Result<bool> {
-    let mut sequence = archive.last_sequence().await?.ok_or_else(no_backup)?;
+    (id, is_forced): (u64, bool),
+    may_be_replaced: impl Fn(&ArchiveWriter) -> bool,
+) -> Result<ArchiveWriter> {
     loop {
-        let mut manifest = archive.manifest(sequence).await?;
-        // A node that was paused for a day must not depose the primary of that later time.
+        let mut manifest =
+            archive.manifest(archive.last_sequence().await?.ok_or_else(no_backup)?).await?;
+        if manifest.writer.id != id && !may_be_replaced(&manifest.writer) {
+            return Ok(manifest.writer);
+        }
+        // The cluster may have been promoted and demoted while this node was paused.
         cluster.confirm_role().await?;
         manifest.take_over(id, is_forced);
-        let is_lossless = manifest.writer.is_lossless;
         match archive.create(&archive.seal_segment(&manifest, Default::default())?).await {
-            Err(ArchiveError::Exists(_)) => {
-                sequence = archive.last_sequence().await?.ok_or_else(no_backup)?
-            }
-            created => return created.map(|()| is_lossless),
+            Err(ArchiveError::Exists(_)) => {}
+            created => return created.map(|()| manifest.writer),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Divides changes among the standby's partitions.
 //!
 //! Most changes have one key. But `SMOVE a b m` is a single change if the primary has both keys in one partition, and the standby
-//! may have them in two. Such keys are *gathered*: the follower fetches them, runs all of their changes on these copies, and sends
-//! the final values. It needs no locks for that, because nothing else writes to a standby.
+//! may have them in two. Such keys are *gathered*: the follower takes copies of them, and runs their changes there too. It can
+//! then send `SREM a m` and `SADD b m`. For a command without such steps, such as `SUNIONSTORE`, it sends the final value. The copies stay
+//! current without locks, because nothing else writes to a standby.
 
 use crate::error::{ArchiveError, Result};
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
@@ -66,42 +67,26 @@ impl PartitionLayout {
         home?.filter(|_| !is_divided)
     }
 
-    /// Returns each partition's changes, except for the `gathered` keys.
-    pub(super) fn route(
-        &self,
-        changes: &Batch,
-        gathered: &GatheredKeys,
-        parts: &mut PartitionBatches,
-    ) -> Result<()> {
-        for change in changes.iter() {
-            let Some(range) = RangeChange::read(&change) else {
-                self.home(&change)
-                    .filter(|_| !gathered.includes(&change))
-                    .into_iter()
-                    .for_each(|id| parts.entry(id).or_default().push_op(&change));
-                continue;
-            };
-            if let (RangeAction::Swap, &[one, other]) = (range.action, &range.tables[..])
-                && self.partitions(one) != self.partitions(other)
-            {
-                return Err(ArchiveError::Usage(format!(
-                    "the primary has swapped tables {one} and {other}: they need the same storage class and placement here"
-                )));
-            }
-            let partitions = range
-                .tables
-                .iter()
-                .flat_map(|table| self.partitions(*table))
-                .filter(|(slots, _)| slots.intersection(range.slots).is_some());
-            BTreeSet::from_iter(partitions)
+    /// Adds a change to the batches of its partitions, unless it names keys of several.
+    fn route(&self, change: &Op<'_>, parts: &mut PartitionBatches) {
+        let Some(range) = RangeChange::read(change) else {
+            return self
+                .home(change)
                 .into_iter()
-                .for_each(|(_, id)| parts.entry(*id).or_default().push_op(&change));
-        }
-        Ok(())
+                .for_each(|id| parts.entry(id).or_default().push_op(change));
+        };
+        let partitions = range
+            .tables
+            .iter()
+            .flat_map(|table| self.partitions(*table))
+            .filter(|(slots, _)| slots.intersection(range.slots).is_some());
+        BTreeSet::from_iter(partitions)
+            .into_iter()
+            .for_each(|(_, id)| parts.entry(*id).or_default().push_op(change));
     }
 }
 
-/// The keys whose changes run on copies. A name counts in all of the tables, because `SWAPDB` may move its value.
+/// The keys whose changes run on copies. Each name is gathered from all of these tables, because `SWAPDB` may move its value.
 #[derive(Default)]
 pub(super) struct GatheredKeys {
     names: BTreeSet<Vec<u8>>,
@@ -110,24 +95,32 @@ pub(super) struct GatheredKeys {
 
 impl GatheredKeys {
     /// Finds the keys of the changes that span partitions.
-    pub(super) fn find(changes: &Batch, layout: &PartitionLayout) -> GatheredKeys {
+    pub(super) fn find(changes: &Batch, layout: &PartitionLayout) -> Result<GatheredKeys> {
         let (mut gathered, mut names) = (GatheredKeys::default(), Vec::new());
         for change in changes.iter().filter(|change| layout.home(change).is_none()) {
             visit_keys(&change, &mut |_, key| names.push(key.to_vec()));
+            if let Some([one, other]) = swapped_tables(&change)
+                .filter(|[one, other]| layout.partitions(*one) != layout.partitions(*other))
+            {
+                return Err(ArchiveError::Usage(format!(
+                    "the primary has swapped tables {one} and {other}, which are apart here: \
+                     start a new standby with the primary's tables"
+                )));
+            }
         }
         if !names.is_empty() {
             gathered.add(names, changes);
         }
-        gathered
+        Ok(gathered)
     }
 
     /// Adds names, and all keys that a chain of changes connects with them.
     fn add(&mut self, mut names: Vec<Vec<u8>>, changes: &Batch) {
         let mut neighbours = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
         for change in changes.iter() {
-            let swap = RangeChange::read(&change).filter(|range| range.action == RangeAction::Swap);
-            swap.into_iter()
-                .flat_map(|range| range.tables)
+            swapped_tables(&change)
+                .into_iter()
+                .flatten()
                 .for_each(|table| self.tables.insert(table));
             let mut previous = None::<Vec<u8>>;
             visit_keys(&change, &mut |table, key| {
@@ -159,27 +152,33 @@ impl GatheredKeys {
         self.tables.iter().flat_map(|table| self.names.iter().map(move |name| (table, &name[..])))
     }
 
-    /// Runs the changes on the `fetched` keys, and returns changes with their final values. Returns `None` if `SORT` has needed more
-    /// keys, which must then be fetched too.
-    pub(super) fn evaluate(
+    /// Returns each partition's changes, given the `fetched` keys. Returns `None` if `SORT` has needed more keys, which must then be
+    /// fetched too.
+    pub(super) fn divide(
         &mut self,
-        changes: &Batch,
+        (changes, layout): (&Batch, &PartitionLayout),
         fetched: Vec<KeyState>,
         hasher: KeyHasher,
         now: Millis,
-    ) -> Option<Batch> {
-        let (mut copies, mut results, mut reply) = (Tables::new(hasher), Batch::new(), Vec::new());
-        copies.set_client_access(ClientAccess::Loading);
-        fetched.into_iter().for_each(|state| copies.install(state));
-        copies.observers.take_missed();
-        for change in changes
-            .iter()
-            .filter(|change| self.includes(change) || RangeChange::read(change).is_some())
-        {
-            standby::apply(&change, &mut copies, &mut reply);
-            while copies.free_some() {}
+    ) -> Option<PartitionBatches> {
+        let mut copies = KeyCopies {
+            layout,
+            tables: Tables::new(hasher),
+            unsent: BTreeSet::new(),
+            parts: PartitionBatches::new(),
+        };
+        copies.tables.set_client_access(ClientAccess::Loading);
+        fetched.into_iter().for_each(|state| copies.tables.install(state));
+        copies.tables.observers.take_missed();
+        for change in changes.iter() {
+            match () {
+                () if RangeChange::read(&change).is_some() => copies.forward(&change),
+                () if self.includes(&change) => copies.evaluate(&change),
+                () => layout.route(&change, &mut copies.parts),
+            }
         }
         let missed: Vec<_> = copies
+            .tables
             .observers
             .take_missed()
             .into_iter()
@@ -190,9 +189,73 @@ impl GatheredKeys {
             self.add(missed, changes);
             return None;
         }
-        self.keys().for_each(|(table, key)| {
-            standby::push_state(&mut results, &copies.key_state(table, key), now)
-        });
-        Some(results)
+        for (table, key) in copies.unsent {
+            if let Some(id) = layout.partition(table, &key) {
+                standby::push_state(
+                    copies.parts.entry(id).or_default(),
+                    &copies.tables.key_state(table, &key),
+                    now,
+                );
+            }
+        }
+        Some(copies.parts)
     }
+}
+
+/// The copies of the gathered keys, and the changes for the partitions so far.
+struct KeyCopies<'a> {
+    layout: &'a PartitionLayout,
+    tables: Tables,
+    /// The keys with changes that their partitions have not received. They get the final values instead.
+    unsent: BTreeSet<(TableIndex, Vec<u8>)>,
+    parts: PartitionBatches,
+}
+
+impl KeyCopies<'_> {
+    /// Applies a change both to the copies and in its partitions.
+    fn forward(&mut self, change: &Op<'_>) {
+        standby::apply(change, &mut self.tables, &mut Vec::new());
+        self.layout.route(change, &mut self.parts);
+        if let Some(tables) = swapped_tables(change) {
+            let moved: Vec<_> = self
+                .unsent
+                .iter()
+                .flat_map(|(_, key)| tables.map(|table| (table, key.clone())))
+                .collect();
+            self.unsent.extend(moved);
+        }
+    }
+
+    fn evaluate(&mut self, change: &Op<'_>) {
+        while self.tables.free_some() {}
+        let mut is_current = !has_dynamic_keys(change);
+        visit_keys(change, &mut |table, key| {
+            is_current &= !self.unsent.contains(&(table, key.to_vec()))
+        });
+        if is_current && self.layout.home(change).is_some() {
+            return self.forward(change);
+        }
+        if is_current {
+            standby::expiries(change).iter().for_each(|expiry| self.forward(&expiry));
+            if let Some(steps) = standby::steps(change, &mut self.tables) {
+                return steps.iter().for_each(|step| self.forward(&step));
+            }
+        }
+        match &standby::apply_and_list(change, &mut self.tables)[..] {
+            [(table, key)] if is_current && standby::is_pop(change) => self
+                .layout
+                .partition(*table, key)
+                .into_iter()
+                .for_each(|id| self.parts.entry(id).or_default().push_op(change)),
+            written => self.unsent.extend(written.iter().cloned()),
+        }
+    }
+}
+
+fn swapped_tables(change: &Op<'_>) -> Option<[TableIndex; 2]> {
+    RangeChange::read(change)
+        .filter(|range| range.action == RangeAction::Swap)?
+        .tables
+        .try_into()
+        .ok()
 }

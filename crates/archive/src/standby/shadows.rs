@@ -3,15 +3,19 @@
 //! A log also contains writes that never took effect, such as the prepare of an aborted transaction. A shadow applies the log with
 //! the replicas' own code, and records the writes that a replica would have made. It keeps only the open transactions and the
 //! catalog, so its size does not depend on the data.
+//!
+//! The changes of different partitions can be applied in any order, unless a table moves between them. The old partition's `FLUSHDB`
+//! must then precede the new one's writes. A shadow that meets a table which it lacked at the last cut therefore *defers* all further
+//! changes until the next cut.
 
 use crate::manifest::{Base, Catalog, Chain, Manifest};
 use crate::replay::query;
 use quorate_base::ids::{PartitionId, TableSet};
 use quorate_base::slots::{SLOTS, SlotRange};
-use quorate_batch::Batch;
+use quorate_batch::{Batch, Op};
 use quorate_commands::Redis;
 use quorate_commands::catalog::{CatalogQuery, NO_LIBRARIES};
-use quorate_commands::standby::{RangeAction, RangeChange};
+use quorate_commands::standby::{RangeAction, RangeChange, visit_keys};
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::snapshot::Restorer;
 use quorate_partition::tail::LogPosition;
@@ -29,8 +33,8 @@ pub type CatalogCopy = [Vec<u8>; 2];
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct ShadowHead {
     slots: SlotRange,
-    /// The tables whose changes are wanted. There are none if only the catalog is.
-    tables: TableSet,
+    /// The tables at the last cut, or `None` if only the catalog is wanted.
+    tables: Option<TableSet>,
     position: LogPosition,
 }
 
@@ -38,24 +42,26 @@ struct ShadowHead {
 pub(super) struct Shadow {
     head: ShadowHead,
     replica: Replica<Redis>,
+    deferred: Option<Batch>,
 }
 
 impl Shadow {
-    /// Wraps a replica that has applied the entry `index`. `chain` is its description at any later time.
+    /// Wraps a replica that has applied the entry `index`.
     pub(super) fn new(
         mut replica: Replica<Redis>,
         index: u64,
-        chain: &Chain,
-        tables: TableSet,
+        slots: SlotRange,
+        tables: Option<TableSet>,
     ) -> Shadow {
         replica.journal = Some(Box::default());
         Shadow {
             head: ShadowHead {
-                slots: chain.slots,
+                slots,
                 tables,
                 position: LogPosition { index, ..LogPosition::default() },
             },
             replica,
+            deferred: None,
         }
     }
 
@@ -86,15 +92,29 @@ impl Shadow {
                     && [0, position.term].contains(&term))
     }
 
-    /// Takes the recorded changes.
+    /// Takes the recorded changes that are not deferred.
     pub(super) fn take_changes(&mut self) -> Batch {
-        let journal = self
-            .replica
-            .journal
-            .as_deref_mut()
-            .map(std::mem::take)
-            .filter(|_| !self.head.tables.is_empty())
-            .unwrap_or_default();
+        let (Some(mut journal), Some(tables)) =
+            (self.replica.journal.as_deref_mut().map(std::mem::take), self.head.tables)
+        else {
+            return Batch::new();
+        };
+        let first = if self.deferred.is_some() {
+            Some(0)
+        } else {
+            journal.iter().position(|change| !is_within(&change, tables))
+        };
+        if let Some(first) = first {
+            for (at, change) in std::mem::take(&mut journal).iter().enumerate() {
+                if at < first { &mut journal } else { self.deferred.get_or_insert_default() }
+                    .push_op(&change);
+            }
+        }
+        self.confine(journal, tables)
+    }
+
+    /// Limits the changes of whole tables to the partition's own slots and tables.
+    fn confine(&self, journal: Batch, tables: TableSet) -> Batch {
         if journal.iter().all(|change| RangeChange::read(&change).is_none()) {
             return journal;
         }
@@ -104,7 +124,7 @@ impl Shadow {
                 changes.push_op(&change);
                 continue;
             };
-            range.tables.retain(|table| self.head.tables.contains(*table));
+            range.tables.retain(|table| tables.contains(*table));
             let Some(slots) = range.slots.intersection(self.head.slots) else { continue };
             let is_divided = slots != SlotRange::ALL && range.action != RangeAction::Purge;
             for part in slots.cut(
@@ -118,6 +138,16 @@ impl Shadow {
         }
         changes
     }
+}
+
+/// Returns whether a change can add keys only to these tables.
+fn is_within(change: &Op<'_>, tables: TableSet) -> bool {
+    let mut is_within = RangeChange::read(change).is_none_or(|range| {
+        range.action != RangeAction::Swap
+            || range.tables.iter().all(|table| tables.contains(*table))
+    });
+    visit_keys(change, &mut |table, _| is_within &= tables.contains(table));
+    is_within
 }
 
 /// All shadows.
@@ -143,25 +173,24 @@ impl Shadows {
             {
                 continue;
             }
+            let tables = parents
+                .first()
+                .map_or(Some(TableSet::default()), |parent| self.0[parent].head.tables);
+            let deferred =
+                parents.iter().any(|parent| self.0[parent].deferred.is_some()).then(Batch::new);
             let parents = self.0.iter_mut().filter(|(parent, _)| parents.contains(parent));
             let parts = parents
                 .flat_map(|(_, parent)| parent.replica.give_up_keys(&[(id, chain.slots)], None))
                 .collect();
             self.0.insert(
                 id,
-                Shadow::new(Replica::inherit(id, hasher, parts), 0, chain, chain.tables),
+                Shadow {
+                    deferred,
+                    ..Shadow::new(Replica::inherit(id, hasher, parts), 0, chain.slots, tables)
+                },
             );
         }
         self.0.len() > before
-    }
-
-    /// Adds the tables that have joined each partition, before a segment's entries are applied.
-    pub(super) fn begin_segment(&mut self, manifest: &Manifest) {
-        for (shadow, chain) in
-            self.with_chains(manifest).filter(|(shadow, _)| !shadow.head.tables.is_empty())
-        {
-            chain.tables.iter().for_each(|table| shadow.head.tables.insert(table));
-        }
     }
 
     /// Applies the transactions that the primary's leaders had applied before logging their commit, and returns the changes.
@@ -174,24 +203,36 @@ impl Shadows {
             .collect()
     }
 
-    /// Drops the tables that have left each partition, after a segment's entries are applied.
-    pub(super) fn end_segment(&mut self, manifest: &Manifest) {
-        self.with_chains(manifest)
-            .filter(|(shadow, _)| !shadow.head.tables.is_empty())
-            .for_each(|(shadow, chain)| shadow.head.tables = chain.tables);
+    /// Returns the size of the deferred changes in bytes.
+    pub(super) fn deferred_bytes(&self) -> usize {
+        self.0.values().flat_map(|shadow| &shadow.deferred).map(Batch::encoded_len).sum()
     }
 
-    /// Drops the deleted partitions at a cut. Returns `None` unless all others have reached it.
-    pub(super) fn reach_cut(&mut self, cut: &Manifest) -> Option<()> {
+    /// Adopts the partitions and tables of a cut, and returns the deferred changes. Returns `None` if the shadows have not reached
+    /// it, or if a table has moved twice since the last one.
+    pub(super) fn reach_cut(&mut self, cut: &Manifest) -> Option<Vec<Batch>> {
+        let mut changes = Vec::new();
+        for (id, shadow) in &mut self.0 {
+            let Some(deferred) = shadow.deferred.take() else { continue };
+            let tables = cut.chains.0.get(id)?.tables;
+            // A catalog's partition may have become a cache.
+            if tables.is_empty() {
+                continue;
+            }
+            if !deferred.iter().all(|change| is_within(&change, tables)) {
+                return None;
+            }
+            changes.push(shadow.confine(deferred, tables));
+        }
         self.0.retain(|id, _| cut.chains.0.contains_key(id));
-        needed_chains(cut).try_for_each(|(id, chain, tables)| {
+        for (id, chain, tables) in needed_chains(cut) {
             let shadow = self.0.get_mut(&id).filter(|shadow| {
                 shadow.is_at(chain.end.position)
-                    && (tables.is_empty() || shadow.head.tables == tables)
+                    && (tables.is_none() || shadow.head.tables.is_some())
             })?;
-            shadow.head.position = chain.end.position;
-            Some(())
-        })
+            (shadow.head.position, shadow.head.tables) = (chain.end.position, tables);
+        }
+        Some(changes)
     }
 
     /// Returns the number of partitions that are not sealed.
@@ -220,7 +261,7 @@ impl Shadows {
         let saved: SavedShadows = self
             .0
             .iter_mut()
-            .map(|(id, Shadow { head, replica })| {
+            .map(|(id, Shadow { head, replica, .. })| {
                 // Clients load their scripts again after `NOSCRIPT`.
                 query(replica, CatalogQuery::Flush);
                 while replica.tables_mut().free_some() {}
@@ -238,7 +279,7 @@ impl Shadows {
         let restore = |(id, head, bytes): (_, _, ByteBuf)| {
             let mut restorer = Restorer::new(id, hasher, bytes.len() as u64).without_keys();
             restorer.push(&bytes).ok()?;
-            Some((id, Shadow { head, replica: restorer.finish().ok()? }))
+            Some((id, Shadow { head, replica: restorer.finish().ok()?, deferred: None }))
         };
         crate::source::decode::<SavedShadows>(bytes)?
             .into_iter()
@@ -251,13 +292,13 @@ impl Shadows {
 /// Returns the strong chains that hold keys or the catalog, each with the tables that it serves.
 pub(super) fn needed_chains(
     cut: &Manifest,
-) -> impl Iterator<Item = (PartitionId, &Chain, TableSet)> {
+) -> impl Iterator<Item = (PartitionId, &Chain, Option<TableSet>)> {
     let serving = cut.chains.serving();
     cut.chains.0.iter().filter(|(_, chain)| chain.end.eventual.is_none()).filter_map(
         move |(id, chain)| match serving.contains(id) {
-            true => Some((*id, chain, chain.tables)),
+            true => Some((*id, chain, Some(chain.tables))),
             false => matches!(cut.catalog, Catalog::Partition(catalog) if catalog == *id)
-                .then_some((*id, chain, TableSet::default())),
+                .then_some((*id, chain, None)),
         },
     )
 }

@@ -220,6 +220,7 @@ impl Client {
             monitor: self.monitor,
             is_cluster_mode: self.is_cluster_mode,
             is_readonly: self.is_readonly,
+            is_writable: self.is_writable,
             no_evict: self.no_evict,
             topics: self.topics,
             tracking: self.tracking.clone(),
@@ -257,6 +258,8 @@ pub struct ClientInfo {
     pub is_cluster_mode: bool,
     /// Whether `READONLY` is in effect.
     pub is_readonly: bool,
+    /// Whether `CLUSTER WRITABLE` is in effect.
+    pub is_writable: bool,
     /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
     /// The number of the client's pub/sub subscriptions, by kind.

@@ -11,7 +11,7 @@ use crate::keys::expiry_argument;
 use crate::reply::Reply;
 use crate::{bits, codes, dump, eventual, fence, hyperloglog, rename, sort, strings, waits};
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_batch::encoded_ops::EncodedOps;
+
 use quorate_batch::machine::{Answered, KeyChange, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
@@ -148,13 +148,16 @@ impl StateMachine for Redis {
         Redis::ignores_seal(code)
             || matches!(
                 code,
-                codes::REPLAY | codes::FETCH | codes::CLUSTER_CHECKPOINT | codes::SEAL | codes::CUT
+                codes::REPLAY
+                    | codes::COUNT_KEYS
+                    | codes::CLUSTER_CHECKPOINT
+                    | codes::SEAL
+                    | codes::CUT
             )
     }
 
     fn replayed_changes(op: &Op<'_>) -> Option<usize> {
-        (op.head.code == codes::REPLAY)
-            .then(|| EncodedOps::read(op.args.get(1), 0).map_or(0, |changes| changes.len()))
+        (op.head.code == codes::REPLAY).then(|| super::standby::replayed_changes(op))
     }
 
     fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {

@@ -12,17 +12,17 @@
 //! CLEAR, SWAP, PURGE    | time, 8 | hold, 1 |  tables, 1 each | first slot, 2 | last slot, 2
 //! ```
 
-use super::{Redis, by_code, effects, lookup};
+use super::{Redis, by_code, effects, lookup, traits_of};
 use crate::archive::WHOLE;
 use crate::call::Call;
-use crate::command::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
+use crate::command::{COPIES_VALUE, NO_KEYS, SCANS_VALUES, SCRIPTING, Spec, Split, WRITE, data};
 use crate::dump::backup::{Commands, commands};
 use crate::error::{CommandResult, SYNTAX};
 use crate::{codes, fence, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRange;
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{KeyChange, StateMachine};
+use quorate_batch::machine::{Answered, KeyChange, StateMachine};
 use quorate_batch::{Batch, Layout, Op, OpCode, OpHead};
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::PagedItem;
@@ -33,8 +33,8 @@ use std::collections::BTreeSet;
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(replay)", arity: -3, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::REPLAY, replay, WHOLE),
         doc: scripts::doc("7.0.0", "Applies changes to a standby, and sets its clients' access.", "") },
-    Spec { name: "(fetch)", arity: -2, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::FETCH, fetch, WHOLE),
-        doc: scripts::doc("7.0.0", "Returns keys of a standby, or the size of a table.", "") },
+    Spec { name: "(count)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::COUNT_KEYS, count, WHOLE),
+        doc: scripts::doc("7.0.0", "Counts the keys of a table, even while a standby loads.", "") },
 ];
 
 /// The pseudo-opcodes of the changes that are no commands.
@@ -299,6 +299,74 @@ pub fn has_dynamic_keys(change: &Op<'_>) -> bool {
     Redis::has_dynamic_keys(&command(change))
 }
 
+/// Returns the primary's time of a change whose work may far exceed its size, such as `ZUNIONSTORE`.
+#[inline]
+pub fn time_if_heavy(change: &Op<'_>) -> Option<Millis> {
+    let is_heavy = traits_of(change.head.code).flags & (SCANS_VALUES | COPIES_VALUE) != 0;
+    change
+        .args
+        .get(0)
+        .first_chunk()
+        .filter(|_| is_heavy)
+        .map(|time| Millis(u64::from_le_bytes(*time)))
+}
+
+/// Returns whether a change pops from the first key with data. It then has the same effect where its other keys are absent.
+pub fn is_pop(change: &Op<'_>) -> bool {
+    use codes::{BLMPOP, BLPOP, BRPOP, BZMPOP, BZPOPMAX, BZPOPMIN, GUARDED, LMPOP, ZMPOP};
+    [BLMPOP, BLPOP, BRPOP, BZMPOP, BZPOPMAX, BZPOPMIN, GUARDED, LMPOP, ZMPOP]
+        .contains(&change.head.code)
+}
+
+/// Returns the changes that remove the expired keys of a change.
+pub fn expiries(change: &Op<'_>) -> Batch {
+    let mut changes = Batch::new();
+    visit_keys(change, &mut |table, key| {
+        changes.push(head(EXPIRE, table), [change.args.get(0), key])
+    });
+    changes
+}
+
+/// Returns changes of one key each with the same effect on `tables`, such as a pop and a push for `LMOVE`. The
+/// [`expiries`] must have been applied.
+pub fn steps(change: &Op<'_>, tables: &mut Tables) -> Option<Batch> {
+    let (op, mut queries, mut changes) = (command(change), Batch::new(), Batch::new());
+    (by_code(op.head.code)?.1.steps?.query)(op.args, &mut |key, code, args| {
+        queries
+            .push(OpHead { code, hash: tables.hasher().hash(key), ..op.head }, args.iter().copied())
+    });
+    if queries.is_empty() {
+        return None;
+    }
+    let replies: Vec<_> = queries
+        .iter()
+        .map(|query| {
+            let mut reply = Vec::new();
+            Redis::run(&query, tables, tables.now(), &mut reply);
+            reply
+        })
+        .collect();
+    let answers: Vec<_> =
+        queries.iter().zip(&replies).map(|(op, reply)| Answered { op, reply }).collect();
+    Redis::conclude(&op, &answers, &mut Vec::new(), &mut |head, args| {
+        changes.push_arg(change.args.get(0));
+        changes.push(head, args.iter().copied());
+    });
+    Some(changes)
+}
+
+/// Applies a change with several keys, and returns the keys that it has written.
+pub fn apply_and_list(change: &Op<'_>, tables: &mut Tables) -> Vec<(TableIndex, Vec<u8>)> {
+    tables.observers.record_events(true);
+    apply(change, tables, &mut Vec::new());
+    let mut written: Vec<_> = tables.observers.take_changed_keys().into_keys().collect();
+    // A delivery changes a stream without an event.
+    if change.head.code == codes::XREADGROUP {
+        visit_keys(change, &mut |table, key| written.push((table, key.to_vec())));
+    }
+    written
+}
+
 /// Applies one change to tables that are not open. `reply` is a reusable buffer.
 pub fn apply(change: &Op<'_>, tables: &mut Tables, reply: &mut Vec<u8>) {
     let Some((now, [is_held])) = change.args.get(0).split_first_chunk() else { return };
@@ -340,10 +408,22 @@ pub fn push_checkpoint(part: &mut Batch, partition: PartitionId, [old, new]: [&[
     );
 }
 
-/// Appends the read of a [`KeyState`], or without a key, of the table's length. The reply is in MessagePack.
-pub fn push_fetch(part: &mut Batch, partition: PartitionId, table: TableIndex, key: Option<&[u8]>) {
-    part.push_arg(&[table.into()]);
-    part.push(OpHead::without_keys(codes::FETCH, partition), key);
+/// Appends the read of a table's number of keys. The reply is a little-endian `u64`.
+pub fn push_count(part: &mut Batch, partition: PartitionId, table: TableIndex) {
+    part.push(OpHead { partition, ..head(codes::COUNT_KEYS, table) }, []);
+}
+
+/// Implements [`StateMachine::replayed_changes`]. A lone flush does not count, so that a full standby can be emptied.
+pub(super) fn replayed_changes(op: &Op<'_>) -> usize {
+    let is_flush = |changes: &EncodedOps<'_>| {
+        changes.len() == 1
+            && changes
+                .decode(&mut Layout::default())
+                .is_ok_and(|changes| RangeChange::read(&changes.op(0)).is_some())
+    };
+    EncodedOps::read(op.args.get(1), 0)
+        .filter(|changes| !is_flush(changes))
+        .map_or(0, |changes| changes.len())
 }
 
 fn read_access(arg: &[u8]) -> ClientAccess {
@@ -376,13 +456,7 @@ fn replay(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-fn fetch(call: &mut Call<'_>) -> CommandResult {
-    let table =
-        call.args.get(0).first().and_then(|table| TableIndex::new_stored(*table)).ok_or(SYNTAX)?;
-    let reply = match call.args.len() {
-        1 => rmp_serde::to_vec(&call.tables.keyspace.len(table)),
-        _ => rmp_serde::to_vec(&call.tables.key_state(table, call.args.get(1))),
-    };
-    call.reply.raw(&reply.unwrap_or_default());
+fn count(call: &mut Call<'_>) -> CommandResult {
+    call.reply.raw(&(call.tables.keyspace.len(call.table) as u64).to_le_bytes());
     Ok(())
 }

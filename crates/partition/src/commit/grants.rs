@@ -5,7 +5,7 @@ use super::{CommitContext, Deferred, Leader};
 use crate::locks::{LockOwner, WaitingRequest};
 use crate::proposals::{Completion, ReadMode};
 use crate::replica::Mutation;
-use quorate_base::ids::{Millis, Term, TxnId};
+use quorate_base::ids::{Millis, TableIndex, Term, TxnId};
 use quorate_base::meter;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
@@ -73,8 +73,7 @@ impl Leader {
     /// values are final once earlier proposals are applied.
     pub(crate) fn lock<M: StateMachine>(&mut self, lock: Box<Lock>, cx: &mut CommitContext<'_, M>) {
         if let Some(refusal) = cx.local.refusal(Access::Read)
-            && (lock.part.batch.is_empty()
-                || !lock.part.batch.heads().all(|head| M::is_maintenance(head.code)))
+            && !is_maintenance::<M>(&lock)
         {
             return cx.reply(lock.txn, ToCoordinator::Rejected { txn: lock.txn, refusal });
         }
@@ -250,6 +249,16 @@ impl Leader {
         let confirmed = ToCoordinator::Confirmed { txn, partition: cx.local.id, held };
         cx.reply(txn, confirmed);
     }
+}
+
+/// Returns whether a request is the node's own. A standby marks its reads with a key of the catalog, which no script can lock.
+fn is_maintenance<M: StateMachine>(Lock { part, .. }: &Lock) -> bool {
+    let is_marked = part
+        .locks
+        .iter()
+        .any(|request| matches!(request.key, LockKey::Key(TableIndex::CATALOG, _)));
+    (is_marked || !part.batch.is_empty())
+        && part.batch.heads().all(|head| M::is_maintenance(head.code))
 }
 
 /// Returns the size of the requested keys' values, unless they exceed a transaction's cost limits. Large

@@ -35,6 +35,11 @@ const RESTRICTIONS: [(ClientAccess, &str); 2] =
     [(ClientAccess::ReadOnly, "(read-only)"), (ClientAccess::Loading, "(loading)")];
 
 impl Tables {
+    /// Returns the holds that an operator can remove.
+    pub fn removable_holds(&self) -> impl Iterator<Item = &str> {
+        self.holds().filter(|hold| RESTRICTIONS.iter().all(|(_, name)| hold != name))
+    }
+
     /// Returns the requests that clients may send.
     pub fn client_access(&self) -> ClientAccess {
         RESTRICTIONS

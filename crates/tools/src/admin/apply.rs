@@ -405,8 +405,11 @@ pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), Stri
             return Err(unexpected_reply(&reply));
         };
         for key in keys {
-            let Value::Bulk(key) = key else { continue };
-            let reply = link.send(&[b"DEL".into(), key.clone()]).and_then(|()| link.receive());
+            let Value::Bulk(key) = key else { return Err(unexpected_reply(&reply)) };
+            link.send(&[b"DEL".into(), key.clone()]).map_err(|error| error.to_string())?;
+        }
+        for _ in keys {
+            let reply = link.receive();
             if let error @ Value::Error(_) = reply.map_err(|error| error.to_string())? {
                 return Err(format!("DEL: {}", unexpected_reply(&error)));
             }
@@ -418,7 +421,7 @@ pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), Stri
     }
 }
 
-fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, String> {
+pub(super) fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, String> {
     match call(link, args)? {
         error @ Value::Error(_) => Err(format!("{}: {}", args.join(" "), unexpected_reply(&error))),
         reply => Ok(reply),

@@ -77,7 +77,8 @@ impl MomentChoice {
         }
         if let seconds @ 3.. = at.0.saturating_sub(moment.time.0) / 1000 {
             output::eprint_line(&format!(
-                "warning: the last cut is {seconds} s earlier: the cluster was idle, or the archive has a gap or is behind"
+                "warning: the last cut is {seconds} s earlier: the cluster was idle, or the \
+                 archive has a gap or is behind"
             ));
         }
         Ok(moment)
@@ -218,7 +219,8 @@ impl OpenArchive {
         if let Some(table) = wanted.iter().find(|table| !moment.tables.contains(*table)) {
             return Err(match moment.archived.contains(table) {
                 true => format!(
-                    "the landmark has no exact position in table {table}: leave that table out, or use --at {at} for the last earlier cut"
+                    "the landmark has no exact position in table {table}: leave that table out, \
+                     or use --at {at} for the last earlier cut"
                 ),
                 false => format!("the backup does not include table {table}"),
             });

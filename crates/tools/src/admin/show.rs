@@ -43,6 +43,7 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         cluster.refresh_statuses();
         (layout, health) = judge(&cluster.nodes)?;
     }
+    let role = statuses(&cluster).find_map(|status| status["archive"]["role"].as_str());
     if as_json {
         let nodes =
             cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
@@ -52,10 +53,16 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
             json!({ "cluster": cluster.name, "health": health, "nodes": nodes })
         ))?;
     } else {
+        if role.is_some_and(|role| role != "primary") {
+            show("This cluster is not the primary, and rejects writes: see the last line.")?;
+        }
         show(&describe(&cluster, &layout, &health, lists_all))?;
         describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
     }
     match health.level {
+        _ if role == Some("fenced") => {
+            Err("the cluster is fenced, and may have the only copy of its last writes".into())
+        }
         HealthLevel::Healthy => Ok(()),
         _ => Err("the cluster is not healthy".into()),
     }

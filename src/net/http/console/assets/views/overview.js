@@ -206,6 +206,7 @@ function archiveCard({ nodes }) {
         "p.body",
         `This cluster rejects writes, because its role is "${role}". `,
         applied && `It has the primary's state of ${format.time(applied)}. `,
+        role === "standby" && newest && `It was up to date at ${format.time(newest)}. `,
         problem && h("b.warn", `Problem: ${problem}.`),
       ),
     );
