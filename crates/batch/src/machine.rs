@@ -42,7 +42,7 @@ impl Default for Quorum {
 
 /// One committed change of a partition's keys.
 #[derive(Clone, Copy, Debug)]
-pub enum KeyChange<'a> {
+pub enum CommittedWrite<'a> {
     /// An operation has run.
     Run(Op<'a>),
     /// A key has been replaced.
@@ -155,7 +155,7 @@ pub trait StateMachine: 'static {
     }
 
     /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the changes of its catalog.
-    fn record(_: KeyChange<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}
+    fn record(_: CommittedWrite<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}
 
     /// Returns the two tables whose contents the operation exchanges, if it does so.
     fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {

@@ -43,7 +43,7 @@ use quorate_base::ids::{
 };
 use quorate_base::meter::{self, Work};
 use quorate_batch::machine::is_repeatable;
-use quorate_batch::machine::{CostLimit, KeyChange, Scope, StateMachine, TxnCost, too_long};
+use quorate_batch::machine::{CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
@@ -684,14 +684,16 @@ impl<M: StateMachine> Replica<M> {
             Access::Read if !leads => {}
             Access::Read => self.read_measured(op, timestamp, usize::MAX, reply),
             Access::Write if self.locked_by_another(op) => M::refuse(&Refusal::Locked, reply),
-            Access::Write if self.journal.is_some() => self.record(KeyChange::Run(*op), timestamp),
+            Access::Write if self.journal.is_some() => {
+                self.record(CommittedWrite::Run(*op), timestamp)
+            }
             Access::Write => self.run(op, timestamp, reply),
         }
     }
 
     /// Adds a change to the journal, if there is one.
     #[cold]
-    fn record(&mut self, change: KeyChange<'_>, timestamp: Millis) {
+    fn record(&mut self, change: CommittedWrite<'_>, timestamp: Millis) {
         if let Some(journal) = &mut self.journal {
             M::record(change, &mut self.tables, timestamp, journal);
         }
@@ -722,7 +724,7 @@ impl<M: StateMachine> Replica<M> {
                 if self.locks_key(table, key) || self.tables.rule(table).is_some() {
                     return Applied::Refused;
                 }
-                self.record(KeyChange::Expire(table, key), timestamp);
+                self.record(CommittedWrite::Expire(table, key), timestamp);
                 self.tables.expire(table, key, timestamp);
                 Applied::Done
             }
@@ -731,7 +733,7 @@ impl<M: StateMachine> Replica<M> {
                 if is_locked || self.tables.rule(table).is_some() || self.tables.expiry.is_held() {
                     return Applied::Refused;
                 }
-                self.record(KeyChange::Evict(table, key, only_expiring), timestamp);
+                self.record(CommittedWrite::Evict(table, key, only_expiring), timestamp);
                 self.tables.evict(table, key, only_expiring, timestamp);
                 Applied::Done
             }

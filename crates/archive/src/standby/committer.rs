@@ -444,7 +444,7 @@ impl<'a> Committer<'a> {
         Ok(self.key_counts[&table])
     }
 
-    /// Runs a transaction once. The caller plans each attempt anew, because partitions may split.
+    /// Runs a transaction once. The caller plans each attempt again, because partitions may split.
     async fn attempt(&self, mode: Mode, parts: PartitionBatches) -> Result<Option<Vec<Vec<u8>>>> {
         let parts = parts.into_iter().map(|(id, batch)| (id, batch.into())).collect();
         let request = TxnRequest {

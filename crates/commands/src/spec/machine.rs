@@ -12,7 +12,7 @@ use crate::reply::Reply;
 use crate::{bits, codes, dump, eventual, fence, hyperloglog, rename, sort, strings, waits};
 use quorate_base::ids::{Millis, TableIndex};
 
-use quorate_batch::machine::{Answered, KeyChange, Quorum, Scope, StateMachine, too_long};
+use quorate_batch::machine::{Answered, CommittedWrite, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
@@ -160,7 +160,7 @@ impl StateMachine for Redis {
         (op.head.code == codes::REPLAY).then(|| super::standby::replayed_changes(op))
     }
 
-    fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
+    fn record(change: CommittedWrite<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
         super::standby::record(change, tables, now, journal)
     }
 

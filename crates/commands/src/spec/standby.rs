@@ -22,7 +22,7 @@ use crate::{codes, fence, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRange;
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{Answered, KeyChange, StateMachine};
+use quorate_batch::machine::{Answered, CommittedWrite, StateMachine};
 use quorate_batch::{Batch, Layout, Op, OpCode, OpHead};
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::PagedItem;
@@ -164,15 +164,22 @@ fn head(code: OpCode, table: TableIndex) -> OpHead {
 }
 
 /// Implements [`StateMachine::record`]. A [`RangeChange`] may still name more slots and tables than the partition has.
-pub(super) fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
+pub(super) fn record(
+    change: CommittedWrite<'_>,
+    tables: &mut Tables,
+    now: Millis,
+    journal: &mut Batch,
+) {
     let mut header = [u8::from(tables.expiry.is_held()); 9];
     header[..8].copy_from_slice(&now.0.to_le_bytes());
     let op = match change {
-        KeyChange::Run(op) => op,
-        KeyChange::Install(state) if state.table == TableIndex::CATALOG => return,
-        KeyChange::Install(state) => return push_state(journal, state, now),
-        KeyChange::Expire(table, key) => return journal.push(head(EXPIRE, table), [&header, key]),
-        KeyChange::Evict(table, key, only_expiring) => {
+        CommittedWrite::Run(op) => op,
+        CommittedWrite::Install(state) if state.table == TableIndex::CATALOG => return,
+        CommittedWrite::Install(state) => return push_state(journal, state, now),
+        CommittedWrite::Expire(table, key) => {
+            return journal.push(head(EXPIRE, table), [&header, key]);
+        }
+        CommittedWrite::Evict(table, key, only_expiring) => {
             return journal.push(head(EVICT, table), [&header, key, &[only_expiring.into()]]);
         }
     };
@@ -181,7 +188,7 @@ pub(super) fn record(change: KeyChange<'_>, tables: &mut Tables, now: Millis, jo
         && let Some((now, command)) =
             effects::command(&op).filter(|(_, command)| Redis::knows(command.head.code))
     {
-        return record(KeyChange::Run(command), tables, now, journal);
+        return record(CommittedWrite::Run(command), tables, now, journal);
     }
     let mut has_keys = false;
     Redis::keys(&op, &mut |table, _| has_keys |= table != TableIndex::CATALOG);

@@ -6,7 +6,7 @@ use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, PartitionId, Ta
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{
-    CostLimit, KeyChange, Scope, StateMachine, TxnCost, constant_replies, too_long,
+    CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, constant_replies, too_long,
 };
 use quorate_batch::{Batch, BatchRef, Op, Replies};
 use quorate_store::events::TxnStage;
@@ -493,7 +493,7 @@ impl<M: StateMachine> Replica<M> {
     fn run_write(&mut self, op: &Op<'_>, timestamp: Millis) {
         if M::access(op.head.code) == Access::Write && quorate_base::meter::has_room() {
             if self.journal.is_some() {
-                return self.record(KeyChange::Run(*op), timestamp);
+                return self.record(CommittedWrite::Run(*op), timestamp);
             }
             self.tables.begin(timestamp, Access::Write);
             M::run(op, &mut self.tables, timestamp, &mut self.discarded_reply);
@@ -513,7 +513,7 @@ impl<M: StateMachine> Replica<M> {
                 for write in writes {
                     match write {
                         Write::State(image) if self.journal.is_some() => {
-                            self.record(KeyChange::Install(&image), since)
+                            self.record(CommittedWrite::Install(&image), since)
                         }
                         Write::State(image) => {
                             self.tables.begin(since, Access::Write);
