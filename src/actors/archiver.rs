@@ -81,7 +81,8 @@ impl Archiver {
                 .filter(|promotion| !promotion.is_lossless)
                 .and_then(|promotion| promotion.time)
             {
-                log::info!(target: "archive", "the cluster was promoted without the old primary's writes after {}", quorate_archive::time::format(time));
+                let time = quorate_archive::time::format(time);
+                log::info!(target: "archive", "promoted without the old primary's writes after {time}");
             }
             router.archive.send_replace(ArchiveStatus {
                 is_active: true,

@@ -436,7 +436,12 @@ impl LogWriter<'_> {
             });
             is_edited.set(false);
             draft.borrow_mut().drop_stale_replicas(&reached, self.archiver.span_ms());
-            draft.borrow_mut().cut(time, &scope, &reached, &mut uploads.borrow_mut());
+            draft.borrow_mut().cut(
+                time,
+                (&scope, source.table_moves()),
+                &reached,
+                &mut uploads.borrow_mut(),
+            );
             let is_restorable = draft.borrow().time().is_some()
                 && scope.keys().all(|id| {
                     !scope[id].is_serving

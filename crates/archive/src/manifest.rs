@@ -70,6 +70,8 @@ pub struct Manifest {
     pub catalog: Catalog,
     /// The storage class of each strong table at the newest cut.
     pub classes: BTreeMap<TableIndex, usize>,
+    /// The [count](crate::source::Source::table_moves) at that cut.
+    pub table_moves: u64,
     /// The latest change of these classes.
     pub table_move: Option<TableMove>,
     /// The segment at which the oldest unused snapshot was begun. Retention must spare it and the log after it.
@@ -114,6 +116,8 @@ pub struct ArchiveWriter {
     pub id: u64,
     /// The first segment with this writer's partitions. No chain continues from an earlier one.
     pub timeline: u64,
+    /// The time at which it took over, or 0 for the first writer.
+    pub promoted_at: Millis,
     /// The clusters that have been replaced, each with the segment that did it. They must stop accepting writes.
     pub former: BTreeMap<u64, u64>,
     /// Whether the writer had stopped accepting writes before this cut.
@@ -402,7 +406,7 @@ impl Manifest {
     pub(crate) fn cut(
         &mut self,
         time: Millis,
-        scope: &Scope,
+        (scope, table_moves): (&Scope, u64),
         reached: &BTreeSet<PartitionId>,
         uploads: &mut BTreeMap<PartitionId, Upload>,
     ) {
@@ -442,7 +446,7 @@ impl Manifest {
         {
             return;
         }
-        self.note_classes(scope);
+        self.note_classes(scope, table_moves);
         let backlog =
             std::mem::replace(&mut self.backlog, Backlog { confirmed: time, ..Backlog::default() });
         match self.newest {
@@ -458,21 +462,21 @@ impl Manifest {
         self.newest = Some((self.mark.sequence, time));
     }
 
-    fn note_classes(&mut self, scope: &Scope) {
+    fn note_classes(&mut self, scope: &Scope, table_moves: u64) {
         let classes: BTreeMap<_, _> = scope
             .values()
             .filter(|one| one.is_in_cuts)
             .flat_map(|one| one.tables.iter().map(|table| (table, one.class)))
             .collect();
-        if let Some((before, _)) =
-            self.newest.filter(|_| self.has_cut_of_writer() && classes != self.classes)
-        {
+        if let Some((before, _)) = self.newest.filter(|_| {
+            self.has_cut_of_writer() && (&classes, table_moves) != (&self.classes, self.table_moves)
+        }) {
             let tables = TableIndex::all()
                 .filter(|table| classes.get(table) != self.classes.get(table))
                 .collect();
             self.table_move = Some(TableMove { before, after: self.mark.sequence, tables });
         }
-        self.classes = classes;
+        (self.classes, self.table_moves) = (classes, table_moves);
     }
 
     /// Gives up the unreachable eventual replicas whose log spans more than `span_ms`, if another replica has their keys. They

@@ -132,6 +132,8 @@ pub trait Source {
     fn now(&self) -> Millis;
     /// Returns the partitions to archive, according to the latest cluster map.
     fn scope(&self) -> Scope;
+    /// Returns how often tables have begun to change their storage class.
+    fn table_moves(&self) -> u64;
     /// Returns the nodes with a replica of a partition, starting with its leader.
     fn replicas(&self, id: PartitionId) -> Vec<NodeId>;
     /// Sends a request at once. The result is `None` if the node is unreachable.

@@ -67,8 +67,10 @@ pub struct RoleState {
 pub struct Promotion {
     /// The time of the last cut that it has applied, or `None` if its data is its own.
     pub time: Option<Millis>,
-    /// The id of that cut's archive, and its timeline.
-    pub source: Option<(u64, u64)>,
+    /// The id of that cut's archive, and a checksum of its URL.
+    pub source: Option<(u64, u32)>,
+    /// The time of the promotion. It decides which of two promoted clusters is fenced, and neither loses its data.
+    pub promoted_at: Millis,
     /// Whether the old primary had stopped its writes before that cut.
     pub is_lossless: bool,
 }

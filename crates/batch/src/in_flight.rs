@@ -168,7 +168,7 @@ impl InFlight {
     }
 
     /// Appends an operation for `queue`.
-    #[inline]
+    #[inline(always)]
     pub fn op<'b>(&mut self, queue: u16, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {
         self.queues[usize::from(queue)].batch.push(head, args);
         self.order.push(queue);

@@ -97,6 +97,9 @@ pub struct ClusterMap {
     /// The token of the last [claim](edit::MapEdit::Claim), if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<u64>,
+    /// How often tables have begun to change their storage class. The archiver thus notices a table that has moved and returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table_moves: Option<u64>,
     /// The cluster's role, once it has changed. Until then the configuration decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<quorate_base::archive::RoleState>,
@@ -255,6 +258,7 @@ impl ClusterMap {
             table_change: None,
             table_failure: None,
             claim: None,
+            table_moves: None,
             role: None,
         }
     }

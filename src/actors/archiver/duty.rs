@@ -71,8 +71,8 @@ const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 const KEYS_PERCENT: u64 = 70;
 
 const NOT_FOLLOWED: &str = "the location lacks the archive that the cluster has followed, so the \
-                            old primary is not fenced: correct that, or repeat `admin promote \
-                            --force` to use this location";
+                            old primary is not fenced: correct that, or give archive.url a new \
+                            location";
 
 const FENCED: &str = "another cluster has been promoted: save any newer writes with `admin \
                       backup`, and then run `admin demote --force`";
@@ -185,7 +185,12 @@ impl Duty<'_> {
         if committer.is_loading() {
             return Ok(self.state.then(ClusterRole::Standby));
         }
-        let promotion = committer.promotion(false);
+        // A repeated command continues the earlier promotion.
+        let promotion = Promotion {
+            is_lossless: false,
+            promoted_at: self.now(),
+            ..self.state.promotion.unwrap_or(committer.promotion(false))
+        };
         let attempt = async {
             let (archive, _) = self.open_followed(promotion).await?;
             take_over(&archive, self, (self.id, true), |_| true).await
@@ -205,7 +210,7 @@ impl Duty<'_> {
             (self.state.promotion.unwrap_or_default(), ClusterRole::Primary);
         if let (archive, Some(_)) = self.open_followed(promotion).await? {
             let writer = take_over(&archive, self, (self.id, true), |writer| {
-                promotion.source == Some((archive.id(), writer.timeline))
+                writer.promoted_at < promotion.promoted_at
             })
             .await?;
             if writer.id != self.id {
@@ -233,7 +238,9 @@ impl Duty<'_> {
     /// Opens the archive from which a promoted cluster has its data. An unmounted directory looks like a new location.
     async fn open_followed(&self, promotion: Promotion) -> Result<(Archive, Option<Manifest>)> {
         let (archive, head) = self.open_related().await?;
-        if promotion.source.is_some_and(|(id, _)| head.is_none() || id != archive.id()) {
+        if promotion.source.is_some_and(|(id, location)| {
+            location == self.location() && (head.is_none() || id != archive.id())
+        }) {
             return Err(ArchiveError::Usage(NOT_FOLLOWED.into()));
         }
         Ok((archive, head))
@@ -350,6 +357,10 @@ impl LocalCluster for Duty<'_> {
         })
     }
 
+    fn location(&self) -> u32 {
+        self.hasher.digest(self.config.url.as_bytes()) as u32
+    }
+
     fn capacity(&self) -> u64 {
         let map = self.router.map();
         let replicas = TableIndex::all()
@@ -408,6 +419,10 @@ impl LocalCluster for Duty<'_> {
 impl Source for Duty<'_> {
     fn now(&self) -> Millis {
         (self.env.clock)().wall
+    }
+
+    fn table_moves(&self) -> u64 {
+        self.router.map().table_moves.unwrap_or(0)
     }
 
     fn scope(&self) -> Scope {

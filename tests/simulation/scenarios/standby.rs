@@ -571,6 +571,19 @@ fn tables_move_in_both_directions_between_two_cuts() {
         primary.apply(&apart(1).replace(']', ", { index: 7, mode: eventual }]"), "");
         assert_equal(&primary, &standby);
         assert_eq!(standby.loads(), 1);
+
+        // A table that moves and returns needs new snapshots.
+        with_store(|store| store.is_down = true);
+        for table in [2, 1] {
+            increment();
+            cluster.advance(seconds(2));
+            primary.apply(
+                &apart(table).replace(']', ", { index: 7, mode: eventual }]"),
+                "--drop 1 --drop 2",
+            );
+        }
+        with_store(|store| store.is_down = false);
+        assert_equal(&primary, &standby);
     });
 }
 
@@ -592,6 +605,12 @@ fn move_between_partitions_of_the_standby_copies_no_list() {
         standby.catch_up(&primary);
         assert_eq!(standby.connect().pipeline(&["LLEN a", "LLEN b", "LLEN c"]), ["4998", "1", "1"]);
         assert!((1..100_000).contains(&(logged() - before)));
+
+        quorate_base::rules::use_small_limits();
+        cluster.stop(4);
+        standby.restart();
+        primary.connect().pipeline(&["RENAME a b", "RPUSH b 2", "EXPIRE b 999"]);
+        assert_equal(&primary, &standby);
     });
 }
 
@@ -606,6 +625,11 @@ fn small_standby_stops_before_copies_fill_it() {
         standby.catch_up(&primary);
         primary.connect().pipeline(&Vec::from_iter((0..100).map(|n| format!("COPY a copy{n}"))));
         standby.wait_problem("MiB fit");
+        // The newest state fits, but the way there does not.
+        primary.call("FLUSHALL");
+        cluster.advance(seconds(5));
+        standby.tool().admin("demote --force");
+        cluster.advance(seconds(5));
         assert_eq!(standby.call("EXISTS a copy99"), "1");
     });
 }
@@ -648,7 +672,7 @@ fn promotion_does_not_mistake_an_unmounted_archive_for_a_new_one() {
         cluster.kill(1);
         fs::rename(directory("a"), directory("away")).unwrap();
         new.tool().admin_fails("promote", "was not promoted");
-        new.tool().admin("promote --force");
+        (0..2).for_each(|_| drop(new.tool().admin("promote --force")));
         new.wait_problem("is not fenced");
         fs::rename(directory("away"), directory("a")).unwrap();
         old.restart();

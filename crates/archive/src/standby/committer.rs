@@ -60,6 +60,8 @@ pub trait LocalCluster {
         &self,
         parts: Vec<(PartitionId, TxnPart)>,
     ) -> LocalBoxFuture<'_, (TxnResult, Vec<KeyState>)>;
+    /// Returns a checksum of the archive's URL.
+    fn location(&self) -> u32;
     /// Returns the MiB of keys that the cluster can hold.
     fn capacity(&self) -> u64;
     /// Fails unless the catalog still has the role on which this node acts.
@@ -82,10 +84,17 @@ pub(super) struct StandbyCheckpoint {
     changes: u64,
 }
 
+impl StandbyCheckpoint {
+    fn loading() -> StandbyCheckpoint {
+        StandbyCheckpoint { access: ClientAccess::Loading, ..StandbyCheckpoint::default() }
+    }
+}
+
 /// The description of a cut that a standby has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct AppliedCut {
     pub archive: u64,
+    pub location: u32,
     pub timeline: u64,
     pub sequence: u64,
     pub time: Millis,
@@ -102,6 +111,8 @@ pub struct Committer<'a> {
     pub(super) bytes_max: usize,
     pub(super) stored: StandbyCheckpoint,
     pub(super) epoch: u32,
+    /// Whether batches are discarded instead of committed.
+    pub(super) is_dry_run: bool,
     id: u64,
     /// The cut from which the changes are counted, and their number so far, with those that an earlier committer has applied.
     since: (Option<AppliedCut>, u64),
@@ -131,6 +142,7 @@ impl<'a> Committer<'a> {
             stored,
             epoch,
             id,
+            is_dry_run: false,
             since,
             pending,
             heavy,
@@ -167,7 +179,8 @@ impl<'a> Committer<'a> {
     pub fn promotion(&self, is_lossless: bool) -> Promotion {
         Promotion {
             time: self.stored.cut.map(|cut| cut.time),
-            source: self.stored.cut.map(|cut| (cut.archive, cut.timeline)),
+            source: self.stored.cut.map(|cut| (cut.archive, cut.location)),
+            promoted_at: self.cluster.wall_clock(),
             is_lossless,
         }
     }
@@ -187,11 +200,7 @@ impl<'a> Committer<'a> {
                 )));
             }
         }
-        self.commit(
-            StandbyCheckpoint { access: ClientAccess::Loading, ..StandbyCheckpoint::default() },
-            None,
-        )
-        .await
+        self.commit(StandbyCheckpoint::loading(), None).await
     }
 
     /// Fails unless these tables can hold the primary's keys.
@@ -297,29 +306,91 @@ impl<'a> Committer<'a> {
     }
 
     async fn commit(&mut self, next: StandbyCheckpoint, shadows: Option<Vec<u8>>) -> Result<()> {
-        let next = StandbyCheckpoint {
-            version: (self.id, self.stored.version.1 + 1),
-            epoch: self.epoch,
-            ..next
-        };
-        loop {
-            let parts = self.plan(next, shadows.clone()).await?;
-            let replies = self.attempt(Mode::Write, parts).await?;
-            if replies.is_some_and(|replies| !replies.iter().any(|reply| Redis::has_failed(reply)))
-            {
-                break;
+        let large = self.commit_batch(next, shadows.as_deref()).await?;
+        let (hasher, now) = (self.hasher, self.cluster.wall_clock());
+        for piece in large.iter().flat_map(|state| standby::pieces(state, hasher, now)) {
+            piece.iter().for_each(|change| self.pending.push_op(&change));
+            if self.is_due() {
+                self.commit_batch(StandbyCheckpoint::loading(), None).await?;
             }
-            match self.read_checkpoint().await? {
-                _ if !enabled(Rule::ReplaysNeedTheirCheckpoint) => {}
-                found if found == next => break,
-                found if found == self.stored => sleep(RETRY).await,
+        }
+        if !large.is_empty() {
+            self.commit_batch(next, shadows.as_deref()).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits the pending changes. If they compute values that are too large for a batch, it leaves the standby loading, and returns
+    /// these values. A follower that fails before it has sent them leaves no cut, so its successor loads everything again.
+    async fn commit_batch(
+        &mut self,
+        wanted: StandbyCheckpoint,
+        shadows: Option<&[u8]>,
+    ) -> Result<Vec<KeyState>> {
+        let mut large = Vec::new();
+        while !self.is_dry_run {
+            let layout = self.layout().await;
+            let changes;
+            (changes, large) = self.divide(&layout).await?;
+            let next = if large.is_empty() { wanted } else { StandbyCheckpoint::loading() };
+            let next = StandbyCheckpoint {
+                version: (self.id, self.stored.version.1 + 1),
+                epoch: self.epoch,
+                ..next
+            };
+            let replies = self
+                .attempt(Mode::Write, self.plan(&layout, changes, next, shadows).await?)
+                .await?;
+            let is_committed = replies
+                .is_some_and(|replies| !replies.iter().any(|reply| Redis::has_failed(reply)));
+            match if is_committed { next } else { self.read_checkpoint().await? } {
+                found if found == next => {
+                    self.stored = next;
+                    self.report_applied();
+                    break;
+                }
+                found if found == self.stored || !enabled(Rule::ReplaysNeedTheirCheckpoint) => {
+                    sleep(RETRY).await
+                }
                 _ => return Err(superseded()),
             }
         }
-        self.stored = next;
         (self.pending, self.range_bytes, self.heavy) = Default::default();
-        self.report_applied();
-        Ok(())
+        Ok(large)
+    }
+
+    /// Returns each partition's pending changes, and the computed values if these do not fit.
+    async fn divide(&self, layout: &PartitionLayout) -> Result<(PartitionBatches, Vec<KeyState>)> {
+        let mut gathered = GatheredKeys::find(&self.pending, layout)?;
+        let (mut changes, states) = loop {
+            let fetched = self.fetch(&Vec::from_iter(gathered.keys())).await?;
+            if let Some(divided) = gathered.divide((&self.pending, layout), fetched, self.hasher) {
+                break divided;
+            }
+        };
+        let fits = states
+            .iter()
+            .flat_map(|state| &state.held)
+            .map(|held| held.value.bytes())
+            .sum::<usize>()
+            <= self.bytes_max;
+        for state in &states {
+            let deletion = KeyState {
+                table: state.table,
+                key: state.key.clone(),
+                held: None,
+                events: Vec::new(),
+            };
+            let id = layout.partition(state.table, &state.key);
+            id.into_iter().for_each(|id| {
+                standby::push_state(
+                    changes.entry(id).or_default(),
+                    if fits { state } else { &deletion },
+                    self.cluster.wall_clock(),
+                )
+            });
+        }
+        Ok((changes, if fits { Vec::new() } else { states }))
     }
 
     pub(super) fn report_applied(&self) {
@@ -329,22 +400,14 @@ impl<'a> Committer<'a> {
             .send_modify(|status| (status.applied, status.problem) = (applied, None));
     }
 
-    /// Returns each partition's operations for the pending changes and a new checkpoint.
+    /// Returns each partition's operations for its changes and a new checkpoint.
     async fn plan(
         &self,
+        layout: &PartitionLayout,
+        mut changes: PartitionBatches,
         next: StandbyCheckpoint,
-        shadows: Option<Vec<u8>>,
+        shadows: Option<&[u8]>,
     ) -> Result<PartitionBatches> {
-        let (layout, now) = (self.layout().await, self.cluster.wall_clock());
-        let mut gathered = GatheredKeys::find(&self.pending, &layout)?;
-        let mut changes = loop {
-            let fetched = self.fetch(&Vec::from_iter(gathered.keys())).await?;
-            if let Some(changes) =
-                gathered.divide((&self.pending, &layout), fetched, self.hasher, now)
-            {
-                break changes;
-            }
-        };
         let keeper = layout.partition(TableIndex::CATALOG, SHADOWS_KEY);
         keeper.into_iter().for_each(|id| {
             changes.entry(id).or_default();
@@ -364,7 +427,7 @@ impl<'a> Committer<'a> {
                 id,
                 access,
                 &changes,
-                shadows.as_deref().filter(|_| keeper == Some(id)),
+                shadows.filter(|_| keeper == Some(id)),
             );
         }
         let home = layout.partition(TableIndex::CATALOG, CHECKPOINT_KEY).ok_or_else(superseded)?;

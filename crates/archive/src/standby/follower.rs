@@ -5,7 +5,7 @@
 
 use super::committer::{AppliedCut, Committer, LocalCluster};
 use super::shadows::{CatalogCopy, Shadow, Shadows, needed_chains};
-use crate::archive::{Archive, no_backup, segment_name};
+use crate::archive::{Archive, no_backup};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
@@ -30,6 +30,9 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// The interval between two listings, which show whether the next segment is lost rather than unwritten.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The longest pause after a failed load.
+const RELOAD_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The lag in ms from which the follower searches for the newest cut that is due, and downloads in parallel.
 const BEHIND_MS: u64 = 3_000;
@@ -193,7 +196,23 @@ impl<'a> Follower<'a> {
                 _ => {}
             }
         }
-        self.load(goal).await
+        let (base, begun) = (self.base_of(&goal).await?, Instant::now());
+        log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
+        // The present state may be the last good copy, so a dry run must first show that the load can succeed.
+        for is_dry_run in [true, false].into_iter().skip(self.committer.is_loading().into()) {
+            self.committer.is_dry_run = is_dry_run;
+            if let Err(error) = self.load(&base, &goal).await {
+                // Each attempt downloads the data again.
+                self.committer
+                    .cluster
+                    .status()
+                    .send_modify(|status| status.problem = Some(error.to_string()));
+                sleep((begun.elapsed() * 4).min(RELOAD_DELAY_MAX)).await;
+                return Err(error);
+            }
+        }
+        log::info!(target: "archive", "the standby has loaded, and serves reads");
+        Ok(())
     }
 
     /// Fails if the primary's keys do not fit. The size of a batch does not show that, because `COPY` is short.
@@ -330,6 +349,7 @@ impl<'a> Follower<'a> {
         Some(AppliedCut {
             time: manifest.time()?,
             archive: self.archive.codec.id,
+            location: self.committer.cluster.location(),
             timeline: manifest.writer.timeline,
             sequence: manifest.mark.sequence,
 
@@ -337,72 +357,47 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Replaces all keys with the state at the cut `goal`.
-    async fn load(&mut self, goal: Manifest) -> Result<()> {
-        let (archive, base) = (self.archive, self.base_of(&goal).await?);
-        let (last, broken) = (base.mark.sequence, || {
-            ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
-        });
-        if !self.committer.is_loading() {
-            self.check_objects(&base, &goal).await?;
-        }
-        log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
+    /// Replaces all keys with the state at the cut `goal`, starting from the snapshots of `base`.
+    async fn load(&mut self, base: &Manifest, goal: &Manifest) -> Result<()> {
+        let (archive, last) = (self.archive, base.mark.sequence);
         (self.shadows, self.cut, self.early) = Default::default();
         self.committer.begin_load().await?;
         // Each snapshot is loaded where its log begins, because earlier segments may have lost entries.
         let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
-        let chains: Vec<_> = needed_chains(&base).collect();
+        let chains: Vec<_> = needed_chains(base).collect();
         let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
         let mut segments = stream::iter(first..=last)
             .map(|sequence| archive.segment(sequence))
-            .buffered(self.read_ahead(first, &base).await?);
+            .buffered(self.read_ahead(first, base).await?);
         while let Some(Segment { manifest, mut runs }) = segments.try_next().await? {
             for &(id, chain, tables) in
                 chains.iter().filter(|(_, chain, _)| start(chain) == manifest.mark.sequence)
             {
+                self.check_size(&manifest)?;
                 self.load_snapshot(id, chain, tables).await?;
             }
             runs.retain(|(id, _)| base.chains.0.get(id).is_some_and(|chain| chain.since.is_some()));
 
-            self.apply_runs(&manifest, runs, false).await?.then_some(()).ok_or_else(broken)?;
+            self.apply_runs(&manifest, runs, false)
+                .await?
+                .then_some(())
+                .ok_or_else(needs_snapshots)?;
         }
-        let cut = self.shadows.reach_cut(&base).and(self.describe(&base)).ok_or_else(broken)?;
+        let cut =
+            self.shadows.reach_cut(base).and(self.describe(base)).ok_or_else(needs_snapshots)?;
         self.cut = Some(cut);
         if last == goal.mark.sequence {
             self.commit(cut).await?;
         } else if !self.replay(last + 1, archive.segment(goal.mark.sequence).await?, false).await? {
-            return Err(broken());
+            return Err(needs_snapshots());
         }
-        log::info!(target: "archive", "the standby has loaded, and serves reads");
         Ok(())
-    }
-
-    /// Reads all objects of a load, before it deletes a state that may be the last good copy.
-    async fn check_objects(&self, base: &Manifest, goal: &Manifest) -> Result<()> {
-        let (chains, last) =
-            (|| needed_chains(base).map(|(_, chain, _)| chain), goal.mark.sequence);
-        let first = chains()
-            .filter_map(|chain| Some(chain.since?.sequence))
-            .fold(base.mark.sequence, u64::min);
-        let parts = chains()
-            .filter_map(Chain::blob)
-            .flat_map(|blob| (0..blob.parts).map(|part| blob.part(part)));
-        let read = |name: String| async move { self.archive.read(&name).await.map(drop) };
-        stream::iter(first..last)
-            .map(segment_name)
-            .map(read)
-            .buffered(self.read_ahead(first, goal).await?)
-            .chain(stream::iter(parts).then(read))
-            .try_collect()
-            .await
     }
 
     /// Returns the latest cut up to `goal` whose snapshots follow all splits, merges and moves of tables. A recent one is then replayed
     /// like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
-        let (mut base, waiting) = (goal.clone(), || {
-            ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
-        });
+        let mut base = goal.clone();
         loop {
             let children = base.chains.0.values().filter(|chain| !chain.parents().is_empty());
             let moved = base.table_move.filter(|moved| {
@@ -414,7 +409,9 @@ impl<'a> Follower<'a> {
                 .chain(moved.map(|moved| moved.before))
                 .min();
             let Some(before) = before else {
-                return Some(base).filter(|base| base.gaps == goal.gaps).ok_or_else(waiting);
+                return Some(base)
+                    .filter(|base| base.gaps == goal.gaps)
+                    .ok_or_else(needs_snapshots);
             };
             let earlier = self
                 .archive
@@ -422,7 +419,7 @@ impl<'a> Follower<'a> {
                 .await?
                 .newest
                 .filter(|(cut, _)| (goal.writer.timeline..base.mark.sequence).contains(cut));
-            base = self.archive.manifest(earlier.ok_or_else(waiting)?.0).await?;
+            base = self.archive.manifest(earlier.ok_or_else(needs_snapshots)?.0).await?;
         }
     }
 
@@ -471,6 +468,10 @@ impl<'a> Follower<'a> {
     }
 }
 
+fn needs_snapshots() -> ArchiveError {
+    ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
+}
+
 /// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the writer afterwards.
 ///
 /// Both clusters try to create the next segment, and the store accepts only one. If this cluster wins, the old writer can store no
@@ -493,6 +494,7 @@ pub async fn take_over(
         // The cluster may have been promoted and demoted while this node was paused.
         cluster.confirm_role().await?;
         manifest.take_over(id, is_forced);
+        manifest.writer.promoted_at = cluster.wall_clock();
         match archive.create(&archive.seal_segment(&manifest, Default::default())?).await {
             Err(ArchiveError::Exists(_)) => {}
             created => return created.map(|()| manifest.writer),

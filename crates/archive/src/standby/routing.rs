@@ -6,7 +6,7 @@
 //! current without locks, because nothing else writes to a standby.
 
 use crate::error::{ArchiveError, Result};
-use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_base::schema::{Schema, Stage};
 use quorate_base::slots::{SlotRange, slot_of};
 use quorate_batch::{Batch, Op};
@@ -152,15 +152,14 @@ impl GatheredKeys {
         self.tables.iter().flat_map(|table| self.names.iter().map(move |name| (table, &name[..])))
     }
 
-    /// Returns each partition's changes, given the `fetched` keys. Returns `None` if `SORT` has needed more keys, which must then be
+    /// Returns each partition's changes and the final values that must follow them, given the `fetched` keys. Returns `None` if `SORT` has needed more keys, which must then be
     /// fetched too.
     pub(super) fn divide(
         &mut self,
         (changes, layout): (&Batch, &PartitionLayout),
         fetched: Vec<KeyState>,
         hasher: KeyHasher,
-        now: Millis,
-    ) -> Option<PartitionBatches> {
+    ) -> Option<(PartitionBatches, Vec<KeyState>)> {
         let mut copies = KeyCopies {
             layout,
             tables: Tables::new(hasher),
@@ -189,16 +188,10 @@ impl GatheredKeys {
             self.add(missed, changes);
             return None;
         }
-        for (table, key) in copies.unsent {
-            if let Some(id) = layout.partition(table, &key) {
-                standby::push_state(
-                    copies.parts.entry(id).or_default(),
-                    &copies.tables.key_state(table, &key),
-                    now,
-                );
-            }
-        }
-        Some(copies.parts)
+        Some((
+            copies.parts,
+            copies.unsent.iter().map(|(table, key)| copies.tables.key_state(*table, key)).collect(),
+        ))
     }
 }
 
@@ -241,12 +234,16 @@ impl KeyCopies<'_> {
                 return steps.iter().for_each(|step| self.forward(&step));
             }
         }
+        let reads = standby::reads_per_stream(change, self.tables.hasher());
         match &standby::apply_and_list(change, &mut self.tables)[..] {
             [(table, key)] if is_current && standby::is_pop(change) => self
                 .layout
                 .partition(*table, key)
                 .into_iter()
                 .for_each(|id| self.parts.entry(id).or_default().push_op(change)),
+            [_, ..] if is_current && !reads.is_empty() => {
+                reads.iter().for_each(|read| self.layout.route(&read, &mut self.parts))
+            }
             written => self.unsent.extend(written.iter().cloned()),
         }
     }

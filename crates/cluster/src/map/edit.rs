@@ -109,6 +109,9 @@ pub fn apply(
         return Ok(next);
     }
     next.revision += 1;
+    if map.closed_tables().is_empty() && !next.closed_tables().is_empty() {
+        next.table_moves = Some(map.table_moves.unwrap_or(0) + 1);
+    }
     if !next.voters().eq(map.voters()) {
         next.voters_revision = next.revision;
     }

@@ -362,13 +362,28 @@ pub fn steps(change: &Op<'_>, tables: &mut Tables) -> Option<Batch> {
     Some(changes)
 }
 
+/// Returns one `XREADGROUP` for each stream of an `XREADGROUP`. They have its effect unless it fails.
+pub fn reads_per_stream(change: &Op<'_>, hasher: KeyHasher) -> Batch {
+    let (mut streams, mut reads, args) = (0, Batch::new(), change.args);
+    visit_keys(change, &mut |_, _| streams += usize::from(change.head.code == codes::XREADGROUP));
+    let first = args.len().saturating_sub(2 * streams);
+    for at in first..first + streams {
+        reads.push(
+            OpHead { hash: hasher.hash(args.get(at)), ..change.head },
+            args.iter().take(first).chain([args.get(at), args.get(at + streams)]),
+        );
+    }
+    reads
+}
+
 /// Applies a change with several keys, and returns the keys that it has written.
 pub fn apply_and_list(change: &Op<'_>, tables: &mut Tables) -> Vec<(TableIndex, Vec<u8>)> {
     tables.observers.record_events(true);
-    apply(change, tables, &mut Vec::new());
+    let mut reply = Vec::new();
+    apply(change, tables, &mut reply);
     let mut written: Vec<_> = tables.observers.take_changed_keys().into_keys().collect();
     // A delivery changes a stream without an event.
-    if change.head.code == codes::XREADGROUP {
+    if change.head.code == codes::XREADGROUP && !Redis::has_failed(&reply) {
         visit_keys(change, &mut |table, key| written.push((table, key.to_vec())));
     }
     written
@@ -381,13 +396,14 @@ pub fn apply(change: &Op<'_>, tables: &mut Tables, reply: &mut Vec<u8>) {
         (Millis(u64::from_le_bytes(*now)), tables.expiry.is_held(), command(change));
     tables.begin(now, Access::Write);
     tables.expiry.set_held(*is_held != 0);
+    reply.clear();
     match op.head.code {
         EXPIRE => drop(tables.expire(op.head.table, op.args.get(0), now)),
         EVICT => tables.evict(op.head.table, op.args.get(0), op.args.get(1) == [1], now),
         code if Redis::knows(code) && code != codes::REPLAY => Redis::run(&op, tables, now, reply),
         _ => RangeChange::read(change).into_iter().for_each(|range| range.apply(tables)),
     }
-    reply.clear();
+
     tables.expiry.set_held(was_held);
 }
 

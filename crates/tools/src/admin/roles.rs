@@ -68,7 +68,13 @@ pub(super) fn promote(
 ) -> Result<(), String> {
     let state = role(&cluster)?;
     let next = match state.role {
-        _ if args.force => RoleState { is_forced: true, ..state.then(ClusterRole::Promoting) },
+        _ if args.force => RoleState {
+            is_forced: true,
+            promotion: state
+                .promotion
+                .filter(|_| state.is_forced || state.role == ClusterRole::Restoring),
+            ..state.then(ClusterRole::Promoting)
+        },
         ClusterRole::Standby => state.then(ClusterRole::Promoting),
         ClusterRole::Demoting => state.then(ClusterRole::Resuming),
         ClusterRole::Fenced => return Err(FENCED.into()),
