@@ -312,7 +312,7 @@ mod tests {
             !all.contains("Commandstats") && report_for(&["all"]).contains("# Commandstats\r\n")
         );
         let two = report_for(&["KEYSPACE", "replication"]);
-        let expected = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n";
+        let expected = "# Replication\r\nrole:master\r\nquorate_role_epoch:0\r\nquorate_archives_caches:0\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n";
         assert_eq!(two, expected);
         assert_eq!(report_for(&["nonsense"]), "");
     }

@@ -422,7 +422,11 @@ impl ItemWriter<'_> {
             self.write(&item)?;
         }
         self.pass(1);
-        if self.unpassed >= COLLECTED_KEYS { self.send_strings() } else { Ok(()) }
+        if self.unpassed >= if self.strings.is_empty() { PROGRESS_KEYS } else { COLLECTED_KEYS } {
+            self.send_strings()
+        } else {
+            Ok(())
+        }
     }
 
     /// Moves past `items` items, which have been written or need no write.
