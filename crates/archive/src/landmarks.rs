@@ -74,7 +74,7 @@ impl EntryPrefix {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LandmarkFinder {
     open: Vec<Landmark>,
-    /// The time of the last [`LOAD`], including those that were left out.
+    /// The time of the last [`LOAD`], even if it got no landmark of its own.
     last_load: Option<Millis>,
 }
 

@@ -70,7 +70,7 @@ pub trait LocalCluster {
     fn copy_catalog<'a>(&'a self, catalog: &'a CatalogCopy) -> LocalBoxFuture<'a, Result<()>>;
 }
 
-/// The record of what a cluster has applied.
+/// A standby's position in the archive. It commits with each batch, so any node can continue from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct StandbyCheckpoint {
     /// The random number of the committer, and the number of commits so far.
@@ -114,7 +114,8 @@ pub struct Committer<'a> {
     /// Whether batches are discarded instead of committed.
     pub(super) is_dry_run: bool,
     id: u64,
-    /// The cut from which the changes are counted, and their number so far, with those that an earlier committer has applied.
+    /// The last committed cut, and the number of changes read since. The count includes the changes that are
+    /// skipped because an earlier committer has applied them.
     since: (Option<AppliedCut>, u64),
     pending: Batch,
     /// The number of heavy commands in the batch, and the primary's time of the first.

@@ -60,7 +60,7 @@ pub const SHADOWS_KEY: &[u8] = b"16384";
 
 type Header = [u8; 9];
 
-/// What a [`RangeChange`] does.
+/// The effect of a [`RangeChange`] on the keys in its slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeAction {
     /// Deletes the keys.

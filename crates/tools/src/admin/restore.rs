@@ -406,7 +406,8 @@ struct ItemWriter<'a> {
     skipped: u64,
     /// The short keys and values that wait for others of their table and slot.
     strings: BTreeMap<(TableIndex, u16), ArgvBuf>,
-    /// The number of items since those were last sent. The writer's position must stay before them.
+    /// The number of items read since `strings` was last sent. The writer does not count them yet, because a
+    /// resumed restore would otherwise skip keys that were never written.
     unpassed: u64,
     progress: Progress,
     args: &'a RestoreArgs,
