@@ -16,10 +16,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const FAST_PERIOD: Duration = Duration::from_millis(50);
 const AMPLE_BYTES: u64 = 2 << 30;
 
-/// The number of readings of the free space for each walk through the data directory. A change of
-/// `WALK_AFTER_BYTES` causes a walk at once, because a snapshot that is using its room must raise no alarm.
+/// The number of readings of the free space for each walk through the data directory.
 const READINGS_PER_WALK: u64 = 5;
-const WALK_AFTER_BYTES: u64 = 4 << 20;
 
 /// A channel that holds the latest measurement.
 pub type LatestDiskUsage = watch::Receiver<Option<DiskUsage>>;
@@ -35,32 +33,31 @@ pub struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// Starts measuring `directory` on `thread`.
-    pub fn start(thread: &Thread, directory: PathBuf, env: NodeEnv) -> DiskMonitor {
+    /// Starts measuring `directory` on `thread`. A log segment has `segment` bytes.
+    pub fn start(thread: &Thread, directory: PathBuf, segment: u64, env: NodeEnv) -> DiskMonitor {
         let ((sender, latest), (largest_replica, largest)) =
             (watch::channel(None), watch::channel(0_u64));
         thread.spawn(async move || {
-            let (mut used, mut unfinished, mut free_at_walk) = (0, 0, 0);
+            let (mut occupied, mut space_at_walk) = ((0, 0), None);
             for reading in 0u64.. {
                 let space = (env.disk_space)(&directory);
-                let free = space.map_or(0, |(available, _)| available);
-                if reading.is_multiple_of(READINGS_PER_WALK)
-                    || free.abs_diff(free_at_walk) >= WALK_AFTER_BYTES
-                {
-                    ((used, unfinished), free_at_walk) = ((env.occupied_bytes)(&directory), free);
+                let usage = |(used, unfinished)| {
+                    let (available, capacity) = space?;
+                    let snapshot_room = largest.borrow().saturating_sub(unfinished);
+                    Some(DiskUsage { used, snapshot_room, available, capacity })
+                };
+                // A warning must not rest on an old walk. If a snapshot has written 3 MiB since, these
+                // would count twice: as space that is gone, and as room that it still needs.
+                let is_low = usage(occupied).is_some_and(|usage| usage.is_low(segment));
+                if reading.is_multiple_of(READINGS_PER_WALK) || is_low && space != space_at_walk {
+                    (occupied, space_at_walk) = ((env.occupied_bytes)(&directory), space);
                 }
-                let snapshot_room = largest.borrow().saturating_sub(unfinished);
-                let usage = space.map(|(available, capacity)| DiskUsage {
-                    used,
-                    snapshot_room,
-                    available,
-                    capacity,
-                });
+                let usage = usage(occupied);
                 if sender.send(usage).is_err() {
                     return;
                 }
                 let is_scarce =
-                    usage.is_some_and(|usage| usage.available < AMPLE_BYTES + snapshot_room);
+                    usage.is_some_and(|usage| usage.available < AMPLE_BYTES + usage.snapshot_room);
                 sleep(if is_scarce { FAST_PERIOD } else { PERIOD }).await;
             }
         });

@@ -148,7 +148,12 @@ pub async fn start(
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
     setup.slot_map.assign(&map.schema, map.closed_tables());
-    let disk_monitor = metrics::DiskMonitor::start(&layout.files, config.data_dir(id), env);
+    let disk_monitor = metrics::DiskMonitor::start(
+        &layout.files,
+        config.data_dir(id),
+        config.replication.segment,
+        env,
+    );
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId(u64::from_le_bytes(candidate_id));
