@@ -65,9 +65,8 @@ fn late_seal_of_a_cancelled_merge_fails_and_the_merge_can_be_repeated() {
         let (before, writers) = (partitions(cluster), cluster.start_writers(&[2]));
         begin(cluster);
         cluster.pause_at(1, Point::Sealing);
+        // The seal is on the wire. A reset of the connections would drop it instead of delaying it.
         cluster.isolate(&[1]);
-        cluster.reset(1, 2);
-        cluster.reset(1, 3);
         cluster.wait_for_log(2, &["Cancelled the merge"]);
         cluster.heal();
         cluster.resume(1);
