@@ -74,7 +74,7 @@ const IO_PATHS: &[(&str, &[&str])] = &[
         &[
             "src/cli",
             "src/net/unix",
-            "crates/archive/src/replay",
+            "crates/archive/src/spool",
             "crates/archive/src/store",
             "crates/logging",
             "crates/config",

@@ -381,6 +381,35 @@ fn burst_of_large_values_waits_instead_of_failing() {
     }
 }
 
+/// The standby has room for the list, but not for a second copy of it.
+#[test]
+#[ignore = "needs a release build; the extended tier runs it"]
+fn large_value_moves_between_the_partitions_of_a_standby() {
+    let archive = tempfile::tempdir().expect("a temporary directory");
+    let (mut primary, mut standby) = (Cluster::new(1), Cluster::new(1));
+    let (name, url) = (primary.name().to_owned(), archive.path().display());
+    for (site, partitions, is_standby) in [(&mut primary, 1, false), (&mut standby, 4, true)] {
+        let settings = format!(
+            "process_memory: {MEMORY_MIB}MiB\narchive: {{ url: {url}, standby: {is_standby} }}\n"
+        );
+        site.write("cluster.yaml", &(site.yaml(&name, partitions) + &settings));
+        site.start_all();
+    }
+    let (mut writer, mut reader) = (primary.connect(1), standby.connect(1));
+    let push = format!("RPUSH a{}", format!(" x{:0999}", 0).repeat(100));
+    for count in 1..=1_100 {
+        assert_eq!(writer.call(&push), (100 * count).to_string());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    for (from, to) in [("a", "a"), ("a", "b"), ("b", "a")] {
+        assert_eq!(writer.call(&format!("RENAME {from} {to}")), "OK");
+        eventually("the standby has the list", TIMEOUT, || {
+            (reader.call(&format!("LLEN {to}")) == "110000").then_some(())
+        });
+    }
+    assert!(standby.process(1).peak_memory() >> 20 < MEMORY_MIB);
+}
+
 /// The kernel holds the requests that wait for their turn, and the replies that a client does not read.
 #[test]
 #[ignore = "needs a release build and a cgroup; the extended tier runs it"]

@@ -34,6 +34,7 @@ pub mod manifest;
 pub mod replay;
 mod retention;
 pub mod source;
+mod spool;
 pub mod standby;
 pub mod store;
 pub mod time;

@@ -9,6 +9,7 @@ use crate::error::{ArchiveError, Result};
 use crate::history::Moment;
 use crate::landmarks::EntryPrefix;
 use crate::manifest::{Base, Blob, Catalog, Chain, Metadata};
+use crate::spool::{Extent, Spool};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_acl::users::Users;
@@ -20,13 +21,9 @@ use quorate_partition::snapshot::Restorer;
 use quorate_partition::tail::{LogPosition, LogRun};
 use quorate_store::tables::KeyHasher;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 
 /// The number of objects that are downloaded at once.
 pub(crate) const READ_AHEAD: usize = 16;
-
-const TEMPORARY: &str = "the temporary file";
 
 /// The keys of one partition.
 #[derive(Debug)]
@@ -46,9 +43,6 @@ enum Parts {
     Temporary(Vec<Extent>),
 }
 
-/// An offset and a length in the temporary file.
-type Extent = (u64, usize);
-
 /// Entries in the temporary file, with their segment and the position before them.
 type SavedRun = (u64, LogPosition, Extent);
 
@@ -59,9 +53,7 @@ pub struct Contents {
     pub images: Vec<Image>,
     /// The users, functions and settings.
     pub metadata: Metadata,
-    /// The temporary file and its length. It has no name, and is compressed and encrypted like the archive.
-    file: Option<File>,
-    length: u64,
+    spool: Spool,
 }
 
 impl Contents {
@@ -105,7 +97,7 @@ impl Contents {
                     logs.entry(id).or_default().push((
                         sequence,
                         run.start,
-                        contents.save(archive, &run.bytes)?,
+                        contents.spool.save(&archive.codec, &run.bytes)?,
                     ));
                 }
             }
@@ -188,9 +180,10 @@ impl Contents {
                 archive.read(&blob.part(number)).await.map(Some)
             }
             Parts::Stored(_) => Ok(None),
-            Parts::Temporary(parts) => {
-                parts.get(number as usize).map(|extent| self.load(archive, *extent)).transpose()
-            }
+            Parts::Temporary(parts) => parts
+                .get(number as usize)
+                .map(|extent| self.spool.load(&archive.codec, *extent))
+                .transpose(),
         }
     }
 
@@ -208,7 +201,8 @@ impl Contents {
         }
         let mut results = ApplyResults::default();
         for (sequence, start, extent) in log {
-            let (run, mut before) = (LogRun { start, bytes: self.load(archive, extent)? }, start);
+            let (run, mut before) =
+                (LogRun { start, bytes: self.spool.load(&archive.codec, extent)? }, start);
             let damaged = |problem: String| ArchiveError::damaged(&segment_name(sequence), problem);
             for (position, data) in run.iter() {
                 let before = std::mem::replace(&mut before, position);
@@ -266,7 +260,7 @@ impl Contents {
             tables.backups.piece(&mut tables.keyspace, begun.token, offset)
         {
             offset += piece.len() as u64;
-            parts.push(self.save(archive, piece)?);
+            parts.push(self.spool.save(&archive.codec, piece)?);
         }
         self.images.push(Image {
             partition,
@@ -276,29 +270,6 @@ impl Contents {
         });
         Ok(())
     }
-
-    fn save(&mut self, archive: &Archive, content: &[u8]) -> Result<Extent> {
-        let (object, offset) = (archive.codec.seal(TEMPORARY, content)?, self.length);
-        let file = self.file.take().map_or_else(tempfile::tempfile, Ok).map_err(no_space)?;
-        self.file.insert(file).write_all_at(&object, offset).map_err(no_space)?;
-        self.length += object.len() as u64;
-        Ok((offset, object.len()))
-    }
-
-    fn load(&self, archive: &Archive, (offset, bytes): Extent) -> Result<Vec<u8>> {
-        let mut object = vec![0; bytes];
-        self.file
-            .iter()
-            .try_for_each(|file| file.read_exact_at(&mut object, offset))
-            .map_err(no_space)?;
-        archive.codec.open(TEMPORARY, &object)
-    }
-}
-
-fn no_space(error: std::io::Error) -> ArchiveError {
-    ArchiveError::Unavailable(format!(
-        "{TEMPORARY}: {error}; set TMPDIR to a directory with room for the compressed data"
-    ))
 }
 
 /// Returns the content of the catalog's reply, unless it is empty.

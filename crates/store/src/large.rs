@@ -116,6 +116,15 @@ impl Large {
         }
     }
 
+    /// Returns the amount by which the piece between two cursors increases [`Large::progress`].
+    pub fn progress_between(&self, at: u64, end: u64) -> u64 {
+        match self {
+            Large::List(_) => end - at,
+            Large::Stream(stream) => stream.progress_between(at, end),
+            Large::Hash(_) | Large::Set(_) | Large::SortedSet(_) => 0,
+        }
+    }
+
     /// Adds the elements of a piece to a hash, set or sorted set that may already contain some of
     /// them.
     ///

@@ -42,6 +42,7 @@ use quorate_store::key_state::KeyState;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::NextStep;
 use quorate_txn::protocol::{TxnPart, TxnRequest, TxnResult};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -163,7 +164,7 @@ impl Duty<'_> {
         };
         // A standby that cannot catch up must not stop a primary that still works.
         follower.catch_up(Millis::LATEST).await?;
-        let writer = take_over(&archive, self, (self.id, false), |_| true).await?;
+        let writer = take_over(&archive, self, (self.id, None), |_| true).await?;
         let cut = follower.catch_up(Millis::LATEST).await?;
         follower.committer.open().await?;
         let promotion = Some(follower.committer.promotion(writer.is_lossless));
@@ -193,7 +194,7 @@ impl Duty<'_> {
         };
         let attempt = async {
             let (archive, _) = self.open_followed(promotion).await?;
-            take_over(&archive, self, (self.id, true), |_| true).await
+            take_over(&archive, self, (self.id, Some(promotion.promoted_at)), |_| true).await
         };
         let is_forced = !matches!(timeout(TAKEOVER_WAIT, attempt).await, Ok(Ok(_)));
         committer.open().await?;
@@ -209,10 +210,11 @@ impl Duty<'_> {
         let (promotion, mut role) =
             (self.state.promotion.unwrap_or_default(), ClusterRole::Primary);
         if let (archive, Some(_)) = self.open_followed(promotion).await? {
-            let writer = take_over(&archive, self, (self.id, true), |writer| {
-                writer.promoted_at < promotion.promoted_at
-            })
-            .await?;
+            let writer =
+                take_over(&archive, self, (self.id, Some(promotion.promoted_at)), |writer| {
+                    writer.promoted_at < promotion.promoted_at
+                })
+                .await?;
             if writer.id != self.id {
                 role = ClusterRole::Fenced;
             }
@@ -223,7 +225,7 @@ impl Duty<'_> {
     /// Cancels a demotion. The new segment revokes a final cut that may be on its way.
     async fn resume(&self) -> Result<RoleState> {
         if let (archive, Some(_)) = self.open().await? {
-            let writer = take_over(&archive, self, (self.id, false), |_| false).await?;
+            let writer = take_over(&archive, self, (self.id, None), |_| false).await?;
             if writer.id != self.id && writer.former.contains_key(&self.id) {
                 return Ok(self.state.then(ClusterRole::Fenced));
             }
@@ -372,6 +374,11 @@ impl LocalCluster for Duty<'_> {
         (self.router.memory.node.part(1) as u64 >> 20) * KEYS_PERCENT / 100
             * map.members.len() as u64
             / u64::from(replicas.max(1))
+    }
+
+    fn scratch_directory(&self) -> Option<PathBuf> {
+        // The simulator's data directories are not real.
+        cfg!(not(feature = "simulation")).then(|| self.router.config().data_dir(self.router.node))
     }
 
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>> {

@@ -664,6 +664,23 @@ fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
 }
 
 #[test]
+fn later_of_two_forced_promotions_wins_although_it_reaches_the_store_last() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let primary = Site::first(cluster);
+        let sites = [4, 5].map(|id| Site::start(cluster, &[id], &[STANDBY, "partitions: 1"]));
+        sites.iter().for_each(|site| site.catch_up(&primary));
+        with_store(|store| store.is_down = true);
+        sites.iter().for_each(|site| drop(site.tool().admin("promote --force")));
+        cluster.kill(5);
+        with_store(|store| store.is_down = false);
+        primary.wait_status(|status| status.role == ClusterRole::Fenced);
+        sites[1].restart();
+        sites[0].wait_status(|status| status.role == ClusterRole::Fenced);
+        assert_eq!(sites[1].call("INCR a"), "1");
+    });
+}
+
+#[test]
 fn promotion_does_not_mistake_an_unmounted_archive_for_a_new_one() {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let (old, new) =

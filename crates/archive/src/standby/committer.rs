@@ -8,8 +8,10 @@
 
 use super::routing::{GatheredKeys, PartitionBatches, PartitionLayout};
 use super::shadows::CatalogCopy;
+use crate::codec::Codec;
 use crate::error::{ArchiveError, Result};
 use crate::source::{decode, encode};
+use crate::spool::{Extent, Spool};
 use futures::future::LocalBoxFuture;
 use quorate_base::archive::{ArchiveStatus, Promotion};
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
@@ -27,6 +29,7 @@ use quorate_txn::lock_requests::merge;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -44,6 +47,9 @@ const KEY_BYTES: usize = 128;
 /// yielding.
 const HEAVY_MANY: usize = 32;
 const HEAVY_SPAN_MS: u64 = 2_000;
+
+/// The codec of spooled values. They are not encrypted, like the log in the same directory.
+const PLAIN: Codec = Codec { id: 0, key: None };
 
 /// A standby's access to its own cluster.
 pub trait LocalCluster {
@@ -64,6 +70,8 @@ pub trait LocalCluster {
     fn location(&self) -> u32;
     /// Returns the MiB of keys that the cluster can hold.
     fn capacity(&self) -> u64;
+    /// Returns the directory for large temporary files, unless it is `TMPDIR`.
+    fn scratch_directory(&self) -> Option<PathBuf>;
     /// Fails unless the catalog still has the role on which this node acts.
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>>;
     /// Stores the primary's users and function libraries.
@@ -307,9 +315,10 @@ impl<'a> Committer<'a> {
     }
 
     async fn commit(&mut self, next: StandbyCheckpoint, shadows: Option<Vec<u8>>) -> Result<()> {
-        let large = self.commit_batch(next, shadows.as_deref()).await?;
-        let (hasher, now) = (self.hasher, self.cluster.wall_clock());
-        for piece in large.iter().flat_map(|state| standby::pieces(state, hasher, now)) {
+        let (spool, large) = self.commit_batch(next, shadows.as_deref()).await?;
+        for extent in &large {
+            let piece: Batch = decode(&spool.load(&PLAIN, *extent)?)
+                .ok_or_else(|| ArchiveError::Unavailable("a temporary file is damaged".into()))?;
             piece.iter().for_each(|change| self.pending.push_op(&change));
             if self.is_due() {
                 self.commit_batch(StandbyCheckpoint::loading(), None).await?;
@@ -327,13 +336,13 @@ impl<'a> Committer<'a> {
         &mut self,
         wanted: StandbyCheckpoint,
         shadows: Option<&[u8]>,
-    ) -> Result<Vec<KeyState>> {
-        let mut large = Vec::new();
+    ) -> Result<(Spool, Vec<Extent>)> {
+        let mut large = Default::default();
         while !self.is_dry_run {
             let layout = self.layout().await;
-            let changes;
-            (changes, large) = self.divide(&layout).await?;
-            let next = if large.is_empty() { wanted } else { StandbyCheckpoint::loading() };
+            let (changes, values) = self.divide(&layout).await?;
+            large = self.spool(values)?;
+            let next = if large.1.is_empty() { wanted } else { StandbyCheckpoint::loading() };
             let next = StandbyCheckpoint {
                 version: (self.id, self.stored.version.1 + 1),
                 epoch: self.epoch,
@@ -358,6 +367,17 @@ impl<'a> Committer<'a> {
         }
         (self.pending, self.range_bytes, self.heavy) = Default::default();
         Ok(large)
+    }
+
+    /// Moves values to a file, as the changes that create them piece by piece. Otherwise the `RENAME`
+    /// of a 100 MB list would need 200 MB: the follower's copy, and the partition's new list.
+    fn spool(&self, values: Vec<KeyState>) -> Result<(Spool, Vec<Extent>)> {
+        let (mut spool, now) =
+            (Spool::new(self.cluster.scratch_directory()), self.cluster.wall_clock());
+        let pieces = values.iter().flat_map(|state| standby::pieces(state, self.hasher, now));
+        let extents =
+            pieces.map(|piece| spool.save(&PLAIN, &encode(&piece))).collect::<Result<Vec<_>>>()?;
+        Ok((spool, extents))
     }
 
     /// Returns each partition's pending changes, and the computed values if these do not fit.

@@ -475,14 +475,14 @@ fn needs_snapshots() -> ArchiveError {
 /// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the writer afterwards.
 ///
 /// Both clusters try to create the next segment, and the store accepts only one. If this cluster wins, the old writer can store no
-/// further cut. Otherwise this one tries again.
+/// further cut. Otherwise this one tries again. `forced_at` is the time of a forced promotion, which may be long ago.
 ///
 /// # Errors
 /// Fails if the newest segment is lost, or if the cluster's role has changed.
 pub async fn take_over(
     archive: &Archive,
     cluster: &dyn LocalCluster,
-    (id, is_forced): (u64, bool),
+    (id, forced_at): (u64, Option<Millis>),
     may_be_replaced: impl Fn(&ArchiveWriter) -> bool,
 ) -> Result<ArchiveWriter> {
     loop {
@@ -493,8 +493,8 @@ pub async fn take_over(
         }
         // The cluster may have been promoted and demoted while this node was paused.
         cluster.confirm_role().await?;
-        manifest.take_over(id, is_forced);
-        manifest.writer.promoted_at = cluster.wall_clock();
+        manifest.take_over(id, forced_at.is_some());
+        manifest.writer.promoted_at = forced_at.unwrap_or_else(|| cluster.wall_clock());
         match archive.create(&archive.seal_segment(&manifest, Default::default())?).await {
             Err(ArchiveError::Exists(_)) => {}
             created => return created.map(|()| manifest.writer),

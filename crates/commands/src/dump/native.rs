@@ -2,7 +2,6 @@
 
 use super::payload::PayloadWriter;
 use quorate_store::large::Large;
-use quorate_store::tables::KeyHasher;
 use quorate_store::value::{Encoding, Value};
 
 /// The native payload type for a whole value, followed by the encoding number and the content.
@@ -32,17 +31,12 @@ pub(super) fn payload(value: Value<'_>) -> Vec<u8> {
 /// Splits a large collection into payloads of about `bytes` bytes each. Restoring them in order
 /// under one key rebuilds the collection. Restoring a piece again has no effect.
 pub(super) fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
-    let encoding = large.encoding();
-    let mut made = Large::new(encoding, KeyHasher::unseeded());
-    let mut next = Some(0);
+    let mut next = Some((0, 0));
     std::iter::from_fn(move || {
-        let (at, made) = (next?, made.as_mut()?);
-        let mut piece = Vec::new();
-        next = large.piece(at, bytes, &mut piece);
-        let payload = piece_payload(encoding, made.progress().unwrap_or(0), &piece);
-        let taken = made.take(&piece);
-        assert!(taken.is_ok(), "a collection must accept its own pieces: {taken:?}");
-        Some(payload)
+        let ((at, progress), mut piece) = (next?, Vec::new());
+        let end = large.piece(at, bytes, &mut piece);
+        next = end.map(|end| (end, progress + large.progress_between(at, end)));
+        Some(piece_payload(large.encoding(), progress, &piece))
     })
 }
 

@@ -153,11 +153,30 @@ impl Stream {
     /// Returns a progress counter for a stream that is being rebuilt from pieces. Each piece
     /// increases it, so that repeated or out-of-order pieces can be detected.
     pub fn progress(&self) -> u64 {
-        let begun = self.log.last_id() > EntryId::MIN || self.groups.is_some();
         let rows =
             |groups: &Groups| groups.groups.len() + groups.consumers.len() + groups.pending.len();
         let rows = self.groups.as_deref().map_or(0, rows);
-        (usize::from(begun) + rows + self.log.len()) as u64
+        (usize::from(self.has_metadata()) + rows + self.log.len()) as u64
+    }
+
+    /// Returns the amount by which the piece between two positions increases [`Stream::progress`].
+    pub fn progress_between(&self, mut at: u64, end: u64) -> u64 {
+        let mut progress = 0;
+        while let Some((found, part)) = self.part_from(at).filter(|(found, _)| *found < end) {
+            progress += match part {
+                StreamPart::Metadata => usize::from(self.has_metadata()),
+                StreamPart::Groups(rows) => rows.len(),
+                StreamPart::Consumers(rows) => rows.len(),
+                StreamPart::Pending(rows) => rows.len(),
+                StreamPart::Entries(block) => block.live(),
+            };
+            at = found + 1;
+        }
+        progress as u64
+    }
+
+    fn has_metadata(&self) -> bool {
+        self.log.last_id() > EntryId::MIN || self.groups.is_some()
     }
 
     /// Decodes a piece into the stream. Pieces must be applied in order, starting with a new
