@@ -130,7 +130,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # memory. Lower it if other programs run beside the node. At 85% of it, writes are rejected.
 # process_memory: 100%
 
-# Resource limits. Sizes are in bytes (65536, 64KiB, 100mb, 2Gi), and times in milliseconds (5000, 5s).
+# Resource limits. Sizes are in bytes (65536, 64KiB, 100mb, 2Gi), and times need a unit (500ms, 5s).
 # limits:
 #   key: 64KiB            # size of a key
 #   value: 64MiB          # size of a value or any argument; up to 512MiB. The default is at

@@ -54,6 +54,7 @@
 //! | [`budgets`] | The node's budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
+//! | [`replica_manager`] | The node's identity, links and replicas. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | A worker thread's connections to another node. |
 //! | [`mod@link`] | The handshake with another node, and its liveness. |
@@ -92,6 +93,7 @@ pub mod metrics;
 pub mod node;
 pub mod peer;
 pub mod recovery;
+pub mod replica_manager;
 pub mod router;
 pub mod runner;
 pub mod sentinel;

@@ -9,6 +9,7 @@ pub(crate) use self::errors::ErrorCounts;
 pub(crate) use self::prometheus::{ClusterGauges, PeerGauges, Scrape};
 pub(crate) use self::timings::{CommandClass, CommandTimings, Histogram, Timings};
 
+use quorate_console::status_page::LogUsage;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -205,26 +206,6 @@ pub struct LogCounts {
     pub large_write: AtomicU64,
     /// A channel that holds the durations of the syncs.
     pub sync_durations: watch::Sender<Histogram>,
-}
-
-/// A point-in-time copy of [`LogCounts`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogUsage {
-    /// The current number of segments.
-    pub segments: usize,
-    /// The total size of the segment files, in bytes.
-    pub bytes: u64,
-    /// The bytes of the current segments that have been filled, whether their records are live or
-    /// not.
-    pub written: u64,
-    /// The number of syncs.
-    pub syncs: u64,
-    /// The number of record batches written.
-    pub batches: u64,
-    /// The total size of the written batches, in bytes.
-    pub appended: u64,
-    /// The bytes of live records copied forward out of old segments.
-    pub copied: u64,
 }
 
 impl LogCounts {

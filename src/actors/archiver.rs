@@ -81,7 +81,7 @@ impl Archiver {
                 .filter(|promotion| !promotion.is_lossless)
                 .and_then(|promotion| promotion.time)
             {
-                let time = quorate_archive::time::format(time);
+                let time = quorate_logging::time::format(time);
                 log::info!(target: "archive", "promoted without the old primary's writes after {time}");
             }
             router.archive.send_replace(ArchiveStatus {

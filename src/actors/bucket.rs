@@ -39,10 +39,10 @@ use crate::actors::messages::bucket::{
     ResolveReplicas, RunHttpCommand, SetMetrics, SetReadiness, SetSettings, SetStats,
     SnapshotEvent, Wake,
 };
-use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
 use crate::actors::messages::link::Seen;
 use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::router::Router;
 use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
@@ -284,10 +284,10 @@ impl Bucket {
         }
         if !out.verified.is_empty() {
             let verified = std::mem::take(&mut out.verified);
-            router.first_coordinator().do_send(ForStartup::LocalVerified(verified));
+            router.replicas.do_send(ReplicaEvent::LocalVerified(verified));
         }
         for partition in out.diverged.drain(..) {
-            router.first_coordinator().do_send(ForStartup::Diverged(partition));
+            router.replicas.do_send(ReplicaEvent::Diverged(partition));
         }
         for (partition, node, term) in out.leaders.drain(..) {
             router.record_leader(partition, node, term);

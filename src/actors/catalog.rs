@@ -1,49 +1,192 @@
-//! Requests to the catalog from the actors that keep a copy of one of its records.
+//! Reading, replacing and installing the [records of the catalog](quorate_commands::catalog).
+//!
+//! The users, the cluster map and the function libraries all change through [`CatalogClient::swap`].
+//! They differ in how fresh a node's copy must be:
+//!
+//! | Record | A stale copy would | The change is acknowledged | Without the catalog, a node |
+//! | --- | --- | --- | --- |
+//! | Users | honour a revoked permission | once no lease on an old copy is left | renews its lease with a majority |
+//! | Libraries | run a deleted function | once no lease on an old copy is left | still runs cached scripts |
+//! | Map | cost a request a retry | at once | gets new revisions from its peers |
+//!
+//! A node needs the users and the map before it can reach the catalog, so each has a [`DurableCopy`].
 
 use crate::actors::messages::execute::Failure;
 use crate::actors::router::Router;
+use crate::net::credentials::random;
+use actix::fut::{ActorFutureExt, wrap_future};
+use actix::{Actor, AsyncContext, Context};
+use futures::future::LocalBoxFuture;
+use quorate_base::error::Error;
 use quorate_batch::{OpResult, Replies};
-use quorate_commands::catalog::{CatalogQuery, CatalogReply};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The timeout of a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A catalog request that failed.
-pub(super) struct Unanswered {
-    /// Whether the request may nevertheless have been executed.
-    pub(super) may_have_written: bool,
+/// The delay before a request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
+
+/// The reason why a request to the catalog has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatalogError {
+    /// Nothing was changed, so the client may retry.
+    Unavailable,
+    /// The change may have been applied, so the client must check before it retries.
+    InDoubt,
 }
 
-/// Sends one request to the catalog's leader, and returns the parsed record in the reply, if any.
-pub(super) fn query_catalog<T>(
-    router: &Router,
-    query: CatalogQuery<'_>,
-    parse: fn(&[u8]) -> Option<T>,
-) -> impl Future<Output = Result<Option<T>, Unanswered>> + use<T> {
-    // A write waits for its outcome like any other. After a timeout it could still be executed, and
-    // undo a later change.
-    let is_write = matches!(query, CatalogQuery::PutUsers(..) | CatalogQuery::PutMap(..));
-    let limit = if is_write { Duration::MAX } else { READ_TIMEOUT };
-    let catalog = router.map().catalog;
-    let outcome = router.execute(router.route(catalog), query.batch(catalog), Replies::default());
-    async move {
+impl CatalogError {
+    /// Returns the error reply.
+    pub fn text(self) -> &'static str {
+        match self {
+            CatalogError::Unavailable => {
+                "CLUSTERDOWN the partition that stores users, settings, functions and the cluster \
+                 map is unavailable: nothing was changed"
+            }
+            CatalogError::InDoubt => {
+                "UNKNOWN a node was lost during the change: it may have been applied"
+            }
+        }
+    }
+}
+
+/// A sender of requests to the catalog's leader.
+pub(super) struct CatalogClient {
+    router: Arc<Router>,
+    /// The time after which a failed request is no longer retried.
+    until: Instant,
+}
+
+impl CatalogClient {
+    /// Returns a client that retries its requests until a deadline.
+    pub(super) fn until(router: &Arc<Router>, until: Instant) -> CatalogClient {
+        CatalogClient { router: router.clone(), until }
+    }
+
+    /// Returns a client that sends each request once.
+    pub(super) fn once(router: &Arc<Router>) -> CatalogClient {
+        CatalogClient::until(router, Instant::now())
+    }
+
+    /// Returns whether the deadline has passed.
+    pub(super) fn is_late(&self) -> bool {
+        Instant::now() >= self.until
+    }
+
+    /// Returns a record if it is newer than the revision `known`.
+    pub(super) async fn newer<T>(
+        &self,
+        record: CatalogRecord,
+        known: u64,
+        parse: fn(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, CatalogError> {
+        let content = self.query(CatalogQuery::Get(record, known)).await?.content;
+        content.map(|text| parse(&text).ok_or(CatalogError::Unavailable)).transpose()
+    }
+
+    /// Stores a revision of a record. Returns false if another writer has stored that revision first.
+    /// The caller may then apply its edit to the newer record.
+    pub(super) async fn swap(
+        &self,
+        record: CatalogRecord,
+        revision: u64,
+        text: &[u8],
+    ) -> Result<bool, CatalogError> {
+        let writer = u64::from_le_bytes(random().map_err(|_| CatalogError::Unavailable)?);
+        let stamp = RecordStamp { revision, writer };
+        let (reply, is_in_doubt) = self.retry(CatalogQuery::Put(record, stamp, text)).await?;
+        // Suppose the reply for revision 5 is lost, and the retry finds revision 6. That may be built
+        // on this write, so applying the edit again could repeat it.
+        if is_in_doubt && reply.stamp.revision > revision {
+            return Err(CatalogError::InDoubt);
+        }
+        Ok(reply.stamp == stamp)
+    }
+
+    /// Sends a request that is safe to repeat.
+    pub(super) async fn query(
+        &self,
+        query: CatalogQuery<'_>,
+    ) -> Result<CatalogReply, CatalogError> {
+        Ok(self.retry(query).await.map_err(|_| CatalogError::Unavailable)?.0)
+    }
+
+    /// Returns the reply, and whether an earlier attempt may have been executed.
+    async fn retry(&self, query: CatalogQuery<'_>) -> Result<(CatalogReply, bool), CatalogError> {
+        let mut is_in_doubt = false;
+        loop {
+            match self.attempt(query).await {
+                Ok(reply) => return Ok((reply, is_in_doubt)),
+                Err(error) => is_in_doubt |= error == CatalogError::InDoubt,
+            }
+            if self.is_late() {
+                return Err(if is_in_doubt {
+                    CatalogError::InDoubt
+                } else {
+                    CatalogError::Unavailable
+                });
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn attempt(&self, query: CatalogQuery<'_>) -> Result<CatalogReply, CatalogError> {
+        // A write that was abandoned after a timeout could still be executed much later.
+        let limit =
+            if matches!(query, CatalogQuery::Put(..)) { Duration::MAX } else { READ_TIMEOUT };
+        let (router, catalog) = (&self.router, self.router.map().catalog);
+        let outcome =
+            router.execute(router.route(catalog), query.batch(catalog), Replies::default());
         let replies = match timeout(limit, outcome).await {
             Ok(Ok(Ok((_, replies)))) => replies,
-            Ok(Ok(Err((_, Failure::Refused(_))))) => {
-                return Err(Unanswered { may_have_written: false });
+            Ok(Ok(Err((_, Failure::Refused(_))))) => return Err(CatalogError::Unavailable),
+            _ => return Err(CatalogError::InDoubt),
+        };
+        match replies.result(0) {
+            OpResult::Answered(reply) if reply.starts_with(b"-UNKNOWN") => {
+                Err(CatalogError::InDoubt)
             }
-            _ => return Err(Unanswered { may_have_written: true }),
-        };
-        let OpResult::Answered(reply) = replies.result(0) else {
-            return Err(Unanswered { may_have_written: false });
-        };
-        let answer = CatalogReply::read(reply)
-            .ok_or(Unanswered { may_have_written: reply.starts_with(b"-UNKNOWN") })?;
-        answer
-            .content
-            .map(|text| parse(&text).ok_or(Unanswered { may_have_written: true }))
-            .transpose()
+            OpResult::Answered(reply) => CatalogReply::read(reply).ok_or(CatalogError::Unavailable),
+            _ => Err(CatalogError::Unavailable),
+        }
+    }
+}
+
+/// An actor that keeps a record in the node's data directory.
+pub(super) trait DurableCopy: Actor<Context = Context<Self>> {
+    /// The parsed record.
+    type Record: 'static;
+
+    /// Returns the flag that is set during a write.
+    fn is_installing(&mut self) -> &mut bool;
+
+    /// Returns the latest revision, unless it is installed.
+    fn uninstalled(&self) -> Option<Arc<Self::Record>>;
+
+    /// Starts writing a revision.
+    fn persist(&self, record: Arc<Self::Record>) -> LocalBoxFuture<'static, Result<(), Error>>;
+
+    /// Acts on a revision that is now on disk.
+    fn on_installed(&mut self, record: &Arc<Self::Record>, ctx: &mut Context<Self>);
+
+    /// Writes revisions one at a time, so that an older one never overwrites a newer one. If 6 and 7
+    /// arrive while 5 is being written, 6 is skipped. The actor's next round retries a failed write.
+    fn install(&mut self, ctx: &mut Context<Self>) {
+        let Some(record) = self.uninstalled().filter(|_| !*self.is_installing()) else { return };
+        *self.is_installing() = true;
+        ctx.spawn(wrap_future(self.persist(record.clone())).map(
+            move |written, store: &mut Self, ctx| {
+                *store.is_installing() = false;
+                if let Err(error) = written {
+                    return log::warn!(target: "node", "{error}; trying again");
+                }
+                store.on_installed(&record, ctx);
+                store.install(ctx);
+            },
+        ));
     }
 }

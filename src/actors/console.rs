@@ -17,7 +17,7 @@ use quorate_config::{Config, Node, Service, TableMode};
 use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::events::NodeEvent;
 use quorate_console::recorder::Recorder;
-use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequest};
+use quorate_console::report::{ConsoleMessage, NodeReport, ReportRequest};
 use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
 use quorate_console::workload::NodeWorkload;
 use quorate_wire::Packet;
@@ -120,6 +120,7 @@ impl Console {
         let mut report = NodeReport { workload, ..self.recorder.report(request, self.now()) };
         // The rest of the status can be a second old, but a failure must show at once.
         report.status.unreachable = self.collector.unreachable();
+        (report.status.suspected, report.status.never_connected) = Default::default();
         self.send(to, ConsoleMessage::Report(Box::new(report)), ctx);
     }
 }
@@ -198,9 +199,7 @@ impl Handler<Sampled> for Console {
     type Result = ();
 
     fn handle(&mut self, Sampled(status, load): Sampled, _: &mut Context<Self>) {
-        let now = self.now();
-        let status = NodeStatus { uptime_ms: now - self.started.wall.0, ..status };
-        self.recorder.record_sample(status, load, now);
+        self.recorder.record_sample(status, load, self.now());
     }
 }
 

@@ -1,15 +1,10 @@
 //! The Coordinator: runs the transactions of one worker thread's clients. The first worker's
 //! Coordinator also runs the startup barrier ([`Startup`]).
 
-mod connector;
 mod interactive;
-mod replicas;
 mod startup;
 
-pub use self::connector::Connector;
-pub use self::replicas::{LoggedReplica, ReplicaFactory, Replicas};
-pub use self::startup::Startup;
-
+use self::startup::Startup;
 use super::drained::run_when_drained;
 use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::Dispatch;
@@ -24,6 +19,7 @@ use actix::{Actor, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Now;
 use quorate_base::schema::Stage;
 use quorate_batch::retry::WaitLimits;
+use quorate_cluster::barrier::Barrier;
 use quorate_cluster::placement::Placement;
 use quorate_config::{Class, Config, Durability};
 use quorate_txn::coordinator::{self, ClientId, DurabilityLevel, Persistence, Transactions};
@@ -39,7 +35,7 @@ const TICK: Duration = Duration::from_millis(20);
 /// The actor around [`Transactions`].
 pub struct Coordinator {
     transactions: Transactions<quorate_commands::Redis>,
-    /// The node-wide duties. Only the first worker's Coordinator has them.
+
     startup: Option<Startup>,
     clients: BTreeMap<ClientId, oneshot::Sender<TxnResult>>,
     /// The clients of interactive transactions.
@@ -54,22 +50,21 @@ pub struct Coordinator {
     failpoint: Failpoint,
 }
 
-/// Provides the worker's router, and starts the barrier.
+/// Provides the worker's router, and gives the first worker's Coordinator the barrier.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Router>);
+pub struct Wire(pub Arc<Router>, pub Option<Barrier>);
 
 impl Coordinator {
     /// Creates a Coordinator without transactions.
     pub fn new(
         transactions: Transactions<quorate_commands::Redis>,
-        startup: Option<Startup>,
         clock: fn() -> Now,
         failpoint: Failpoint,
     ) -> Coordinator {
         Coordinator {
             transactions,
-            startup,
+            startup: None,
             clients: BTreeMap::new(),
             interactive: BTreeMap::new(),
             next_client: 0,
@@ -127,11 +122,6 @@ impl Actor for Coordinator {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        if self.startup.is_some() {
-            run_interval(ctx, startup::TICK, |coordinator, _| {
-                coordinator.startup.iter_mut().for_each(Startup::tick);
-            });
-        }
         let has_work = |coordinator: &Coordinator| {
             !coordinator.transactions.is_idle()
                 || !coordinator.arrivals.is_empty()
@@ -148,11 +138,15 @@ impl Actor for Coordinator {
 impl Handler<Wire> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Wire(router): Wire, ctx: &mut Context<Self>) {
+    fn handle(&mut self, Wire(router, barrier): Wire, ctx: &mut Context<Self>) {
         self.router = Some(router.clone());
-        if let Some(startup) = &mut self.startup {
-            startup.start(router, ctx);
-        }
+        let Some(barrier) = barrier else { return };
+        self.startup
+            .insert(Startup { barrier, router, failpoint: self.failpoint })
+            .step(Barrier::start);
+        run_interval(ctx, startup::WAIT_LOG_INTERVAL, |coordinator, _| {
+            coordinator.startup.iter().for_each(Startup::log_missing_nodes);
+        });
     }
 }
 
@@ -215,11 +209,11 @@ impl Handler<ForCoordinator> for Coordinator {
 impl Handler<NodeUp> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, NodeUp(hello): NodeUp, ctx: &mut Context<Self>) {
+    fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
         let now = (self.clock)();
         self.transactions.node_up(hello.node, hello.incarnation, now, &mut self.effects);
         if let Some(startup) = &mut self.startup {
-            startup.on_node_up(&hello, ctx);
+            startup.step(|barrier, effects| barrier.met(&hello, effects));
         }
     }
 }
@@ -227,11 +221,11 @@ impl Handler<NodeUp> for Coordinator {
 impl Handler<NodeDown> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, NodeDown(node): NodeDown, ctx: &mut Context<Self>) {
+    fn handle(&mut self, NodeDown(node): NodeDown, _: &mut Context<Self>) {
         let now = (self.clock)();
         self.transactions.node_down(node, now, &mut self.effects);
         if let Some(startup) = &mut self.startup {
-            startup.on_node_down(node, ctx);
+            startup.step(|barrier, _| barrier.on_disconnected(node));
         }
     }
 }
@@ -239,9 +233,9 @@ impl Handler<NodeDown> for Coordinator {
 impl Handler<ForStartup> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, message: ForStartup, ctx: &mut Context<Self>) {
+    fn handle(&mut self, message: ForStartup, _: &mut Context<Self>) {
         if let Some(startup) = &mut self.startup {
-            startup.handle(message, ctx);
+            startup.handle(message);
         }
     }
 }
@@ -257,7 +251,7 @@ impl Handler<BumpIncarnation> for Coordinator {
 impl Handler<SetMap> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, SetMap { map, placement, config }: SetMap, ctx: &mut Context<Self>) {
+    fn handle(&mut self, SetMap { map, placement, config }: SetMap, _: &mut Context<Self>) {
         set_partitions(
             &mut self.transactions,
             placement,
@@ -266,7 +260,9 @@ impl Handler<SetMap> for Coordinator {
             &mut self.effects,
         );
         if let Some(startup) = &mut self.startup {
-            startup.set_map(&map, &config, ctx);
+            let others =
+                map.members.keys().copied().filter(|node| *node != startup.router.node).collect();
+            startup.step(|barrier, effects| barrier.set_others(others, effects));
         }
     }
 }
@@ -344,7 +340,9 @@ impl Handler<Observe> for Coordinator {
 
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
         MessageResult(Report {
-            startup: self.startup.as_ref().map(Startup::report),
+            startup: self.startup.as_ref().map(|Startup { barrier, .. }| {
+                (barrier.readiness(), barrier.hello().cluster_id.settled())
+            }),
             active: self.transactions.active(),
             counts: self.transactions.counts(),
         })

@@ -4,7 +4,7 @@ use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_cluster::placement::Placement;
 use quorate_config::{Config, Durability, TableMode};
-use quorate_console::health::{ReplicaPlace, ReplicationKind, TableLayout};
+use quorate_console::layout::{ReplicaPlace, ReplicationKind, TableLayout};
 
 /// Returns the layout of all tables. Tables with the same class and quorums share an entry.
 pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout> {

@@ -28,6 +28,7 @@ use crate::actors::messages::link::{
     UpdateHello,
 };
 use crate::actors::messages::peer::{LinkEvent, PeerAddress, SendPacket};
+use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::router::Router;
 use crate::actors::wal_writer as disk;
 use crate::net::connection::{Closed, Connection, Established};
@@ -207,7 +208,7 @@ impl PeerLink {
                 }
             }
             LinkEffect::StaleIncarnation(seen) => {
-                router.first_coordinator().do_send(ForStartup::StaleIncarnation(other, seen));
+                router.replicas.do_send(ReplicaEvent::StaleIncarnation(other, seen));
             }
             LinkEffect::Probed(probe) => {
                 router.first_coordinator().do_send(ForStartup::NodeProbed(other, probe));

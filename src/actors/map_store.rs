@@ -12,19 +12,20 @@ mod seals;
 
 use self::changes::Changes;
 use self::disk_alarm::DiskMeasured;
+use super::catalog::DurableCopy;
 use super::env::NodeEnv;
 use super::maps;
 use super::thread::Thread;
 use crate::actors::messages::bucket::{DisconnectClients, ReportLeaders};
-use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed, Supports};
+use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::metrics::LatestDiskUsage;
 use crate::actors::router::Router;
 use crate::actors::wal_writer::{ReadGeneration, SyncLog};
 use crate::net::credentials::LatestCredentials;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use quorate_base::error::Error;
 use quorate_base::ids::{ClusterId, NodeId, PartitionId};
 use quorate_cluster::map::controller::{Controller, PollReport, ReportDetails};
@@ -76,11 +77,11 @@ pub struct MapStore {
     known: Arc<ClusterMap>,
     /// Whether `known` is a map of the cluster. A node with a new data directory has only a guess.
     is_confirmed: bool,
-    /// The revision on disk, or 0 if there is none.
+    /// The revision that was on disk at startup, or 0 if there was none.
     stored: u64,
     /// The revision that the other actors have received, or 0 if they have only their initial map.
     published: u64,
-    is_storing: bool,
+    is_installing: bool,
     /// The revision that each other node has last announced.
     announced: BTreeMap<NodeId, u64>,
     /// The latest revision at the first read of the catalog.
@@ -131,7 +132,7 @@ impl MapStore {
             router: None,
             known: map,
             published: 0,
-            is_storing: false,
+            is_installing: false,
             announced: BTreeMap::new(),
             first_read: None,
             is_current: false,
@@ -192,59 +193,7 @@ impl MapStore {
         self.install(ctx);
     }
 
-    /// Persists the latest revision, and then publishes it.
-    fn install(&mut self, ctx: &mut Context<Self>) {
-        if self.is_storing || self.published >= self.revision() {
-            return;
-        }
-        let map = self.known.clone();
-        if self.stored == map.revision {
-            return self.publish(&map, ctx);
-        }
-        self.is_storing = true;
-        let (dir, copy) = (self.setup.config.data_dir(self.own()), map.clone());
-        let written = self.setup.disk.run(move || maps::write(&dir, &copy));
-        ctx.spawn(written.into_actor(self).map(move |written, store, ctx| {
-            store.is_storing = false;
-            match written {
-                // A node that kept its old map would block all further changes of the cluster.
-                Err(error @ Error::DiskFull(_)) => {
-                    return (store.setup.env.stop)(&error.to_string());
-                }
-                Err(error) => return log::warn!(target: "map", "{error}; trying again"),
-                Ok(()) => {}
-            }
-            store.stored = map.revision;
-            store.publish(&map, ctx);
-            store.install(ctx);
-        }));
-    }
-
-    fn publish(&mut self, map: &Arc<ClusterMap>, ctx: &mut Context<Self>) {
-        let Some(router) = self.router.clone() else { return };
-        let (earlier, own) = (router.map(), self.own());
-        if !map.extends(&earlier) {
-            return (self.setup.env.stop)(
-                "the cluster has changed its tables, and this new node has now stored them: restart \
-                 this node, or use --join to avoid this step",
-            );
-        }
-        self.published = map.revision;
-        changes::log_differences(&earlier, map);
-        self.set_map(&router, map);
-        let is_drained = |map: &ClusterMap| map.members[&own].state == MemberState::Drained;
-        if is_drained(map) && !is_drained(&earlier) {
-            ctx.run_later(REDIRECT_TIME, move |_, _| {
-                router.buckets.iter().for_each(|bucket| bucket.do_send(DisconnectClients));
-            });
-        }
-        if map.is_vacated(own) {
-            ctx.run_later(REDIRECT_TIME, |store, _| store.exit_if_vacated());
-        }
-        self.schedule(Duration::ZERO, ctx);
-    }
-
-    /// Tells the Coordinator once the map is current. Either the catalog or all members can prove that.
+    /// Notifies the ReplicaManager once the map is current. Either the catalog or all members can prove that.
     fn check_current(&mut self) {
         let Some(router) = self.router.as_ref().filter(|_| !self.is_current) else { return };
         let is_published =
@@ -254,7 +203,7 @@ impl MapStore {
             && (is_published(self.first_read.as_ref())
                 || others.all(|node| is_published(self.announced.get(node))));
         if self.is_current {
-            router.first_coordinator().do_send(ForStartup::MapIsCurrent);
+            router.replicas.do_send(ReplicaEvent::MapIsCurrent);
         }
     }
 
@@ -348,6 +297,59 @@ impl MapStore {
                 false => store.send(node, MapMessage::Report(Box::new(report))),
             }
         }));
+    }
+}
+
+impl DurableCopy for MapStore {
+    type Record = ClusterMap;
+
+    fn is_installing(&mut self) -> &mut bool {
+        &mut self.is_installing
+    }
+
+    fn uninstalled(&self) -> Option<Arc<ClusterMap>> {
+        (self.published < self.revision() && self.router.is_some()).then(|| self.known.clone())
+    }
+
+    fn persist(&self, map: Arc<ClusterMap>) -> LocalBoxFuture<'static, Result<(), Error>> {
+        if self.stored == map.revision {
+            return Box::pin(async { Ok(()) });
+        }
+        let (dir, stop) = (self.setup.config.data_dir(self.own()), self.setup.env.stop);
+        let written = self.setup.disk.run(move || maps::write(&dir, &map));
+        Box::pin(async move {
+            let written = written.await;
+            // A node that kept its old map would block all further changes of the cluster.
+            if let Err(error @ Error::DiskFull(_)) = &written {
+                stop(&error.to_string());
+            }
+            written
+        })
+    }
+
+    /// Passes the map to the other actors.
+    fn on_installed(&mut self, map: &Arc<ClusterMap>, ctx: &mut Context<Self>) {
+        let Some(router) = self.router.clone() else { return };
+        let (earlier, own) = (router.map(), self.own());
+        if !map.extends(&earlier) {
+            return (self.setup.env.stop)(
+                "the cluster has changed its tables, and this new node has now stored them: restart \
+                 this node, or use --join to avoid this step",
+            );
+        }
+        self.published = map.revision;
+        changes::log_differences(&earlier, map);
+        self.set_map(&router, map);
+        let is_drained = |map: &ClusterMap| map.members[&own].state == MemberState::Drained;
+        if is_drained(map) && !is_drained(&earlier) {
+            ctx.run_later(REDIRECT_TIME, move |_, _| {
+                router.buckets.iter().for_each(|bucket| bucket.do_send(DisconnectClients));
+            });
+        }
+        if map.is_vacated(own) {
+            ctx.run_later(REDIRECT_TIME, |store, _| store.exit_if_vacated());
+        }
+        self.schedule(Duration::ZERO, ctx);
     }
 }
 

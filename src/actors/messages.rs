@@ -41,6 +41,7 @@ pub mod lock_manager;
 pub mod map_store;
 pub mod metrics;
 pub mod peer;
+pub mod replica_manager;
 pub mod report;
 pub mod snapshot_store;
 pub mod users;

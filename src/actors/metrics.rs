@@ -1,17 +1,15 @@
 //! The Metrics actor: collects statistics from the node's actors once a second, and serves health,
 //! status and metrics requests.
 
-mod catch_up;
 mod console;
 mod disk;
 mod scrape;
+mod status;
 
 pub use self::disk::{DiskMonitor, LatestDiskUsage};
 
-use self::catch_up::CatchUp;
 use self::console::IntervalStart;
 use super::interval::run_interval;
-use super::layout::layout;
 use crate::actors::env::NodeEnv;
 use crate::actors::messages::bucket::{self, SetMetrics, SetStats};
 use crate::actors::messages::console::ShowView;
@@ -19,30 +17,30 @@ use crate::actors::messages::coordinator;
 use crate::actors::messages::link::ObserveRoundTrips;
 use crate::actors::messages::lock_manager::CountWaiting;
 use crate::actors::messages::metrics::{Refresh, ResetStats};
-use crate::actors::messages::report::{LeaderChange, PartitionReport};
 use crate::actors::router::Router;
 use crate::metrics::{
-    Counters, DiskUsage, ErrorCounts, LogCounts, LogUsage, Sample, Series, Snapshot, Timings,
-    TtlEstimate,
+    Counters, DiskUsage, ErrorCounts, LogCounts, Sample, Series, Snapshot, Timings, TtlEstimate,
 };
 use crate::net::credentials::LatestCredentials;
-use crate::net::http::{Health, NodeRequest, UnavailablePartition};
+use crate::net::http::NodeRequest;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
 };
-use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES, TableIndex};
+use quorate_base::ids::{ClusterId, Incarnation, NodeId, Now, PartitionId, TABLES, TableIndex};
 use quorate_cluster::barrier::Readiness;
-use quorate_cluster::map::Member;
+use quorate_cluster::map::ClusterMap;
 use quorate_commands::client::{CLIENT_IDS_PER_NODE, client_id};
 use quorate_commands::spec;
 use quorate_commands::stats::{
     CommandStats, NodeInfo, NodeStats, PartitionInfo, StorageClassInfo, TableStats, WalStats,
     WriteGuarantee, runs,
 };
-use quorate_config::{Class, Config, Conflict, Durability, Node, Table, TableMode};
+use quorate_config::{Class, Config, Durability, Node, Table, TableMode};
+use quorate_console::health::local::HealthHistory;
+use quorate_console::status::ReplicaStatus;
+use quorate_console::status_page::{LeaderChange, LogUsage};
 use quorate_pubsub::MessageCounts;
-use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -52,9 +50,12 @@ use tokio::sync::mpsc;
 /// The interval between samples of the node's metrics.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of election timeouts for which the health check still reports ready after the node
-/// has lost its quorum. Otherwise one election could remove all nodes from a load balancer.
+/// The number of election timeouts for which a missing leader counts as an election, not an outage.
 const GRACE_ELECTIONS: u32 = 3;
+
+/// The drift between the wall clock and the monotonic clock within one tick, in ms, at which the
+/// node logs a warning that the wall clock has jumped.
+const DRIFT_WARNING_MS: u64 = 1_000;
 
 /// The console's Sessions use the upper half of the node's client ids.
 const CONSOLE_CLIENTS_FROM: u64 = CLIENT_IDS_PER_NODE / 2;
@@ -62,6 +63,7 @@ const CONSOLE_CLIENTS_FROM: u64 = CLIENT_IDS_PER_NODE / 2;
 /// The actor that collects a node's statistics.
 #[derive(Debug)]
 pub struct Metrics {
+    map: Arc<ClusterMap>,
     config: Arc<Config>,
     own: Node,
     env: NodeEnv,
@@ -84,10 +86,11 @@ pub struct Metrics {
     series: Series,
     /// The start of the console's current sample.
     interval: IntervalStart,
-    /// When the node last had a quorum, in ms of the monotonic clock. The health check reports a
-    /// lost quorum only after a grace period from then.
-    quorum_seen_at: Option<u64>,
-    catch_up: CatchUp,
+    history: HealthHistory,
+    /// The time at which the node started, in ms of the monotonic clock.
+    started: u64,
+    /// The clock readings at the last tick, for detecting jumps of the wall clock.
+    last_tick: Now,
     /// The number of consecutive samples in which a node was down and a partition was unavailable.
     outage_samples: u64,
     is_stopping: bool,
@@ -168,7 +171,7 @@ struct NodeDetails {
     /// The connected nodes that do not respond.
     suspected: BTreeSet<NodeId>,
     /// The local replicas, ordered by partition id.
-    partitions: Vec<PartitionReport>,
+    partitions: Vec<ReplicaStatus>,
     /// The most recent leader changes, oldest first.
     leader_changes: Vec<LeaderChange>,
     log: Option<LogUsage>,
@@ -207,7 +210,9 @@ impl Metrics {
         let (latest, details, series) =
             (Snapshot::default(), NodeDetails::default(), Series::default());
         let (baseline, rates) = (CounterBaseline::default(), Rates::default());
+        let grace = PERIOD + config.replication.election_timeout * GRACE_ELECTIONS;
         Metrics {
+            map: router.map(),
             config,
             own,
             env,
@@ -225,8 +230,9 @@ impl Metrics {
             rates,
             series,
             interval: IntervalStart::at((env.clock)().mono),
-            quorum_seen_at: None,
-            catch_up: CatchUp::default(),
+            history: HealthHistory::new(grace.as_millis() as u64),
+            started: (env.clock)().mono,
+            last_tick: (env.clock)(),
             outage_samples: 0,
             is_stopping: false,
             is_reported_full: false,
@@ -256,13 +262,27 @@ impl Metrics {
             .filter(|one| class(one.id).is_some_and(|class| class.of_keys().is_logged()));
         self.disk_monitor
             .largest_replica
-            .send_replace(durable.map(|one| one.bytes as u64).max().unwrap_or(0));
+            .send_replace(durable.map(|one| one.bytes).max().unwrap_or(0));
         self.log_low_disk();
-        self.observe_quorum(&details);
+
         self.log_outage(&details);
         self.details = details;
         let stats = Arc::new(self.stats(&self.latest, &self.details));
         self.router.buckets.iter().for_each(|bucket| bucket.do_send(SetStats(stats.clone())));
+    }
+
+    /// Logs a warning if the wall clock has jumped. Expiry uses hybrid timestamps, which follow a
+    /// jump only gradually.
+    fn watch_clocks(&mut self, now: Now) {
+        let drift = now.drift_since(self.last_tick);
+        self.last_tick = now;
+        if drift >= DRIFT_WARNING_MS {
+            log::warn!(
+                target: "clock",
+                "the wall clock jumped by {drift} ms, or this machine was paused: the expiry \
+                 clock will converge at 10% of elapsed time"
+            );
+        }
     }
 
     /// Logs when the tables reach the memory limit, and when they are 10% below it again.
@@ -342,7 +362,7 @@ impl Metrics {
                 appended: log.appended,
             }),
             led_and_held: (
-                details.partitions.iter().filter(|one| one.role == "leader").count(),
+                details.partitions.iter().filter(|one| one.leads()).count(),
                 details.partitions.len(),
             ),
             holds: holds.into_iter().cloned().collect(),
@@ -401,7 +421,7 @@ impl Metrics {
             is_eventual: class.is_eventual(),
             has_failover: class.mode == TableMode::LeaderOnly,
             replicas: usize::from(class.of_keys().replicas),
-            durability: class.of_keys().durability.name(),
+            durability: class.of_keys().durability,
         };
         let is_first =
             |(_, class): &(_, Class)| !matches!(class.mode, TableMode::Eventual { copy: 1.. });
@@ -414,65 +434,17 @@ impl Metrics {
         self.config.schema().tables_of(range).iter().map(Into::into).collect()
     }
 
-    /// Returns whether a table's values are CRDTs.
-    fn merges(&self, table: u8) -> bool {
-        let table = self.config.tables().get(usize::from(table));
-        table.is_some_and(|table| table.conflict == Conflict::Merge)
-    }
-
-    /// Returns the partitions that this node cannot currently serve, each with the reason. Each
-    /// replica of an eventual table is listed separately, even if another replica can serve its
-    /// keys.
-    fn unavailable(&self, details: &NodeDetails) -> Vec<UnavailablePartition> {
-        let describe = |id: PartitionId| {
-            let class = self.config.class_of(id);
-            let mut reason = unavailable_reason(id, &self.router, details)?;
-            if class.is_eventual() {
-                // Internally, each replica of an eventual table leads a partition of its own.
-                reason = format!("its replica on node {} is unavailable", self.router.leader(id));
-            }
-            Some(UnavailablePartition {
-                partition: id.0,
-                tables: self.tables_of(self.config.schema().range_of(id)),
-                reason,
-            })
-        };
-        self.config.used_partitions().filter_map(describe).collect()
-    }
-
-    /// Returns whether clients can use the partition. One replica of an eventual table is enough.
-    fn is_served(&self, id: PartitionId, details: &NodeDetails) -> bool {
-        let mut replicas = std::iter::once(id).chain(self.config.peer_partitions(id));
-        replicas.any(|id| unavailable_reason(id, &self.router, details).is_none())
-    }
-
-    /// Records the current time as the last time with a quorum, for the health check, if this node
-    /// can serve any partition of the most replicated strong tables.
-    ///
-    /// Tables with fewer replicas do not count: their loss affects all nodes alike, and an isolated
-    /// node still serves its share of them.
-    fn observe_quorum(&mut self, details: &NodeDetails) {
-        let level = |id| {
-            let class = self.config.class_of(id);
-            (class.is_eventual(), class.replicas)
-        };
-        let strongest = level(self.config.catalog());
-        let mut all = self.config.used_partitions();
-        if all.any(|id| level(id) == strongest && self.is_served(id, details)) {
-            self.quorum_seen_at = Some((self.env.clock)().mono);
-        }
-    }
-
     /// Logs one warning per outage, when partitions have been unavailable for longer than a
     /// failover takes.
     fn log_outage(&mut self, details: &NodeDetails) {
         let has_lost_nodes = !details.unreachable.is_empty() || !details.suspected.is_empty();
-        let all = self
-            .config
-            .used_partitions()
-            .map(|id| id.0)
-            .filter(|_| has_lost_nodes && !self.is_stopping);
-        let unavailable = runs(all.filter(|id| !self.is_served(PartitionId(*id), details)));
+        let unavailable = match has_lost_nodes && !self.is_stopping {
+            true => {
+                let view = self.view(details);
+                runs(view.used.iter().filter(|id| !view.is_served(**id)).map(|id| id.0))
+            }
+            false => String::new(),
+        };
         self.outage_samples = if unavailable.is_empty() { 0 } else { self.outage_samples + 1 };
         let grace = self.config.replication.election_timeout * GRACE_ELECTIONS;
         if self.outage_samples == 2 + grace.as_secs() / PERIOD.as_secs() {
@@ -511,117 +483,6 @@ impl Metrics {
     fn certificate_expiry(&self) -> Option<i64> {
         self.credentials.borrow().expires
     }
-
-    /// Returns whether a time of the monotonic clock is so recent that an election may still be running.
-    fn is_recent(&self, mono: u64) -> bool {
-        let grace = PERIOD + self.config.replication.election_timeout * GRACE_ELECTIONS;
-        Duration::from_millis((self.env.clock)().mono.saturating_sub(mono)) <= grace
-    }
-
-    fn health(&self, details: &NodeDetails, readiness: &Readiness) -> Health {
-        let mut unavailable = self.unavailable(details);
-        unavailable.retain(|one| !self.is_served(PartitionId(one.partition), details));
-        let second = ((self.env.clock)().wall.0 / 1000) as i64;
-        Health {
-            waiting_for: match readiness {
-                Readiness::Formed => None,
-                Readiness::Waiting(nodes) => Some(nodes.iter().map(|node| node.0).collect()),
-            },
-            is_stopping: self.is_stopping,
-            is_drained: self.router.map().members.get(&self.own.id).is_some_and(Member::is_drained),
-            lacks_quorum: !self.quorum_seen_at.is_some_and(|seen| self.is_recent(seen)),
-            is_catching_up: self.is_catching_up(details),
-            is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
-            has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
-            unavailable,
-        }
-    }
-
-    fn status(
-        &self,
-        snapshot: &Snapshot,
-        details: &NodeDetails,
-        readiness: &Readiness,
-    ) -> serde_json::Value {
-        let health = self.health(details, readiness);
-        let led = |node: NodeId| -> Vec<u32> {
-            let all = self.config.used_partitions();
-            all.filter(|id| self.router.leader(*id) == node).map(|id| id.0).collect()
-        };
-        let nodes = self.config.nodes().iter().map(|node| {
-            json!({
-                "id": node.id.0,
-                "host": node.host,
-                "client": node.client,
-                "tls_client": node.tls_client,
-                "peer": node.peer,
-                "http": node.http,
-                "partitions_led": led(node.id),
-            })
-        });
-        let now = (self.env.clock)();
-        let memory = json!({
-            "used": snapshot.table_bytes,
-            "limit": snapshot.memory_limit,
-            "available": self.config.node_memory,
-            "resident": (self.env.usage)().map(|usage| usage.resident),
-            "full": details.is_full,
-            "alarm": self.router.memory.is_alarmed(),
-        });
-        let map = self.router.map();
-        let never_connected = self.router.other_nodes().filter(|node| !details.met.contains(node));
-        json!({
-            "cluster": self.config.cluster(),
-            "cluster_id": details.cluster_id.map(|id| id.to_string()),
-            "node": self.own.id.0,
-            "version": env!("CARGO_PKG_VERSION"),
-            "newest_version": self.env.newest_version,
-            "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
-            "memory": memory,
-            "archive": self.archive_status(),
-            "disk": self.disk_usage().map(|disk| json!({
-                "used": disk.used,
-                "free": disk.available,
-                "table_capacity": disk.table_capacity(),
-                "low": self.is_disk_low(),
-            })),
-            "layout": layout(&self.config, &map.placement),
-            "map": *map,
-            "shared_settings": self.config.shared_settings(),
-            "never_connected": never_connected.map(|node| node.0).collect::<Vec<_>>(),
-            "incarnation": self.incarnation.0,
-            "formed": *readiness == Readiness::Formed,
-            "insecure": self.config.security.insecure,
-            "warnings": self.config.security.warnings(),
-            "health": health.status(),
-            "waiting_for": health.waiting_for.unwrap_or_default(),
-            "unavailable": self.unavailable(details),
-            "nodes": nodes.collect::<Vec<_>>(),
-            "partitions": self.config.partitions(),
-            "tables": self.classes().iter().map(|class| json!({
-                "tables": class.tables,
-                "mode": if class.is_eventual { "eventual" } else { "strong" },
-                "crdt_tables": class.tables.iter().filter(|table| self.merges(**table)).collect::<Vec<_>>(),
-                "replicas": class.replicas,
-                "durability": class.durability,
-                "failover": class.has_failover,
-            })).collect::<Vec<_>>(),
-            "replicas": details.partitions,
-            "leader_changes": details.leader_changes,
-            "log": details.log.as_ref().map(|log| json!({
-                "segments": log.segments,
-                "bytes": log.bytes,
-                "written": log.written,
-                "syncs": log.syncs,
-                "batches": log.batches,
-                "appended": log.appended,
-                "copied": log.copied,
-            })),
-            "unreachable": details.unreachable.iter().map(|node| node.0).collect::<Vec<_>>(),
-            "suspected": details.suspected.iter().map(|node| node.0).collect::<Vec<_>>(),
-            "metrics": snapshot,
-        })
-    }
 }
 
 /// Returns the guarantee that an acknowledged write to `table` has.
@@ -639,48 +500,6 @@ impl NodeDetails {
     /// Returns whether this node is connected to a peer.
     fn is_linked(&self, peer: NodeId) -> bool {
         self.met.contains(&peer) && !self.unreachable.contains(&peer)
-    }
-}
-
-/// Returns the reason why this node cannot serve a partition, if any. Either the leader is unknown
-/// or unreachable, or the leader lacks a majority or is not ready.
-fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
-    let is_lost = |node: NodeId| node != router.node && !details.is_linked(node);
-    let is_away = |node: NodeId| is_lost(node) || details.suspected.contains(&node);
-    let at = details.partitions.binary_search_by_key(&id.0, |one| one.id);
-    let here = at.ok().map(|at| &details.partitions[at]);
-    let leader = match here {
-        Some(here) => here.leader.map(NodeId),
-        None => Some(router.leader(id)),
-    };
-    match (leader, here) {
-        (None, _) => Some("it has no leader".into()),
-        (Some(leader), Some(here)) if leader == router.node => {
-            let near = here.voters.iter().filter(|node| !is_away(NodeId(**node))).count();
-            let majority = here.voters.len() / 2 + 1;
-            match here.serving {
-                _ if near < majority => {
-                    let voters = here.voters.len();
-                    Some(format!("{near} of {voters} replicas are reachable, {majority} needed"))
-                }
-                false => Some("its leader is not ready yet".into()),
-                true => None,
-            }
-        }
-        (Some(leader), _) if is_lost(leader) => {
-            Some(format!("its leader, node {leader}, cannot be reached"))
-        }
-        (Some(leader), _) if is_away(leader) => {
-            Some(format!("its leader, node {leader}, is not responding"))
-        }
-        (Some(_), Some(_)) => None,
-        // A node without a replica is not notified when the leader loses its quorum.
-        (Some(_), None) => {
-            let placement = router.topology.placement();
-            let replicas = placement.replicas(id);
-            let near = replicas.iter().filter(|node| !is_away(**node)).count();
-            (near <= replicas.len() / 2).then(|| "most of its replicas are unreachable".into())
-        }
     }
 }
 
@@ -845,10 +664,11 @@ impl Actor for Metrics {
             bucket.do_send(SetMetrics(ctx.address().into()));
         }
         run_interval(ctx, PERIOD, |metrics, ctx| {
+            metrics.watch_clocks((metrics.env.clock)());
             let collect = ctx.address().send(Collect).into_actor(metrics);
             ctx.spawn(collect.map(|collected, metrics, _| {
                 if let Ok(Some((snapshot, details, readiness))) = collected {
-                    metrics.observe_catch_up(&details, &readiness);
+                    metrics.observe_health(&details, &readiness);
                     metrics.update_console(&snapshot, &details, &readiness);
                     metrics.record(snapshot, details);
                 }
@@ -861,7 +681,7 @@ impl Handler<Collect> for Metrics {
     type Result = ResponseFuture<CollectedSample>;
 
     fn handle(&mut self, _: Collect, _: &mut Context<Self>) -> Self::Result {
-        self.config = self.router.config();
+        (self.map, self.config) = (self.router.map(), self.router.config());
         let connected = self.connected.load(Ordering::Relaxed) as u64;
         let refused = [&self.refused.clients, &self.refused.unauthenticated]
             .map(|count| count.load(Ordering::Relaxed) as u64);
@@ -916,14 +736,15 @@ impl Handler<HttpQuery> for Metrics {
         let collect = ctx.address().send(Collect).into_actor(self);
         ctx.spawn(collect.map(|collected, metrics, _| {
             let Ok(Some((snapshot, details, readiness))) = collected else { return };
-            metrics.observe_quorum(&details);
-            metrics.observe_catch_up(&details, &readiness);
+
+            metrics.observe_health(&details, &readiness);
             match request {
                 NodeRequest::Health(answer) => {
                     let _ = answer.send(metrics.health(&details, &readiness));
                 }
                 NodeRequest::Status(answer) => {
-                    let _ = answer.send(metrics.status(&snapshot, &details, &readiness));
+                    let _ =
+                        answer.send(Box::new(metrics.status_page(&snapshot, &details, &readiness)));
                 }
                 NodeRequest::Metrics(answer) => {
                     let NodeEnv { usage, .. } = metrics.env;

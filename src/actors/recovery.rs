@@ -1,8 +1,8 @@
 //! Startup recovery: opens the data directory, and rebuilds the partitions from snapshots and the
 //! log.
 
-use crate::actors::coordinator::{LoggedReplica, ReplicaFactory};
 use crate::actors::maps::{self, new_placement};
+use crate::actors::replica_manager::{LoggedReplica, ReplicaFactory};
 use crate::actors::wal_writer::Stop;
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};

@@ -19,6 +19,7 @@ use crate::actors::messages::coordinator::{self, CoordinatorAddress};
 use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
 use crate::actors::messages::lock_manager::{self, LockManagerAddress};
 use crate::actors::messages::map_store::MapStoreAddress;
+use crate::actors::messages::replica_manager::ReplicaManagerAddress;
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::actors::messages::users::UserStoreAddress;
 use crate::actors::messages::{Accepts, bucket};
@@ -45,8 +46,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// One worker thread's view of the node's actors, and its routes from partitions to them.
 #[derive(Clone, Debug)]
@@ -84,6 +84,8 @@ pub struct Router {
     pub sentinel: Option<Addr<Sentinel>>,
     /// This node's Console.
     pub console: ConsoleAddress,
+    /// The ReplicaManager.
+    pub replicas: ReplicaManagerAddress,
     /// The node's memory counters and alarms.
     pub memory: Arc<NodeMemory>,
     /// The state of the archive, while this node writes it.
@@ -158,6 +160,8 @@ pub struct LocalActors {
     pub sentinel: Option<Addr<Sentinel>>,
     /// The Console.
     pub console: ConsoleAddress,
+    /// The ReplicaManager.
+    pub replicas: ReplicaManagerAddress,
 }
 
 /// Returns the index of the Bucket that holds a partition, if the node has a replica.
@@ -178,7 +182,7 @@ impl Router {
         topology: Arc<Topology>,
         (map, config): (Arc<ClusterMap>, Arc<Config>),
         memory: Arc<NodeMemory>,
-        LocalActors { buckets, workers, users, map_store, disk, sentinel, console }: LocalActors,
+        LocalActors { buckets, workers, users, map_store, disk, sentinel, console, replicas }: LocalActors,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
         let shared = Arc::new(ArcSwap::from_pointee(SharedPartition::all(&map.schema, node)));
@@ -204,6 +208,7 @@ impl Router {
             snapshot_store,
             sentinel,
             console,
+            replicas,
             memory,
             is_disk_stalled: Arc::default(),
             archive: watch::Sender::default(),
@@ -248,12 +253,13 @@ impl Router {
         self.map.store(Arc::new((map.clone(), config.clone())));
         self.topology.set_placement(placement.clone());
         let message = SetMap { map: map.clone(), placement, config };
-        // The first Coordinator connects to new nodes, which the other actors must know by then.
         self.buckets.iter().for_each(|bucket| bucket.do_send(message.clone()));
         self.sentinel.iter().for_each(|sentinel| sentinel.do_send(message.clone()));
         self.users.do_send(message.clone());
         self.console.do_send(message.clone());
         self.coordinators().for_each(|coordinator| coordinator.do_send(message.clone()));
+        // This actor connects to new nodes, which the other actors must know by then.
+        self.replicas.do_send(message);
     }
 
     /// Returns the index of the Bucket that holds a partition if this node has a replica.

@@ -11,7 +11,7 @@ mod settings;
 pub use self::settings::Reconfigure;
 
 use self::changes::Changes;
-use super::catalog::query_catalog;
+use super::catalog::{CatalogClient, DurableCopy};
 use super::env::NodeEnv;
 use super::thread::Thread;
 use super::wal_writer::Stop;
@@ -21,7 +21,7 @@ use crate::actors::messages::users::{Formed, Linked, UsersMessage};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use quorate_acl::edit::Declarations;
 use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
 use quorate_acl::user::DEFAULT;
@@ -29,7 +29,7 @@ use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
 use quorate_cluster::map::{ClusterMap, MemberState};
-use quorate_commands::catalog::CatalogQuery;
+use quorate_commands::catalog::CatalogRecord;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
 use quorate_console::events::NodeEvent;
@@ -184,6 +184,8 @@ impl UserStore {
             );
         }
         self.record_events(&earlier);
+        // A revocation must not wait for the disk.
+        self.update_workers();
         self.install(ctx);
         self.broadcast(Some((self.clock)()));
     }
@@ -207,50 +209,13 @@ impl UserStore {
         }
     }
 
-    /// Installs the latest revision on all worker threads and writes it to disk, then reports that
-    /// to the other nodes.
-    fn install(&mut self, ctx: &mut Context<Self>) {
-        self.update_workers();
-        let revision = self.known.revision();
-        let Some(router) = self
-            .router
-            .as_ref()
-            .filter(|_| !self.is_installing && revision > self.lease.durable_revision())
-        else {
-            return;
-        };
-        self.is_installing = true;
-        // This is only a barrier. It carries no lease, because it may be overtaken while it waits
-        // for mailbox space.
-        let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
-        let (dir, users) = (self.config.data_dir(self.node), self.known.clone());
-        let is_joining = self.is_joining;
-        let written = self.disk.run(move || {
-            if is_joining {
-                private::replace(&NodeDisk, &dir.join(JOINING), b"")?;
-            }
-            private::write_checksummed(&NodeDisk, &dir.join(USERS), &users.text().0)
-        });
-        ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
-            move |(_, written), store, ctx| {
-                store.is_installing = false;
-                if let Err(error) = written {
-                    return log::warn!(target: "access", "{error}; trying again");
-                }
-                store.lease.mark_durable(revision);
-                store.broadcast(None);
-                store.acknowledge();
-                store.install(ctx);
-            },
-        ));
-    }
-
     fn round(&mut self, ctx: &mut Context<Self>) {
         let now = (self.clock)();
         if self.lease.begin_round(now) || self.changes.is_in_doubt {
             self.refresh_from_catalog(ctx);
         }
         self.broadcast(Some(now));
+        self.update_workers();
         self.install(ctx);
         self.acknowledge();
         self.declare(ctx);
@@ -287,9 +252,10 @@ impl UserStore {
             return;
         };
         self.is_querying_catalog = true;
-        let (query, now) = (CatalogQuery::Users(self.known.revision().number), (self.clock)());
+        let (known, now) = (self.known.revision().number, (self.clock)());
         let is_replicated = router.is_replicated(router.map().catalog);
-        let pending = query_catalog(router, query, Users::parse);
+        let catalog = CatalogClient::once(router);
+        let pending = async move { catalog.newer(CatalogRecord::Users, known, Users::parse).await };
         ctx.spawn(pending.into_actor(self).map(move |answer, store, ctx| {
             store.is_querying_catalog = false;
             let Ok(later) = answer else { return };
@@ -351,6 +317,41 @@ fn check_single_node(config: &Config, node: NodeId, users: &Users) -> Result<()>
          or set QUORATE_INSECURE=true on a trusted network",
         config.missing_protection(own, users.all())
     )))
+}
+
+impl DurableCopy for UserStore {
+    type Record = Users;
+
+    fn is_installing(&mut self) -> &mut bool {
+        &mut self.is_installing
+    }
+
+    fn uninstalled(&self) -> Option<Arc<Users>> {
+        let is_newer = self.known.revision() > self.lease.durable_revision();
+        (is_newer && self.router.is_some()).then(|| self.known.clone())
+    }
+
+    /// Also waits until all worker threads enforce the revision.
+    fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, Result<()>> {
+        // This message carries no lease, because it may be overtaken while it waits for mailbox space.
+        let buckets = self.router.iter().flat_map(|router| &router.buckets);
+        let applied = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
+        let (dir, is_joining) = (self.config.data_dir(self.node), self.is_joining);
+        let written = self.disk.run(move || {
+            if is_joining {
+                private::replace(&NodeDisk, &dir.join(JOINING), b"")?;
+            }
+            private::write_checksummed(&NodeDisk, &dir.join(USERS), &users.text().0)
+        });
+        Box::pin(async { futures::future::join(applied, written).await.1 })
+    }
+
+    fn on_installed(&mut self, users: &Arc<Users>, _: &mut Context<Self>) {
+        self.lease.mark_durable(users.revision());
+        self.broadcast(None);
+        self.acknowledge();
+        self.update_workers();
+    }
 }
 
 impl Actor for UserStore {

@@ -19,7 +19,7 @@ mod stream;
 
 pub use self::admission::{Admit, Caller, ClientCredentials};
 pub use self::console::{SESSIONS_MAX, SessionRequest, ViewRequest};
-pub use self::health::{Health, UnavailablePartition};
+
 pub use self::keys::{Catalog, Command, CommandReply, TableKind};
 
 use self::admission::Remote;
@@ -41,10 +41,12 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use quorate_cluster::node_health::NodeHealth;
+use quorate_console::status_page::StatusPage;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::{TlsServer, begins_handshake};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
@@ -107,9 +109,9 @@ const RESPONSE_HEADERS: [(&str, &str); 7] = [
 #[derive(Debug)]
 pub enum NodeRequest {
     /// Returns the node's health, including any nodes that it is waiting for.
-    Health(oneshot::Sender<Health>),
+    Health(oneshot::Sender<NodeHealth>),
     /// Returns the node's status as JSON.
-    Status(oneshot::Sender<Value>),
+    Status(oneshot::Sender<Box<StatusPage>>),
     /// Returns the node's metrics in the Prometheus text format.
     Metrics(oneshot::Sender<String>),
     /// Returns the node's per-second throughput series.
@@ -386,6 +388,8 @@ async fn not_allowed(method: Method, uri: Uri) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_cluster::node_health::UnavailablePartition;
+    use serde_json::Value;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
@@ -460,7 +464,8 @@ mod tests {
         let mut waiting = true;
         let node = |request| {
             let NodeRequest::Health(reply) = request else { return };
-            let health = Health { waiting_for: waiting.then(|| vec![2, 3]), ..Health::default() };
+            let health =
+                NodeHealth { waiting_for: waiting.then(|| vec![2, 3]), ..NodeHealth::default() };
             waiting = false;
             let _ = reply.send(health);
         };
@@ -474,7 +479,9 @@ mod tests {
     #[test]
     fn status_metrics_and_series_are_served() {
         let node = |request| match request {
-            NodeRequest::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
+            NodeRequest::Status(reply) => {
+                drop(reply.send(Box::new(StatusPage { node: 2, ..StatusPage::default() })))
+            }
             NodeRequest::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
             NodeRequest::Series(reply) => {
                 drop(reply.send(vec![Sample { time: 9, reads: 7, ..Sample::default() }]));
@@ -482,7 +489,8 @@ mod tests {
             _ => {}
         };
         with_node(node, async |address| {
-            assert_eq!(get(address, "/status").await, pair("200 OK", r#"{"node":2}"#));
+            let (code, body) = get(address, "/status").await;
+            assert!(code == "200 OK" && body.contains(r#""node":2,"#), "{code} {body}");
             assert_eq!(get(address, "/metrics").await, pair("200 OK", "quorate_up 1\n"));
             let rows = "time,reads,writes,transactions,operations,errors\n9,7,0,0,0,0\n";
             assert_eq!(get(address, "/series?format=csv").await, pair("200 OK", rows));
@@ -579,7 +587,7 @@ mod tests {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         with_node(
             |request| match request {
-                NodeRequest::Status(reply) => drop(reply.send(json!({}))),
+                NodeRequest::Status(reply) => drop(reply.send(Box::default())),
                 request => {
                     waiting.push(request);
                     let _ = sender.send(());
@@ -604,7 +612,7 @@ mod tests {
     fn idle_connections_are_evicted() {
         let node = |request| {
             if let NodeRequest::Health(reply) = request {
-                let _ = reply.send(Health::default());
+                let _ = reply.send(NodeHealth::default());
             }
         };
         with_node(node, async |address| {
@@ -626,7 +634,7 @@ mod tests {
             let NodeRequest::Health(reply) = request else { return };
             let reason = "it has no leader".to_owned();
             let unavailable = vec![UnavailablePartition { partition: 4, tables: vec![1], reason }];
-            let _ = reply.send(Health { unavailable, ..Health::default() });
+            let _ = reply.send(NodeHealth { unavailable, ..NodeHealth::default() });
         };
         with_node(node, async |address| {
             let body = concat!(
@@ -642,12 +650,12 @@ mod tests {
     fn probes_follow_the_conventions_of_etcd() {
         let node = |request| {
             let NodeRequest::Health(reply) = request else { return };
-            let _ = reply.send(Health {
+            let _ = reply.send(NodeHealth {
                 lacks_quorum: true,
                 is_stopping: true,
                 is_disk_stalled: true,
                 has_expired_certificate: true,
-                ..Health::default()
+                ..NodeHealth::default()
             });
         };
         with_node(node, async |address| {

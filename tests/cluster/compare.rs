@@ -141,7 +141,7 @@ fn every_kind_of_difference_is_reported() {
     // Each option removes exactly one difference.
     let tolerated = ["vectorset", "4102444800001", "1-1150"];
     expected.retain(|line| !tolerated.iter().any(|word| line.contains(word)));
-    let options = ["--skip-unsupported", "--expiry-tolerance", "1", "--ignore-delivery-counts"];
+    let options = ["--skip-unsupported", "--expiry-tolerance", "1ms", "--ignore-delivery-counts"];
     assert_differences(&cluster, &url, &options, &expected);
 }
 
@@ -234,7 +234,7 @@ fn selection_expiry_lag_and_failures() {
     let log = cluster.write("compare.log", "");
     let config = log.with_file_name("cluster.yaml");
     let words = ["--role", "admin", "--config", config.to_str().unwrap(), "compare", &url];
-    let mut waiting = Process::start(&[&words[..], &["--recheck", "600"]].concat(), &log);
+    let mut waiting = Process::start(&[&words[..], &["--recheck", "600s"]].concat(), &log);
     eventually("the recheck starts", TIMEOUT, || {
         std::fs::read_to_string(&log).unwrap().contains("rechecking 1 keys").then_some(())
     });
@@ -243,7 +243,7 @@ fn selection_expiry_lag_and_failures() {
 
     // Missing keys are reported, although one of them expires at the source every 100 ms.
     run(&mut theirs, &many(3_000, |n| format!("SET e{n} v PX {};", 100 * (n + 1))));
-    let (code, out, _) = admin(&cluster, &["compare", &url, "--recheck", "2"]);
+    let (code, out, _) = admin(&cluster, &["compare", &url, "--recheck", "2s"]);
     assert!(code == Some(1) && out.contains(r#""e2999": type: string in Redis"#), "{out:.300}");
     run(&mut theirs, "FLUSHALL; SET late 1");
 

@@ -176,7 +176,7 @@ fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
                 assert_eq!(sum, 0, "a transaction is visible in part: {balances:?}");
             }
         }
-        let (code, out, err) = admin(&cluster, &["cutover", &source.url(), "--pause", "60"]);
+        let (code, out, err) = admin(&cluster, &["cutover", &source.url(), "--pause", "60s"]);
         assert!(code == Some(0) && out.starts_with("clients can switch"), "{out}{err}");
         eprintln!("{out}");
         assert!(follower.process.wait().success());
@@ -243,7 +243,7 @@ fn follower_resynchronises_and_never_skips_a_command() {
         follower.fails_with("rejects RPUSH \"clash\": WRONGTYPE");
         Follower::start(&cluster, &url, &[]).fails_with("rejects RPUSH \"clash\": WRONGTYPE");
         assert_eq!(client.call("GET n"), "\"1\"");
-        let (code, _, err) = admin(&cluster, &["cutover", &url, "--timeout", "1"]);
+        let (code, _, err) = admin(&cluster, &["cutover", &url, "--timeout", "1s"]);
         assert!(code == Some(1) && err.contains("the lag is"), "{err}");
         client.call("DEL clash");
         Follower::start(&cluster, &url, &[]).catch_up(&source);

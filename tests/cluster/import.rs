@@ -293,7 +293,7 @@ fn writes_that_a_paused_node_holds_cannot_undo_changes_made_after_the_import() {
     let (file, log) = (rdb.save(dir.path(), "dump.rdb"), dir.path().join("log"));
     let config = cluster.write("unused", "").with_file_name("cluster.yaml");
     let config = config.to_str().unwrap();
-    let import = ["admin", "--config", config, "import", &file, "--replace", "--timeout", "30"];
+    let import = ["admin", "--config", config, "import", &file, "--replace", "--timeout", "30s"];
     let (mut client, mut process) = (cluster.connect(1), Process::start(&import, &log));
     eventually("the import has started", TIMEOUT, || {
         client.call("DBSIZE").parse::<usize>().ok().filter(|keys| *keys > KEYS / 6)

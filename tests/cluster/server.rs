@@ -590,7 +590,7 @@ fn a_shorter_pause_does_not_end_a_longer_one() {
 
 #[test]
 fn idle_and_non_reading_clients_are_closed() {
-    let cluster = Cluster::start_with("limits: { idle: 700, output_timeout: 700 }\n");
+    let cluster = Cluster::start_with("limits: { idle: 700ms, output_timeout: 700ms }\n");
     let key = cluster.key_on(1, "unread");
     let mut client = cluster.connect(1);
     assert_eq!(client.call(&format!("SET {key} {}", "x".repeat(1 << 20))), "OK");

@@ -16,7 +16,7 @@ use fastrand::Rng;
 use quorate_base::ids::NodeId;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::version::NEWEST;
-use quorate_tools::admin::assess_statuses;
+use quorate_console::status_page::StatusPage;
 use serde_json::Value as Json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -153,9 +153,12 @@ impl<'a> Operator<'a> {
         let maps = statuses.iter().map(|(_, status)| &status["map"]);
         let Some(map) = maps.max_by_key(|map| map["revision"].as_u64()) else { return };
         let ids = map["members"].as_object().into_iter().flatten().flat_map(|(id, _)| id.parse());
-        let status_of = |id: u16| statuses.iter().find(|one| one.0 == id).map(|one| &one.1);
-        let members: Vec<_> = ids.map(|id| (id, status_of(id))).collect();
-        let Some((_, health)) = assess_statuses(&members) else { return };
+        let parse =
+            |(_, status): &(_, serde_json::Value)| StatusPage::parse(&status.to_string()).unwrap();
+        let pages: Vec<_> = statuses.iter().map(parse).collect();
+        let members: Vec<_> =
+            ids.map(|id| (id, pages.iter().find(|page| page.node == id))).collect();
+        let Some(health) = StatusPage::assess(&members) else { return };
         // A partition that is shrinking to one replica may lose its redundancy at any moment.
         let placement = map["placement"].as_object().into_iter().flat_map(|all| all.values());
         let is_shrinking = map["classes"][0]["replicas"] == 1

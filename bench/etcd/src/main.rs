@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use keys::{Distribution, XorShiftRng};
+use keys::{Distribution, StreamRng};
 use kv::Kv;
 use operations::{Audit, CONFLICTS_MAX, Operation, Operations, Preset, modified, transferred};
 use requests::Workload;
@@ -131,7 +131,7 @@ struct Run {
 
 struct State {
     operations: Option<Operations>,
-    rng: XorShiftRng,
+    rng: StreamRng,
     schedule: Option<Schedule>,
     /// The number of seconds that have been added to `total`.
     seconds: u64,
@@ -300,7 +300,7 @@ async fn measure(options: Options) -> Result<(), Box<dyn Error>> {
     if options.csv {
         println!("time,{}", figures(&LoadStats::default()).map(|(name, _)| name).join(","));
     }
-    let rng = || XorShiftRng::new(options.seed, 0);
+    let rng = || StreamRng::new(options.seed, 0);
     let rate = options.rate.map(|per_second| Rate { per_second, backlog: BACKLOG });
     let schedule = rate.map(|rate| Schedule::new(rate, 0, 1));
     let state = RefCell::new(State {

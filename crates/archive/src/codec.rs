@@ -15,6 +15,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
 use bytes::Bytes;
+use quorate_base::lz4;
 
 const MAGIC: &[u8; 4] = b"QRAR";
 const VERSION: u8 = 1;
@@ -65,7 +66,7 @@ impl Blocks {
     /// Appends bytes.
     pub(crate) fn push(&mut self, content: &[u8]) {
         self.0.extend(content.chunks(BLOCK_BYTES).map(|chunk| {
-            let block = lz4_flex::compress(chunk);
+            let block = lz4::compress(chunk);
             [
                 [block.len(), chunk.len()].map(|bytes| (bytes as u32).to_le_bytes()).as_flattened(),
                 &block,
@@ -90,9 +91,7 @@ fn decompress(mut body: &[u8]) -> Option<Vec<u8>> {
     for (block, bytes) in blocks {
         let start = content.len();
         content.resize(start + bytes, 0);
-        lz4_flex::decompress_into(block, &mut content[start..])
-            .ok()
-            .filter(|written| *written == bytes)?;
+        lz4::decompress(block, &mut content[start..]).then_some(())?;
     }
     Some(content)
 }

@@ -37,5 +37,5 @@ pub mod source;
 mod spool;
 pub mod standby;
 pub mod store;
-pub mod time;
+
 pub mod verify;

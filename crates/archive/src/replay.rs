@@ -15,7 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, PartitionId, ReplicaId, TableIndex, TableSet};
 use quorate_commands::Redis;
-use quorate_commands::catalog::{CatalogQuery, CatalogReply, NO_LIBRARIES};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply};
 use quorate_partition::replica::{ApplyResults, Inheritance, Replica};
 use quorate_partition::snapshot::Restorer;
 use quorate_partition::tail::{LogPosition, LogRun};
@@ -280,14 +280,14 @@ pub(crate) fn query(replica: &mut Replica<Redis>, query: CatalogQuery<'_>) -> Op
 }
 
 fn read_catalog(replica: &mut Replica<Redis>) -> Metadata {
-    let users = query(replica, CatalogQuery::Users(0))
+    let users = query(replica, CatalogQuery::Get(CatalogRecord::Users, 0))
         .and_then(|text| Users::parse(&text))
         .unwrap_or_default();
     let mut settings = users.overrides().clone();
     // This setting belongs to a migration, and would reject the writes of a restore.
     settings.remove(quorate_commands::settings::READ_ONLY);
     Metadata {
-        functions: query(replica, CatalogQuery::Libraries(NO_LIBRARIES)),
+        functions: query(replica, CatalogQuery::Get(CatalogRecord::Libraries, 0)),
         settings,
         users: Some(users.acl_file()),
     }

@@ -16,6 +16,7 @@
 //! data.
 
 use crate::link::{BACKOFF_MS_MAX, DIAL_MS_MAX};
+use crate::node_health::{Fitness, NodeHealth};
 use quorate_base::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +55,8 @@ impl HostSet {
 /// A node's report on itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityReport {
-    /// Whether the node serves, even if it has withdrawn.
+    /// Whether the node accepts commands. A node that Sentinel no longer offers to new clients still
+    /// serves its connected ones.
     pub serves: bool,
     /// Whether clients may be sent to the node.
     pub is_available: bool,
@@ -72,9 +74,7 @@ pub struct Availability {
     own: NodeId,
     quorum: usize,
     joining: BTreeSet<NodeId>,
-    is_formed: bool,
-    is_stopping: bool,
-    is_drained: bool,
+    health: NodeHealth,
     has_withdrawn: bool,
     is_full: bool,
     hosts: BTreeMap<usize, HostSet>,
@@ -132,9 +132,7 @@ impl Availability {
             own,
             quorum,
             joining: BTreeSet::new(),
-            is_formed: false,
-            is_stopping: false,
-            is_drained: false,
+            health: NodeHealth { waiting_for: Some(Vec::new()), ..NodeHealth::default() },
             has_withdrawn: false,
             is_full: false,
             hosts: BTreeMap::new(),
@@ -146,10 +144,10 @@ impl Availability {
     pub fn apply(&mut self, event: AvailabilityEvent) -> Vec<NodeId> {
         let before = self.report(self.own);
         match event {
-            AvailabilityEvent::Formed => self.is_formed = true,
-            AvailabilityEvent::Stopping => self.is_stopping = true,
+            AvailabilityEvent::Formed => self.health.waiting_for = None,
+            AvailabilityEvent::Stopping => self.health.is_stopping = true,
             AvailabilityEvent::Reconfigured { quorum, ref joining, is_drained } => {
-                (self.quorum, self.joining, self.is_drained) =
+                (self.quorum, self.joining, self.health.is_drained) =
                     (quorum, joining.clone(), is_drained);
             }
             AvailabilityEvent::Linked(node) => _ = self.peers.insert(node, LinkedPeer::default()),
@@ -168,6 +166,7 @@ impl Availability {
                 self.is_full = open >= limit - margin;
             }
         }
+        self.health.lacks_quorum = !self.has_quorum();
         self.has_withdrawn &= self.is_outranked();
         match event {
             _ if self.report(self.own) != before => self.peers.keys().copied().collect(),
@@ -193,11 +192,10 @@ impl Availability {
             let peer = self.peers.get(&node).filter(|peer| !peer.is_suspected);
             return peer.map(|peer| peer.report).unwrap_or_default();
         }
-        let serves = self.is_formed && !self.is_stopping && self.has_quorum();
-        let is_available = serves && !self.has_withdrawn && !self.is_drained;
+        let fitness = self.health.fitness();
         AvailabilityReport {
-            serves,
-            is_available,
+            serves: fitness >= Fitness::Serving,
+            is_available: fitness >= Fitness::Available && !self.has_withdrawn,
             is_full: self.is_full,
             reach: self.reach(),
             hosts: self.hosts.values().copied().fold(HostSet::default(), HostSet::union),

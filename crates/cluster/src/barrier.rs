@@ -244,13 +244,8 @@ impl Barrier {
     }
 
     /// Returns whether all other nodes are connected.
-    pub fn is_connected_to_all(&self) -> bool {
+    fn is_connected_to_all(&self) -> bool {
         self.met.len() == self.others.len()
-    }
-
-    /// Sets a newer incarnation for this node. Must be called before the node is formed.
-    pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
-        self.own.incarnation = incarnation;
     }
 
     /// Starts the barrier. A single-node cluster forms as soon as its id is stored.
@@ -280,11 +275,6 @@ impl Barrier {
     /// Returns whether this node is connected to all others and has sent `Ready`.
     pub fn has_sent_ready(&self) -> bool {
         self.sent_ready
-    }
-
-    /// Returns whether the node was formed at startup, and still waits for its peers' cluster ids.
-    pub fn is_resuming(&self) -> bool {
-        self.is_resuming
     }
 
     /// Describes the peers' disagreement, if it keeps this node from choosing a cluster id.

@@ -46,6 +46,7 @@
 //! | [`topology`] | Tracks the replicas and the leader of each partition. |
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
 //! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
+//! | [`node_health`] | Decides whether a node is ready for clients. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
 //! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |
 //! | [`availability`] | Tracks the nodes that clients may be sent to. |
@@ -61,6 +62,7 @@ pub mod cluster_id;
 pub mod holdings;
 pub mod link;
 pub mod map;
+pub mod node_health;
 pub mod placement;
 pub mod slots;
 pub mod topology;

@@ -335,7 +335,8 @@ impl ClusterMap {
         serde_json::from_slice(text).ok().filter(ClusterMap::is_valid)
     }
 
-    fn is_valid(&self) -> bool {
+    /// Returns whether the map's parts agree with each other. Check this for any map from outside.
+    pub fn is_valid(&self) -> bool {
         let names_members = |(_, assignment): (PartitionId, &Assignment)| {
             let mut nodes = assignment.replicas.iter().chain(assignment.incoming());
             assignment.is_valid() && nodes.all(|node| self.members.contains_key(node))

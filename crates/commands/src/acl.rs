@@ -3,10 +3,11 @@
 
 use super::argv::Argv;
 use super::command::{
-    ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, SessionCall, Spec, help,
+    ADMIN, CommandGroup, Doc, Flags, LOADING, NOSCRIPT, PLAIN, Run, STALE, SessionCall, Spec, help,
 };
 pub use super::command::{AclCommand, AclQuery};
 use super::error::{CommandResult, SYNTAX, wrong_subcommand};
+use super::key_spec::NO_KEYS;
 use super::reply::Reply;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -23,42 +24,42 @@ const fn query(query: AclQuery) -> Run {
     Run::Acl(AclCommand::Query(query))
 }
 
-const FLAGS: u32 = NOSCRIPT | LOADING | STALE;
+const FLAGS: Flags = NOSCRIPT | LOADING | STALE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "acl", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: ACL, bare: None },
-        doc: doc("6.0.0", "Groups the subcommands for users and permissions.", "") },
+        doc: doc("6.0.0", "Groups the subcommands for users and permissions.", ""), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const ACL: &[Spec] = &[
     Spec { name: "cat", arity: -2, flags: FLAGS, keys: NO_KEYS, run: query(AclQuery::Categories),
-        doc: doc("6.0.0", "Lists the ACL categories, or the commands in one category.", "[category]") },
+        doc: doc("6.0.0", "Lists the ACL categories, or the commands in one category.", "[category]"), ..PLAIN },
     Spec { name: "deluser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::DeleteUsers),
-        doc: doc("6.0.0", "Deletes users and closes their connections on all nodes.", "username [username ...]") },
+        doc: doc("6.0.0", "Deletes users and closes their connections on all nodes.", "username [username ...]"), ..PLAIN },
     Spec { name: "dryrun", arity: -4, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::DryRun),
-        doc: doc("7.0.0", "Checks whether a user may run a command.", "username command [arg [arg ...]]") },
+        doc: doc("7.0.0", "Checks whether a user may run a command.", "username command [arg [arg ...]]"), ..PLAIN },
     Spec { name: "genpass", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::GeneratePassword),
-        doc: doc("6.0.0", "Generates a random password.", "[bits]") },
+        doc: doc("6.0.0", "Generates a random password.", "[bits]"), ..PLAIN },
     Spec { name: "getuser", arity: 3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::User),
-        doc: doc("6.0.0", "Returns a user's ACL rules.", "username") },
+        doc: doc("6.0.0", "Returns a user's ACL rules.", "username"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("6.0.0", "Lists the subcommands.", "") },
+        doc: doc("6.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "list", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::List),
-        doc: doc("6.0.0", "Lists all users and their rules in ACL file format.", "") },
+        doc: doc("6.0.0", "Lists all users and their rules in ACL file format.", ""), ..PLAIN },
     Spec { name: "load", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Load),
-        doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", "") },
+        doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", ""), ..PLAIN },
     Spec { name: "log", arity: -2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Log),
-        doc: doc("6.0.0", "Returns or clears this node's log of denied requests.", "[count | RESET]") },
+        doc: doc("6.0.0", "Returns or clears this node's log of denied requests.", "[count | RESET]"), ..PLAIN },
     Spec { name: "save", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Save),
-        doc: doc("6.0.0", "Writes the users to this node's ACL file, if configured. Users are durable even without it.", "") },
+        doc: doc("6.0.0", "Writes the users to this node's ACL file, if configured. Users are durable even without it.", ""), ..PLAIN },
     Spec { name: "setuser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::SetUser),
-        doc: doc("6.0.0", "Creates or updates a user durably on all nodes.", "username [rule [rule ...]]") },
+        doc: doc("6.0.0", "Creates or updates a user durably on all nodes.", "username [rule [rule ...]]"), ..PLAIN },
     Spec { name: "users", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::Names),
-        doc: doc("6.0.0", "Lists all user names.", "") },
+        doc: doc("6.0.0", "Lists all user names.", ""), ..PLAIN },
     Spec { name: "whoami", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Session(whoami),
-        doc: doc("6.0.0", "Returns the name of the connection's user.", "") },
+        doc: doc("6.0.0", "Returns the name of the connection's user.", ""), ..PLAIN },
 ];
 
 impl AclCommand {

@@ -6,14 +6,16 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, ShutdownMode, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, Keys,
-    LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split,
-    data, help,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, IN_SCRIPT,
+    LOADING, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, READONLY, Run, SENTINEL, STALE, SessionCall,
+    Spec, Split, data, help,
 };
 use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_subcommand};
+use super::key_spec::{Keys, NO_KEYS};
+use super::properties::VARYING;
 use super::reply::Reply;
 use super::stats::{NodeStats, REDIS_VERSION};
-use super::{codes, unsupported};
+use super::{codes, key_spec as key, unsupported};
 use quorate_store::number::parse_int;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -26,55 +28,60 @@ const SECOND: Keys = Keys { first: 2, last: 2, step: 1 };
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(debug),
         doc: doc("1.0.0", "Provides test hooks: SLEEP pauses the connection, and SET-ACTIVE-EXPIRE toggles background removal of expired keys.",
-            "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
+            "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1"), ..PLAIN },
     Spec { name: "lolwut", arity: -1, flags: READONLY | FAST, keys: NO_KEYS, run: Run::Session(lolwut),
-        doc: doc("5.0.0", "Returns the versions of Quorate and of the Redis commands that it implements.", "[VERSION version]") },
+        doc: doc("5.0.0", "Returns the versions of Quorate and of the Redis commands that it implements.", "[VERSION version]"), ..PLAIN },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
-        doc: doc("4.0.0", "Groups the subcommands for memory usage.", "") },
+        doc: doc("4.0.0", "Groups the subcommands for memory usage.", ""), ..PLAIN },
     Spec { name: "module", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MODULE, bare: None },
-        doc: doc("4.0.0", "Groups the subcommands for modules.", "") },
+        doc: doc("4.0.0", "Groups the subcommands for modules.", ""), ..PLAIN },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
-        doc: doc("1.0.0", "Streams the commands that this node receives from clients.", "") },
-    Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(role),
-        doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", "") },
+        doc: doc("1.0.0", "Streams the commands that this node receives from clients.", ""), ..PLAIN },
+    Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION | SENTINEL, keys: NO_KEYS, run: Run::Session(role),
+        doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", ""), ..PLAIN },
     Spec { name: "shutdown", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | NO_MULTI | ALLOW_BUSY, keys: NO_KEYS, run: Run::Node(shutdown),
-        doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]") },
-    Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
-        doc: doc("2.6.0", "Returns the node's current time.", "") },
-    Spec { name: "wait", arity: 3, flags: BLOCKING | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
-        doc: doc("3.0.0", "Returns, without blocking, how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout") },
-    Spec { name: "waitaof", arity: 4, flags: BLOCKING | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
-        doc: doc("7.2.0", "Returns lower bounds on the local and replica disk copies of the writes acknowledged so far.", "numlocal numreplicas timeout") },
+        doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]"), ..PLAIN },
+    Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(time),
+        doc: doc("2.6.0", "Returns the node's current time.", ""),
+        tips: VARYING, ..PLAIN },
+    Spec { name: "wait", arity: 3, flags: BLOCKING | CONNECTION | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(wait),
+        doc: doc("3.0.0", "Returns, without blocking, how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout"), ..PLAIN },
+    Spec { name: "waitaof", arity: 4, flags: BLOCKING | CONNECTION | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(wait_aof),
+        doc: doc("7.2.0", "Returns lower bounds on the local and replica disk copies of the writes acknowledged so far.", "numlocal numreplicas timeout"), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const MEMORY: &[Spec] = &[
     Spec { name: "doctor", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_doctor),
-        doc: doc("4.0.0", "Returns a readable report on memory usage.", "") },
+        doc: doc("4.0.0", "Returns a readable report on memory usage.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("4.0.0", "Lists the subcommands.", "") },
+        doc: doc("4.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "malloc-stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(malloc_stats),
-        doc: doc("4.0.0", "Reports that allocator statistics are unavailable.", "") },
+        doc: doc("4.0.0", "Reports that allocator statistics are unavailable.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "purge", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(purge),
-        doc: doc("4.0.0", "Returns the free memory that this node's workers cache to the operating system.", "") },
+        doc: doc("4.0.0", "Returns the free memory that this node's workers cache to the operating system.", ""), ..PLAIN },
     Spec { name: "stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_stats),
-        doc: doc("4.0.0", "Returns the memory usage of this node's tables.", "") },
+        doc: doc("4.0.0", "Returns the memory usage of this node's tables.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(codes::MEMORY_USAGE, memory_usage, Split::Single),
-        doc: doc("4.0.0", "Returns the memory usage of a key and its value.", "key [SAMPLES count]") },
+        doc: doc("4.0.0", "Returns the memory usage of a key and its value.", "key [SAMPLES count]"),
+        key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const MODULE: &[Spec] = &[
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("5.0.0", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "list", arity: 2, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(module_list),
-        doc: doc("4.0.0", "Returns an empty list, because modules are not supported.", "") },
+        doc: doc("4.0.0", "Returns an empty list, because modules are not supported.", ""), ..PLAIN },
     Spec { name: "load", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("4.0.0", "Always fails, because modules are not supported.", "path [arg [arg ...]]") },
+        doc: doc("4.0.0", "Always fails, because modules are not supported.", "path [arg [arg ...]]"), ..PLAIN },
     Spec { name: "loadex", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("7.0.0", "Always fails, because modules are not supported.", "path [CONFIG name value ...] [ARGS arg ...]") },
+        doc: doc("7.0.0", "Always fails, because modules are not supported.", "path [CONFIG name value ...] [ARGS arg ...]"), ..PLAIN },
     Spec { name: "unload", arity: 3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("4.0.0", "Always fails, because modules are not supported.", "name") },
+        doc: doc("4.0.0", "Always fails, because modules are not supported.", "name"), ..PLAIN },
 ];
 
 fn module_list(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {

@@ -1,8 +1,9 @@
 //! The operations with which the archiver reads the partitions' logs. No client can send them.
 
-use crate::command::{Merge, NO_KEYS, Spec, Split, TableScope, data};
-use crate::error::SYNTAX;
-use crate::{codes, scripts};
+use super::command::{Merge, PLAIN, Spec, Split, TableScope, data};
+use super::error::SYNTAX;
+use super::key_spec::NO_KEYS;
+use super::{codes, scripts};
 use quorate_base::ids::PartitionId;
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_txn::protocol::{Mode, TxnRequest};
@@ -16,9 +17,9 @@ pub(crate) const WHOLE: Split =
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(cut)", arity: 1, flags: 0, keys: NO_KEYS, run: data(codes::CUT, |_| Err(SYNTAX), WHOLE),
-        doc: scripts::doc("7.0.0", "Returns the end of a locked partition's log.", "") },
+        doc: scripts::doc("7.0.0", "Returns the end of a locked partition's log.", ""), ..PLAIN },
     Spec { name: "(read log)", arity: 2, flags: 0, keys: NO_KEYS, run: data(READ_LOG, |_| Err(SYNTAX), Split::Partition),
-        doc: scripts::doc("7.0.0", "Returns a replica's entries or snapshot.", "") },
+        doc: scripts::doc("7.0.0", "Returns a replica's entries or snapshot.", ""), ..PLAIN },
 ];
 
 /// Returns the read that locks these partitions, which must be in order, and finds the ends of their logs.

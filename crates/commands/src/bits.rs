@@ -1,15 +1,18 @@
 //! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of
 //! the first byte.
 
-use super::argv::integer;
+use super::argv::{Argv, integer};
 use super::call::{Call, VALUE_BYTES_MAX, reserve};
-use super::codes;
 use super::command::{
-    DENYOOM, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split, WRITE, data,
+    DENYOOM, FAST, GROWS_VALUES, PLAIN, READONLY, SCANS_VALUES, Spec, Split, WRITE, data,
     doc_of_group,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::key_spec::{KEY, Keys};
+use super::properties::{EventualUse, events, has_word};
+use super::{codes, key_spec as key};
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
 use quorate_store::value::Value;
@@ -22,20 +25,29 @@ const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "bitcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::BITCOUNT, bitcount, Split::Single),
-        doc: doc("2.6.0", "O(N), where N is the length counted", "Counts the 1 bits in a string or a range of it.", "key [start end [BYTE | BIT]]") },
+        doc: doc("2.6.0", "O(N), where N is the length counted", "Counts the 1 bits in a string or a range of it.", "key [start end [BYTE | BIT]]"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::BITFIELD, bitfield, Split::Single),
         doc: doc("3.2.0", "O(N), where N is the number of subcommands", "Reads and writes integer fields at bit offsets in a string.",
-            "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]") },
+            "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]"),
+        key_specs: &[key::all(key::VARIES).noted("This command allows both access and modification of the key")],
+        key_flags: Some(|argv| if only_gets(argv) { key::READ } else { key::CHANGE }), event: Some(event("setbit")),
+        reads_key: |args, _| !has_word(args, b"set") && !has_word(args, b"incrby"), padded_len: Some(required_len), ..PLAIN },
     Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(codes::BITFIELD_RO, bitfield_ro, Split::Single),
-        doc: doc("6.0.0", "O(N), where N is the number of subcommands", "Reads integer fields at bit offsets in a string.", "key [GET encoding offset ...]") },
+        doc: doc("6.0.0", "O(N), where N is the number of subcommands", "Reads integer fields at bit offsets in a string.", "key [GET encoding offset ...]"), ..PLAIN },
     Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(codes::BITOP, bitop, Split::Gather),
-        doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destkey key [key ...]") },
+        doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destkey key [key ...]"),
+        key_specs: &[key::at(key::REPLACE, 2, 2), key::at(key::READ, 3, -1)],
+        events: Some(|change| if change.exists { events!["set"] } else { events!["del"] }), reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::BITPOS, bitpos, Split::Single),
-        doc: doc("2.8.7", "O(N), where N is the length searched", "Returns the position of the first 1 or 0 bit in a string.", "key bit [start [end [BYTE | BIT]]]") },
+        doc: doc("2.8.7", "O(N), where N is the length searched", "Returns the position of the first 1 or 0 bit in a string.", "key bit [start [end [BYTE | BIT]]]"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::GETBIT, getbit, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Returns the bit at an offset in a string.", "key offset") },
+        doc: doc("2.2.0", "O(1)", "Returns the bit at an offset in a string.", "key offset"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::SETBIT, setbit, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Sets the bit at an offset in a string, padding with zero bytes if needed.", "key offset value") },
+        doc: doc("2.2.0", "O(1)", "Sets the bit at an offset in a string, padding with zero bytes if needed.", "key offset value"),
+        key_specs: &[key::all(key::CHANGE)], eventual: EventualUse::Value, padded_len: Some(required_len), ..PLAIN },
 ];
 
 const BAD_OFFSET: CommandError =
@@ -543,4 +555,19 @@ impl Action {
         };
         width.fit(wanted, overflow)
     }
+}
+
+/// Returns whether a `BITFIELD` request is read-only. An invalid subcommand counts as a write.
+fn only_gets(argv: Argv<'_>) -> bool {
+    let mut at = 2;
+    while at < argv.len() {
+        let (is, left) =
+            (|name: &[u8]| argv.get(at).eq_ignore_ascii_case(name), argv.len() - at - 1);
+        at += match () {
+            () if is(b"get") && left >= 2 => 3,
+            () if is(b"overflow") && left >= 1 => 2,
+            () => return false,
+        };
+    }
+    true
 }

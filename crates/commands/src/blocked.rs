@@ -39,6 +39,7 @@ use super::codes;
 use super::command::Spec;
 use super::error::{CommandError, SYNTAX};
 use super::plan::{Plan, all_or_nothing, plan};
+use super::properties::BlockingForm;
 use super::routing::{ReplyLayout, RoutingContext};
 use super::spec::guarded::push_guarded;
 use super::streams::read::XreadRequest;
@@ -229,8 +230,8 @@ impl BlockedCall {
             let (partition, hash) = (place.partition_of(key), place.hasher.hash(key));
             OpHead { code: codes::GUARD, partition, table: place.table, resp3: false, hash }
         };
-        let destination =
-            matches!(spec.name, "blmove" | "brpoplpush").then(|| head_of(DESTINATION_WORD));
+        let destination = matches!(spec.blocking, Some(BlockingForm::Move { .. }))
+            .then(|| head_of(DESTINATION_WORD));
         let awaited = |(arg_index, want): (usize, WaitCondition)| {
             let (head, place, state) = (head_of(arg_index), 0, QueueState::Unqueued);
             AwaitedKey { head, arg_index, want: want.bytes(), place, state, is_queued: false }

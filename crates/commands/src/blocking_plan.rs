@@ -3,9 +3,10 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocking::timeout;
-use super::command::{Spec, counted_keys};
+use super::command::{Spec, WRITE};
 use super::error::CommandResult;
 use super::lists::{MultiPop, list_end};
+use super::properties::{BlockingForm, PoppedType};
 use super::sorted_sets::PopOptions;
 use super::streams::parse_id;
 use super::streams::read::XreadRequest;
@@ -19,12 +20,11 @@ use std::ops::Range;
 /// steps. Returns `Ok` if another argument is invalid, because that error takes precedence and the
 /// handler reports it.
 pub(super) fn check(spec: &Spec, argv: Argv<'_>) -> CommandResult {
-    let arg = match spec.name {
-        "xread" | "xreadgroup" => return Ok(()),
-        "blmove" if list_end(argv.get(3)).and(list_end(argv.get(4))).is_err() => return Ok(()),
-        "blmpop" if MultiPop::parse(arguments(argv).op(0).args, 1).is_err() => return Ok(()),
-        "bzmpop" if PopOptions::read(arguments(argv).op(0).args, 1).is_err() => return Ok(()),
-        "blmpop" | "bzmpop" => argv.get(1),
+    let arg = match spec.blocking {
+        Some(BlockingForm::Streams) => return Ok(()),
+        Some(BlockingForm::Move { has_ends: true }) if !has_valid_ends(argv) => return Ok(()),
+        Some(BlockingForm::MultiPop(popped)) if pop_count(popped, argv).is_none() => return Ok(()),
+        Some(BlockingForm::MultiPop(_)) => argv.get(1),
         _ => argv.get(argv.len() - 1),
     };
     timeout(arg).map(|_| ())
@@ -54,33 +54,25 @@ pub(super) struct BlockingArgs {
 /// and must reply with an error.
 pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<BlockingArgs> {
     let last = argv.len() - 1;
-    let all = |arguments: Range<usize>, want: WaitCondition| {
+    let all = |arguments: Range<usize>, popped| {
+        let want = match popped {
+            PoppedType::List => WaitCondition::List,
+            PoppedType::SortedSet => WaitCondition::SortedSet,
+        };
         arguments.map(|at| (at, want.clone())).collect()
     };
-    let (keys, elements, ms) = match spec.name {
-        "blpop" | "brpop" => (all(1..last, WaitCondition::List), 1, timeout(argv.get(last)).ok()?),
-        "blmove" | "brpoplpush" => {
-            // An invalid `LEFT` or `RIGHT` argument is an immediate error.
-            if spec.name == "blmove" {
-                list_end(argv.get(3)).and(list_end(argv.get(4))).ok()?;
-            }
-            (all(1..2, WaitCondition::List), 1, timeout(argv.get(last)).ok()?)
+    let (keys, elements, ms) = match spec.blocking? {
+        BlockingForm::Pop(popped) => (all(1..last, popped), 1, timeout(argv.get(last)).ok()?),
+        BlockingForm::Move { has_ends: true } if !has_valid_ends(argv) => return None,
+        BlockingForm::Move { .. } => {
+            (all(1..2, PoppedType::List), 1, timeout(argv.get(last)).ok()?)
         }
-        "bzpopmin" | "bzpopmax" => {
-            (all(1..last, WaitCondition::SortedSet), 1, timeout(argv.get(last)).ok()?)
+        BlockingForm::MultiPop(popped) => {
+            let count = pop_count(popped, argv)?;
+            (all(3..3 + key_count(argv), popped), count, timeout(argv.get(1)).ok()?)
         }
-        "blmpop" | "bzmpop" => {
-            let arguments = arguments(argv);
-            let args = arguments.op(0).args;
-            let (want, count) = match spec.name {
-                "blmpop" => (WaitCondition::List, MultiPop::parse(args, 1).ok()?.count),
-                _ => (WaitCondition::SortedSet, PopOptions::read(args, 1).ok()?.count),
-            };
-            let keys = 3..3 + counted_keys(args, 1).len();
-            (all(keys, want), u32::try_from(count).unwrap_or(u32::MAX), timeout(args.get(0)).ok()?)
-        }
-        "xread" | "xreadgroup" => {
-            let request = XreadRequest::read(argv, spec.name == "xreadgroup").ok()?;
+        BlockingForm::Streams => {
+            let request = XreadRequest::read(argv, spec.has(WRITE)).ok()?;
             let first = request.first + 1;
             let want = |at: usize| match (request.group, argv.get(at + request.keys)) {
                 (Some((group, _)), b">") => {
@@ -96,7 +88,6 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
             let count = u32::try_from(request.count).unwrap_or(u32::MAX);
             (keys.collect::<Option<_>>()?, count, request.block.filter(|ms| *ms < MS_MAX)?)
         }
-        _ => return None,
     };
     Some(BlockingArgs { keys, elements, ms })
 }
@@ -109,20 +100,31 @@ const MS_MAX: u64 = i64::MAX as u64 - (1 << 42);
 /// the key whose turn the client has. Other commands are returned unchanged.
 pub(super) fn on_one_key(spec: &Spec, argv: Argv<'_>, at: usize) -> ArgvBuf {
     let (key, last) = (argv.get(at), argv.len() - 1);
-    match spec.name {
-        "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => {
-            [argv.name(), key, argv.get(last)].into_iter().collect()
-        }
-        "blmpop" | "bzmpop" => {
-            let keys = parse_numkeys(argv);
+    match spec.blocking {
+        Some(BlockingForm::Pop(_)) => [argv.name(), key, argv.get(last)].into_iter().collect(),
+        Some(BlockingForm::MultiPop(_)) => {
+            let keys = key_count(argv);
             [argv.name(), argv.get(1), b"1", key].into_iter().chain(argv.from(3 + keys)).collect()
         }
         _ => argv.from(0).collect(),
     }
 }
 
+fn has_valid_ends(argv: Argv<'_>) -> bool {
+    list_end(argv.get(3)).and(list_end(argv.get(4))).is_ok()
+}
+
 /// Returns the `numkeys` argument of `BLMPOP` or `BZMPOP`, or 0 if it is invalid.
-fn parse_numkeys(argv: Argv<'_>) -> usize {
-    let keys = parse_int(argv.get(2));
-    keys.and_then(|keys| usize::try_from(keys).ok()).unwrap_or(0)
+fn key_count(argv: Argv<'_>) -> usize {
+    parse_int(argv.get(2)).and_then(|keys| usize::try_from(keys).ok()).unwrap_or(0)
+}
+
+/// Returns the `COUNT` of `BLMPOP` or `BZMPOP`, or `None` if its keys or options are invalid.
+fn pop_count(popped: PoppedType, argv: Argv<'_>) -> Option<u32> {
+    let arguments = arguments(argv);
+    let count = match popped {
+        PoppedType::List => MultiPop::parse(arguments.op(0).args, 1).ok()?.count,
+        PoppedType::SortedSet => PopOptions::read(arguments.op(0).args, 1).ok()?.count,
+    };
+    Some(u32::try_from(count).unwrap_or(u32::MAX))
 }

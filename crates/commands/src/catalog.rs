@@ -2,10 +2,16 @@
 //!
 //! The catalog is a table that clients cannot select. It lives in one partition of the most durable
 //! storage class, so it is logged, replicated and snapshotted like any other table.
+//!
+//! Scripts never change, so each is stored under its digest. Everything else is a [`CatalogRecord`],
+//! which changes by compare-and-swap. Suppose two nodes read revision 4 of the users, and each adds
+//! a user. Both send revision 5, and the catalog keeps the first. The reply's [`RecordStamp`] shows
+//! the second node that it has lost, so it adds its user to revision 5 instead.
 
 use super::call::Call;
-use super::command::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
+use super::command::{PLAIN, SCRIPTING, Spec, Split, WRITE, data};
 use super::error::CommandResult;
+use super::key_spec::NO_KEYS;
 use super::{codes, scripts};
 use quorate_base::governor::SharedSlots;
 use quorate_base::ids::{PartitionId, TableIndex};
@@ -16,9 +22,9 @@ use quorate_store::tables::{Expires, Tables};
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(read catalog)", arity: 4, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::READ_CATALOG, read, Split::Partition),
-        doc: scripts::doc("7.0.0", "Reads scripts or libraries from the catalog.", "") },
+        doc: scripts::doc("7.0.0", "Reads scripts or libraries from the catalog.", ""), ..PLAIN },
     Spec { name: "(change catalog)", arity: -4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::CHANGE_CATALOG, change, Split::Partition),
-        doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", "") },
+        doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", ""), ..PLAIN },
 ];
 
 /// The maximum number of loaded scripts.
@@ -41,26 +47,74 @@ const FLUSHES: &[u8] = b"flushes";
 
 /// The key of the space that all loaded scripts take. With the digest of a name appended, it is that user's part.
 const LOADED: &[u8] = b"loaded";
-/// The keys of all libraries in `FUNCTION DUMP` format, and of that payload's digest.
-const LIBRARIES: &[u8] = b"libraries";
+/// The key of the digest of the libraries.
 const VERSION: &[u8] = b"version";
-/// The keys of all users in text form, and of their revision number.
-const USERS: &[u8] = b"users";
-const REVISION: &[u8] = b"revision";
-/// The keys of the cluster map in text form, and of its revision number.
-const MAP: &[u8] = b"map";
-const MAP_REVISION: &[u8] = b"map revision";
 
 /// The key of the archivers' recent tokens, newest first, and the number that it keeps.
 const TOKENS: &[u8] = b"tokens";
 const TOKENS_MAX: usize = 32;
 
+/// A value in the catalog that is replaced as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatalogRecord {
+    /// The users and the values of `CONFIG SET`, as text.
+    Users,
+    /// The cluster map, as JSON.
+    Map,
+    /// The function libraries, in the format of `FUNCTION DUMP`.
+    Libraries,
+}
+
+impl CatalogRecord {
+    fn key(self) -> &'static [u8] {
+        match self {
+            CatalogRecord::Users => b"users",
+            CatalogRecord::Map => b"map",
+            CatalogRecord::Libraries => b"libraries",
+        }
+    }
+
+    fn stamp_key(self) -> Vec<u8> {
+        [self.key(), b" stamp"].concat()
+    }
+
+    fn with_key(key: &[u8]) -> Option<CatalogRecord> {
+        [Self::Users, Self::Map, Self::Libraries].into_iter().find(|record| record.key() == key)
+    }
+
+    /// Returns whether revision `new` may replace `stored`. Nodes keep the users and the map on their
+    /// own disks, so these may skip revisions: that refills a catalog which has lost its data.
+    fn follows(self, stored: u64, new: u64) -> bool {
+        new > stored && (self != CatalogRecord::Libraries || new - stored == 1)
+    }
+}
+
+/// The identity of one write of a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecordStamp {
+    /// The record's revision, or 0 if it was never written.
+    pub revision: u64,
+    /// A random number, by which the writer recognises its own write after a lost reply.
+    pub writer: u64,
+}
+
+impl RecordStamp {
+    fn to_bytes(self) -> Vec<u8> {
+        [self.revision.to_le_bytes(), self.writer.to_le_bytes()].concat()
+    }
+
+    fn read(bytes: &[u8]) -> RecordStamp {
+        RecordStamp { revision: number(bytes), writer: number(bytes.get(8..).unwrap_or_default()) }
+    }
+}
+
 /// A request to the catalog. Each variant describes the `content` of its reply.
 #[derive(Clone, Copy, Debug)]
 pub enum CatalogQuery<'a> {
-    /// Returns the function libraries, unless their version equals this digest, which means that
-    /// the caller's copy is current.
-    Libraries(Sha),
+    /// Returns a record if its revision is newer than this one.
+    Get(CatalogRecord, u64),
+    /// Replaces a record, unless it has already reached the stamp's revision. The reply has no content.
+    Put(CatalogRecord, RecordStamp, &'a [u8]),
     /// Returns the source of a script, if it is stored.
     Source(Sha),
     /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
@@ -75,21 +129,9 @@ pub enum CatalogQuery<'a> {
     Cache(Sha, &'a [u8], usize),
     /// Deletes all scripts.
     Flush,
-    /// Replaces the function libraries if their current version equals this digest
-    /// (compare-and-swap). The reply has content only if they were replaced.
-    Swap(Sha, &'a [u8]),
-    /// Returns the users if the stored revision is newer than this one.
-    Users(u64),
-    /// Stores the users if this revision is newer than the stored one. Returns the users that are
-    /// stored afterwards.
-    PutUsers(u64, &'a [u8]),
+
     /// Records the archiver's new token, if its previous one is 0 or is still recorded. Only then has the reply content.
     AddToken(u64, &'a [u8; 8]),
-    /// Returns the cluster map if the stored revision is newer than this one.
-    Map(u64),
-    /// Stores the cluster map if this revision is newer than the stored one. Returns the map that is
-    /// stored afterwards.
-    PutMap(u64, &'a [u8]),
 }
 
 /// The catalog's reply, which reflects the state after the request.
@@ -99,6 +141,8 @@ pub struct CatalogReply {
     pub flushes: u64,
     /// The version of the libraries: their digest, or [`NO_LIBRARIES`].
     pub version: Sha,
+    /// The last write of the requested record. Other requests report that of the libraries.
+    pub stamp: RecordStamp,
     /// The requested data, if any.
     pub content: Option<Vec<u8>>,
 }
@@ -107,42 +151,29 @@ pub struct CatalogReply {
 pub const NO_LIBRARIES: Sha = Sha([0; DIGEST_BYTES]);
 
 impl CatalogQuery<'_> {
-    /// Returns whether the request may be resent after an unknown outcome. A second flush or swap
+    /// Returns whether the request may be resent after an unknown outcome. A second flush
     /// could undo a change that another client made after the first.
     pub fn is_idempotent(self) -> bool {
-        !matches!(self, CatalogQuery::Flush | CatalogQuery::Swap(..))
+        !matches!(self, CatalogQuery::Flush)
     }
 
     /// Encodes the request as a batch for `partition`, which holds the catalog.
     pub fn batch(self, partition: PartitionId) -> Batch {
-        // A revision is sent in the digest argument, padded with zeros.
-        let padded = |revision: u64| {
-            Sha(std::array::from_fn(|at| *revision.to_le_bytes().get(at).unwrap_or(&0)))
-        };
-        let (code, verb, digest, content): (_, &[u8], _, &[u8]) = match self {
-            CatalogQuery::Libraries(version) => (codes::READ_CATALOG, b"libraries", version, b""),
-            CatalogQuery::Source(sha) => (codes::READ_CATALOG, b"source", sha, b""),
-            CatalogQuery::Exists(digests) => {
-                (codes::READ_CATALOG, b"exists", NO_LIBRARIES, digests)
+        let (read, change) = (codes::READ_CATALOG, codes::CHANGE_CATALOG);
+        let (code, verb, subject, content): (_, &[u8], Vec<u8>, &[u8]) = match self {
+            CatalogQuery::Get(record, known) => {
+                (read, record.key(), known.to_le_bytes().into(), b"")
             }
-            CatalogQuery::Load(sha, source, ..) => (codes::CHANGE_CATALOG, b"load", sha, source),
-            CatalogQuery::Cache(sha, source, _) => {
-                (codes::CHANGE_CATALOG, b"remember", sha, source)
+            CatalogQuery::Put(record, stamp, text) => {
+                (change, record.key(), stamp.to_bytes(), text)
             }
-            CatalogQuery::Flush => (codes::CHANGE_CATALOG, b"flush", NO_LIBRARIES, b""),
-            CatalogQuery::Swap(version, libraries) => {
-                (codes::CHANGE_CATALOG, b"swap", version, libraries)
-            }
-            CatalogQuery::Users(revision) => (codes::READ_CATALOG, USERS, padded(revision), b""),
-            CatalogQuery::PutUsers(revision, text) => {
-                (codes::CHANGE_CATALOG, USERS, padded(revision), text)
-            }
+            CatalogQuery::Source(sha) => (read, b"source", sha.0.into(), b""),
+            CatalogQuery::Exists(digests) => (read, b"exists", Vec::new(), digests),
+            CatalogQuery::Load(sha, source, ..) => (change, b"load", sha.0.into(), source),
+            CatalogQuery::Cache(sha, source, _) => (change, b"remember", sha.0.into(), source),
+            CatalogQuery::Flush => (change, b"flush", Vec::new(), b""),
             CatalogQuery::AddToken(previous, token) => {
-                (codes::CHANGE_CATALOG, TOKENS, padded(previous), token)
-            }
-            CatalogQuery::Map(revision) => (codes::READ_CATALOG, MAP, padded(revision), b""),
-            CatalogQuery::PutMap(revision, text) => {
-                (codes::CHANGE_CATALOG, MAP, padded(revision), text)
+                (change, TOKENS, previous.to_le_bytes().into(), token)
             }
         };
         let mut batch = Batch::new();
@@ -153,7 +184,7 @@ impl CatalogQuery<'_> {
             _ => (0, &b""[..], 3),
         };
         let limit = (limit as u64).to_le_bytes();
-        let args = [verb, &digest.0, content, &limit, user].into_iter().take(len);
+        let args = [verb, &subject, content, &limit, user].into_iter().take(len);
         batch.push(OpHead::without_keys(code, partition), args);
         batch
     }
@@ -164,11 +195,13 @@ impl CatalogReply {
     pub fn read(reply: &[u8]) -> Option<CatalogReply> {
         let (&has_content @ (0 | 1), rest) = reply.split_first()? else { return None };
         let (flushes, rest) = rest.split_first_chunk()?;
-        let (version, content) = rest.split_first_chunk()?;
+        let (version, rest) = rest.split_first_chunk()?;
+        let (stamp, content) = rest.split_at_checked(size_of::<RecordStamp>())?;
         let content = (has_content == 1).then(|| content.to_vec());
         Some(CatalogReply {
             flushes: u64::from_le_bytes(*flushes),
             version: Sha(*version),
+            stamp: RecordStamp::read(stamp),
             content,
         })
     }
@@ -177,19 +210,17 @@ impl CatalogReply {
 fn read(call: &mut Call<'_>) -> CommandResult {
     let (catalog, digest) = (Catalog(call.tables), call.args.get(1));
     let content = match call.args.get(0) {
-        b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
         b"source" if !quorate_base::meter::can_keep_admitted(catalog.get(digest).len()) => {
             return Err(crate::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into());
         }
         b"source" if catalog.has(digest) => Some(catalog.get(digest).to_vec()),
-        key @ (USERS | MAP) if catalog.number(revision_key(key)) > revision(digest) => {
-            Some(catalog.get(key).to_vec())
-        }
         b"exists" => {
             let digests = call.args.get(2).chunks(DIGEST_BYTES);
             Some(digests.map(|digest| u8::from(catalog.has(digest))).collect())
         }
-        _ => None,
+        key => CatalogRecord::with_key(key)
+            .filter(|record| catalog.stamp(*record).revision > number(digest))
+            .map(|_| catalog.get(key).to_vec()),
     };
     write_reply(call, content.as_deref());
     Ok(())
@@ -205,12 +236,9 @@ fn change(call: &mut Call<'_>) -> CommandResult {
         }
         b"remember" if is_done => is_done = catalog.store_script(digest, content, false, bytes_max),
         b"flush" => catalog.flush(),
-        b"swap" if catalog.version().0 == digest => {
-            catalog.put(LIBRARIES, content);
-            catalog.put(VERSION, &Sha::of(content).0);
-        }
+
         TOKENS => {
-            let (previous, stored) = (revision(digest).to_le_bytes(), catalog.get(TOKENS));
+            let (previous, stored) = (number(digest).to_le_bytes(), catalog.get(TOKENS));
             is_done = previous == [0; 8] || stored.chunks(8).any(|token| token == previous);
             if is_done {
                 // The previous token stays near the front, because the upload of the new one may fail.
@@ -220,28 +248,19 @@ fn change(call: &mut Call<'_>) -> CommandResult {
                 catalog.put(TOKENS, &tokens.concat());
             }
         }
-        key @ (USERS | MAP) => {
-            if revision(digest) > catalog.number(revision_key(key)) {
-                catalog.put(key, content);
-                catalog.put(revision_key(key), &revision(digest).to_le_bytes());
+        key => {
+            if let Some(record) = CatalogRecord::with_key(key) {
+                catalog.put_record(record, RecordStamp::read(digest), content);
             }
-            let stored = catalog.get(key).to_vec();
-            write_reply(call, Some(&stored));
-            return Ok(());
+            is_done = false;
         }
-        _ => is_done = false,
     }
     write_reply(call, is_done.then_some(b""));
     Ok(())
 }
 
-/// Returns the key of the revision number that belongs to the users or the map.
-fn revision_key(key: &[u8]) -> &'static [u8] {
-    if key == MAP { MAP_REVISION } else { REVISION }
-}
-
-fn revision(padded: &[u8]) -> u64 {
-    padded.first_chunk().copied().map_or(0, u64::from_le_bytes)
+fn number(bytes: &[u8]) -> u64 {
+    bytes.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 fn write_reply(call: &mut Call<'_>, content: Option<&[u8]>) {
@@ -249,6 +268,8 @@ fn write_reply(call: &mut Call<'_>, content: Option<&[u8]>) {
     call.reply.raw(&[u8::from(content.is_some())]);
     call.reply.raw(&catalog.number(FLUSHES).to_le_bytes());
     call.reply.raw(&catalog.version().0);
+    let record = CatalogRecord::with_key(call.args.get(0)).unwrap_or(CatalogRecord::Libraries);
+    call.reply.raw(&catalog.stamp(record).to_bytes());
     call.reply.raw(content.unwrap_or_default());
 }
 
@@ -321,6 +342,22 @@ impl Catalog<'_> {
         self.put(FLUSHES, &self.number(FLUSHES).wrapping_add(1).to_le_bytes());
     }
 
+    fn put_record(&mut self, record: CatalogRecord, stamp: RecordStamp, content: &[u8]) {
+        if !record.follows(self.stamp(record).revision, stamp.revision) {
+            return;
+        }
+        self.put(record.key(), content);
+        self.put(&record.stamp_key(), &stamp.to_bytes());
+        // Caches compare digests, because an in-memory catalog repeats its revisions after a restart.
+        if record == CatalogRecord::Libraries {
+            self.put(VERSION, &Sha::of(content).0);
+        }
+    }
+
+    fn stamp(&self, record: CatalogRecord) -> RecordStamp {
+        RecordStamp::read(self.get(&record.stamp_key()))
+    }
+
     fn version(&self) -> Sha {
         self.get(VERSION).try_into().map_or(NO_LIBRARIES, Sha)
     }
@@ -381,16 +418,21 @@ mod tests {
     }
 
     #[test]
-    fn swap_with_stale_version_is_ignored() {
+    fn first_writer_of_a_revision_wins_and_may_repeat_its_write() {
         let mut tables = Tables::new(KeyHasher::new(1));
-        let first = execute(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"first")).version;
-        assert_eq!(
-            execute(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"second")).version,
-            first
-        );
-        execute(&mut tables, CatalogQuery::Flush);
-        assert_eq!(execute(&mut tables, CatalogQuery::Libraries(first)).content, None);
-        let reply = execute(&mut tables, CatalogQuery::Libraries(NO_LIBRARIES));
-        assert_eq!(reply.content.unwrap(), b"first");
+        for record in [CatalogRecord::Users, CatalogRecord::Map, CatalogRecord::Libraries] {
+            let mut put = |revision, writer: u8| {
+                let stamp = RecordStamp { revision, writer: writer.into() };
+                execute(&mut tables, CatalogQuery::Put(record, stamp, &[writer])).stamp == stamp
+            };
+            assert_eq!(
+                [put(1, 7), put(1, 8), put(1, 7), put(2, 8), put(1, 7)],
+                [true, false, true, true, false]
+            );
+            assert_eq!(put(9, 8), record != CatalogRecord::Libraries);
+            execute(&mut tables, CatalogQuery::Flush);
+            let mut get = |known| execute(&mut tables, CatalogQuery::Get(record, known)).content;
+            assert_eq!([get(1), get(9)], [Some(vec![8]), None]);
+        }
     }
 }

@@ -11,19 +11,20 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CLUSTER_MODE, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS,
-    NO_MULTI, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope,
-    WRITE, data, data_with_keys, help,
+    ADMIN, AWAITS_COMMITS, CLUSTER_MODE, CONNECTION, CommandGroup, DANGEROUS, Doc, EXPORTS, FAST,
+    Flags, LOADING, Merge, NEEDS_ORDER, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, READONLY, Run,
+    SHOWS_SLOTS, STALE, SessionCall, Spec, Split, TableScope, WRITE, data, data_with_keys, help,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::key_spec::NO_KEYS;
+use super::properties::VARYING;
 use super::reply::Reply;
 use super::stats::{NodeInfo, NodeStats};
 use super::{checkpoint, codes, fence, holds};
-use quorate_store::table::TableCursor;
-
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
 use quorate_base::slots::slot_of;
 use quorate_store::number::parse_int;
+use quorate_store::table::TableCursor;
 use std::fmt::Write as _;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -33,18 +34,18 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "cluster", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLUSTER, bare: None },
-        doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", "") },
+        doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", ""), ..PLAIN },
     Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
-        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Has no effect, because only leaders serve reads.", "") } },
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Has no effect, because only leaders serve reads.", "") }, ..PLAIN },
     Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
-        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Reverts READONLY.", "") } },
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Reverts READONLY.", "") }, ..PLAIN },
 ];
 
 /// The flags of the backup subcommands. A backup exposes all keys, so these are in the `@admin` and
 /// `@dangerous` ACL categories.
-const BACKUP: u32 = READONLY | ADMIN | DANGEROUS | NO_MULTI;
+const BACKUP: Flags = READONLY | ADMIN | DANGEROUS | NO_MULTI;
 
-const MIGRATION: u32 = ADMIN | NOSCRIPT | NO_MULTI;
+const MIGRATION: Flags = ADMIN | NOSCRIPT | NO_MULTI;
 const CHANGE_CLASS: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: true };
 const LIST_FENCES: Split =
@@ -55,53 +56,60 @@ const LIST_HOLDS: Split =
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
     Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(codes::CLUSTER_CHECKPOINT, checkpoint::run, Split::Gather, checkpoint::visit_keys),
-        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") } },
+        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") }, ..PLAIN },
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
-        doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot") },
+        doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot"), ..PLAIN },
     Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
-        doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count") },
-    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
-        doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]") },
+        doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count"),
+        tips: VARYING, ..PLAIN },
+    Spec { name: "backup", arity: -3, flags: BACKUP | EXPORTS, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
+        doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]"),
+        unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
     Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_IMAGE, image, Split::Partition),
-        doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
+        doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position"),
+        unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_RELEASE, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
-        doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
+        doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]"), ..PLAIN },
     Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _| Ok(Some(NodeQuery::RecordBackup))),
-        doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", "") },
-    Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLD, holds::hold, CHANGE_CLASS),
-        doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
-    Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_UNHOLD, holds::unhold, CHANGE_CLASS),
-        doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]") },
+        doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", ""), ..PLAIN },
+    Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_HOLD, holds::hold, CHANGE_CLASS),
+        doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name"), ..PLAIN },
+    Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_UNHOLD, holds::unhold, CHANGE_CLASS),
+        doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]"), ..PLAIN },
     Spec { name: "holds", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLDS, holds::list, LIST_HOLDS),
-        doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", "") },
-    Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_FENCE, fence::raise, CHANGE_CLASS),
-        doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch") },
-    Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_FENCES, fence::list, LIST_FENCES),
-        doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
+        doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", ""), ..PLAIN },
+    Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_FENCE, fence::raise, CHANGE_CLASS),
+        doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch"), ..PLAIN },
+    Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_FENCES, fence::list, LIST_FENCES),
+        doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", ""), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("5.0.0", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "info", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(info)),
-        doc: doc("3.0.0", "Returns the cluster's status.", "") },
+        doc: doc("3.0.0", "Returns the cluster's status.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "keyslot", arity: 3, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(keyslot),
-        doc: doc("3.0.0", "Returns the hash slot of a key.", "key") },
+        doc: doc("3.0.0", "Returns the hash slot of a key.", "key"), ..PLAIN },
     Spec { name: "myid", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(myid),
-        doc: doc("3.0.0", "Returns this node's ID.", "") },
+        doc: doc("3.0.0", "Returns this node's ID.", ""), ..PLAIN },
     Spec { name: "nodes", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(nodes)),
-        doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
+        doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "reconfigure", arity: -3, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(reconfigure),
-        doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]") },
-    Spec { name: "shards", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
-        doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
+        doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]"), ..PLAIN },
+    Spec { name: "shards", arity: 2, flags: STALE | LOADING | CLUSTER_MODE | SHOWS_SLOTS, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
+        doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
-        doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
+        doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", ""), ..PLAIN },
     Spec { name: "transfer", arity: 4, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(transfer),
-        doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
-    Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
-        doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
+        doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node"), ..PLAIN },
+    Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI | AWAITS_COMMITS, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
+        doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token"), ..PLAIN },
     Spec { name: "writable", arity: 2, flags: MIGRATION | LOADING, keys: NO_KEYS, run: Run::Session(writable),
-        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write although quorate-read-only is on.", "") } },
-    Spec { name: "slots", arity: 2, flags: STALE | LOADING | CLUSTER_MODE, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
-        doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
+        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write although quorate-read-only is on.", "") }, ..PLAIN },
+    Spec { name: "slots", arity: 2, flags: STALE | LOADING | CLUSTER_MODE | SHOWS_SLOTS, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
+        doc: doc("3.0.0", "Returns the leader of each slot range.", ""),
+        tips: VARYING, ..PLAIN },
 ];
 
 /// The number of hash table cells that one scan step visits while searching for the keys of a slot.

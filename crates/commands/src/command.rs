@@ -13,6 +13,10 @@ use super::argv::Argv;
 use super::call::DataFn;
 use super::codes;
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec::{KeyFlags, KeySpec, Keys, NO_KEYS};
+use super::properties::{
+    BlockingForm, ChangeProof, ChangedKey, EventualUse, ExpiryArgument, KeyEvents,
+};
 use super::reply::Reply;
 use super::stats::NodeStats;
 use client::{Client, SessionAction};
@@ -20,6 +24,7 @@ use node_query::NodeResult;
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, Scope};
 use quorate_batch::{Args, OpCode};
+use quorate_store::events::EventCode;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use std::ops::Range;
@@ -42,7 +47,65 @@ pub struct Spec {
     pub run: Run,
     /// The user-facing documentation.
     pub doc: Doc,
+    /// The access to each key. By default, a write updates all its keys and a read returns their data.
+    pub(crate) key_specs: &'static [KeySpec],
+    /// Returns the access to the key, if it depends on the options.
+    pub(crate) key_flags: Option<fn(Argv<'_>) -> KeyFlags>,
+    /// Lists the keys of a command that the session runs, if `keys` cannot describe them.
+    pub(crate) request_keys: Option<RequestKeysFn>,
+    /// Names the option through which a request reads keys that are not among its arguments.
+    pub(crate) unnamed_keys: Option<fn(Argv<'_>) -> Option<&'static str>>,
+    /// Returns the table that the command writes, given the selected one.
+    pub(crate) other_table: Option<fn(TableIndex, Args<'_>) -> Option<TableIndex>>,
+    /// The hints for proxies in `COMMAND INFO`.
+    pub(crate) tips: &'static [&'static str],
+    /// The keyspace event, unless it has the command's name.
+    pub(crate) event: Option<EventCode>,
+    /// Returns the keyspace events, if they depend on the key or the arguments.
+    pub(crate) events: Option<fn(&ChangedKey<'_>) -> KeyEvents>,
+    /// Returns whether a write also reads the key with this index, and so reports a miss.
+    pub(crate) reads_key: fn(Args<'_>, usize) -> bool,
+    /// The reply after which `CLIENT TRACKING NOLOOP` omits an invalidation.
+    pub(crate) proof: ChangeProof,
+    /// Returns the expiry that the command sets.
+    pub(crate) expiry: fn(Args<'_>) -> Option<ExpiryArgument<'_>>,
+    /// With [`GROWS_VALUES`], returns the length in bytes to which the command may extend its value.
+    pub(crate) padded_len: Option<fn(Args<'_>) -> usize>,
+    /// With [`SCANS_VALUES`], returns the cost in bytes. The default is the size of the values.
+    pub(crate) scan_cost: ScanCostFn,
+    /// The support on eventual tables.
+    pub(crate) eventual: EventualUse,
+    /// With [`BLOCKING`], the form of the arguments.
+    pub(crate) blocking: Option<BlockingForm>,
 }
+
+type RequestKeysFn = fn(Argv<'_>) -> Vec<&[u8]>;
+type ScanCostFn = fn(Args<'_>, &mut dyn FnMut() -> usize) -> usize;
+
+/// The defaults of the fields after `doc`. Every row ends with `..PLAIN`.
+pub(crate) const PLAIN: Spec = Spec {
+    name: "",
+    arity: 0,
+    flags: 0,
+    keys: NO_KEYS,
+    run: Run::Container { subcommands: &[], bare: None },
+    doc: Doc { group: CommandGroup::Generic, since: "", complexity: "", summary: "", syntax: "" },
+    key_specs: &[],
+    key_flags: None,
+    request_keys: None,
+    unnamed_keys: None,
+    other_table: None,
+    tips: &[],
+    event: None,
+    events: None,
+    reads_key: |_, _| false,
+    proof: ChangeProof::None,
+    expiry: |_| None,
+    padded_len: None,
+    scan_cost: |_, bytes| bytes(),
+    eventual: EventualUse::Unsupported,
+    blocking: None,
+};
 
 /// A command's entry in `COMMAND DOCS`.
 #[derive(Clone, Copy, Debug)]
@@ -75,8 +138,8 @@ macro_rules! doc_of_group {
 }
 pub(super) use doc_of_group;
 
-/// A set of command flags. The constants of this module define the bits.
-pub type Flags = u32;
+/// A set of command flags. `COMMAND` reports only the ones in [`FLAG_NAMES`].
+pub type Flags = u64;
 
 /// The command may modify data.
 pub const WRITE: Flags = 1 << 0;
@@ -104,21 +167,18 @@ pub const NO_AUTH: Flags = 1 << 8;
 pub(crate) const ALLOW_BUSY: Flags = 1 << 9;
 /// The command is not allowed in a `MULTI` transaction.
 pub const NO_MULTI: Flags = 1 << 10;
-/// Adds a command without [`ADMIN`] to the ACL category `@dangerous`. Hidden from `COMMAND`.
+/// Adds a command without [`ADMIN`] to the ACL category `@dangerous`.
 pub(crate) const DANGEROUS: Flags = 1 << 11;
-/// Adds a command outside the generic group to the ACL category `@keyspace`. Hidden from `COMMAND`.
+/// Adds a command outside the generic group to the ACL category `@keyspace`.
 pub(crate) const KEYSPACE: Flags = 1 << 12;
-/// Adds a command outside the connection group to the ACL category `@connection`. Hidden from
-/// `COMMAND`.
+/// Adds a command outside the connection group to the ACL category `@connection`.
 pub(crate) const CONNECTION: Flags = 1 << 13;
 
-/// Adds a command without [`ADMIN`] to the ACL categories `@admin` and `@dangerous`. Hidden from
-/// `COMMAND`.
+/// Adds a command without [`ADMIN`] to the ACL categories `@admin` and `@dangerous`.
 pub(crate) const ADMINISTRATION: Flags = 1 << 14;
-/// Adds a command to the ACL category `@scripting`. Hidden from `COMMAND`.
+/// Adds a command to the ACL category `@scripting`.
 pub(crate) const SCRIPTING: Flags = 1 << 15;
 /// Puts a command in the ACL categories `@list`, `@set` and `@sortedset` instead of `@keyspace`.
-/// Hidden from `COMMAND`.
 pub(crate) const SORTS: Flags = 1 << 16;
 /// The key positions depend on the other arguments, as with `numkeys` in `LMPOP`. `COMMAND` reports
 /// this as `movablekeys`.
@@ -126,14 +186,14 @@ pub(crate) const MOVABLE_KEYS: Flags = 1 << 17;
 /// The command is excluded from the slow log.
 pub(crate) const SKIP_SLOWLOG: Flags = 1 << 18;
 
-/// The reply may be as large as the values of the command's keys. Hidden from `COMMAND`.
+/// The reply may be as large as the values of the command's keys.
 pub(crate) const RETURNS_VALUES: Flags = 1 << 19;
 /// The command may grow a value by more than the size of its arguments, as `SETRANGE` does, so its
-/// growth is measured before it is logged. Hidden from `COMMAND`.
+/// growth is measured before it is logged.
 pub(crate) const GROWS_VALUES: Flags = 1 << 20;
 
 /// The command may scan the whole values of its keys, even if its reply is short. Their size counts
-/// towards a transaction's cost limit. Hidden from `COMMAND`.
+/// towards a transaction's cost limit.
 pub(crate) const SCANS_VALUES: Flags = 1 << 21;
 
 /// The command may block until data arrives.
@@ -145,7 +205,7 @@ pub(crate) const PUBSUB: Flags = 1 << 23;
 pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 /// The command may be called without keys.
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
-/// Only the cluster port accepts the command. Hidden from `COMMAND`.
+/// Only the cluster port accepts the command.
 pub const CLUSTER_MODE: Flags = 1 << 26;
 /// The command moves an element between keys. Unlike Redis, a full node accepts it, so that a queue can drain.
 pub(crate) const MOVES_ELEMENT: Flags = 1 << 27;
@@ -155,8 +215,51 @@ pub(crate) const COPIES_VALUE: Flags = 1 << 28;
 pub(crate) const MOVES_VALUE: Flags = 1 << 29;
 
 /// The command depends on the block size of streams: see
-/// [`with_block_size`](crate::with_block_size). Hidden from `COMMAND`.
+/// [`with_block_size`](crate::with_block_size).
 pub const STREAM_BLOCKS: Flags = 1 << 30;
+/// The command gives a key another name or table. Its `new` event precedes all others.
+pub(crate) const RENAMES: Flags = 1 << 31;
+/// The command deletes its second key before writing it, so that key always counts as new.
+pub(crate) const RECREATES: Flags = 1 << 32;
+/// The destination's event precedes the source's, even if both are the same key.
+pub(crate) const PUSHES_FIRST: Flags = 1 << 33;
+/// A key that is named twice gets two events.
+pub(crate) const REPEATS_EVENTS: Flags = 1 << 34;
+/// The command emits `new` even if an expiry in the past deletes the key at once.
+pub(crate) const ALWAYS_CREATES: Flags = 1 << 35;
+/// The events depend on how the numbers of a stream's entries and consumers change.
+pub(crate) const STREAM_EVENTS: Flags = 1 << 36;
+/// The reply depends on the time, as that of `TTL` does.
+pub(crate) const READS_CLOCK: Flags = 1 << 37;
+/// The command counts as a write for `CLIENT PAUSE` and read-only scripts, as in Redis.
+pub(crate) const MAY_REPLICATE: Flags = 1 << 38;
+/// The command ends the connection's state, so `MULTI` does not queue it.
+pub(crate) const ENDS_STATE: Flags = 1 << 39;
+/// The command cancels all subscriptions, and keeps the connection open.
+pub const RESETS: Flags = 1 << 40;
+/// Clients use the command to test a connection, even a subscribed one.
+pub const PROBES: Flags = 1 << 41;
+/// The first argument becomes the table of the following commands.
+pub(crate) const SELECTS_TABLE: Flags = 1 << 42;
+/// The command decides whether the reads that follow it are tracked.
+pub(crate) const SETS_CACHING: Flags = 1 << 43;
+/// A script runs the command itself, although it is administrative or belongs to the session.
+pub const IN_SCRIPT: Flags = 1 << 44;
+/// The command marks one point in a log, which the replicas of an eventual table do not share.
+pub(crate) const NEEDS_ORDER: Flags = 1 << 45;
+/// The command waits until no transaction is open, because a leader applies commits early.
+pub(crate) const AWAITS_COMMITS: Flags = 1 << 46;
+/// The command reads all tables, except any that follow its `SKIP` argument.
+pub(crate) const EXPORTS: Flags = 1 << 47;
+/// The session accesses partitions for the command, although it is not a data command.
+pub(crate) const REACHES_DATA: Flags = 1 << 48;
+/// The reply is a slot map, which a node that is cut off must not hand out.
+pub const SHOWS_SLOTS: Flags = 1 << 49;
+/// The Sentinel port accepts the command too.
+pub(crate) const SENTINEL: Flags = 1 << 50;
+
+/// The reply counts the keys of all partitions. A cluster client expects only its node's share.
+pub const COUNTS_KEYS: Flags = 1 << 51;
 
 /// The flags that `COMMAND` reports, in reply order.
 const FLAG_NAMES: [(Flags, &str); 17] = [
@@ -244,52 +347,6 @@ impl CommandGroup {
             CommandGroup::Cluster => "cluster",
             CommandGroup::PubSub => "pubsub",
             CommandGroup::Scripting => "scripting",
-        }
-    }
-}
-
-/// The positions of a command's keys, in Redis's convention: the command name is at position 0, and
-/// a negative `last` counts from the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
-    /// The position of the first key, or 0 if there are no keys.
-    pub first: i16,
-    /// The position of the last key.
-    pub last: i16,
-    /// The distance between consecutive keys.
-    pub step: i16,
-}
-
-/// No keys.
-pub(crate) const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
-/// One key, the first argument.
-pub const KEY: Keys = Keys { first: 1, last: 1, step: 1 };
-/// Two keys, the first two arguments.
-pub(crate) const TWO_KEYS: Keys = Keys { first: 1, last: 2, step: 1 };
-/// Every argument is a key.
-pub(crate) const KEYS: Keys = Keys { first: 1, last: -1, step: 1 };
-/// Alternating keys and values, starting with a key.
-pub(crate) const PAIRS: Keys = Keys { first: 1, last: -1, step: 2 };
-
-impl Keys {
-    /// Returns the key positions in a request of `len` arguments, including the command name.
-    #[inline]
-    pub fn positions(self, len: usize) -> impl Iterator<Item = usize> {
-        let last = match self.last {
-            last if last < 0 => len as i64 + i64::from(last),
-            last => i64::from(last).min(len as i64 - 1),
-        };
-        let first = i64::from(self.first);
-        let end = if first == 0 { 0 } else { last + 1 };
-        (first..end.max(first)).step_by(self.step.max(1) as usize).map(|at| at as usize)
-    }
-
-    /// Returns the number of keys in a request of `len` arguments, including the command name.
-    #[inline]
-    pub fn count(self, len: usize) -> usize {
-        match self {
-            KEY => usize::from(len > 1),
-            keys => keys.positions(len).count(),
         }
     }
 }
@@ -548,6 +605,37 @@ pub(super) fn counted_after_destination(
 }
 
 impl Spec {
+    /// Returns whether the command has any of these flags.
+    #[inline]
+    pub const fn has(&self, flags: Flags) -> bool {
+        self.flags & flags != 0
+    }
+
+    /// Returns whether only nodes send this operation. Its name is then in parentheses.
+    pub const fn is_internal(&self) -> bool {
+        matches!(self.name.as_bytes(), [b'(', ..])
+    }
+
+    /// Returns whether the command may access a table other than the selected one, or the catalog.
+    pub fn reaches_other_tables(&self) -> bool {
+        match self.run {
+            Run::Data(_) => {
+                self.scope() == Scope::Partition || self.has(ADMIN) || self.other_table.is_some()
+            }
+            Run::Script(_) => true,
+            Run::Acl(command) => {
+                matches!(command, AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
+            }
+            _ => self.is_exec() || self.has(REACHES_DATA),
+        }
+    }
+
+    /// Returns the tables of a keyless command that goes to all their partitions.
+    pub(crate) fn table_scope(&self) -> Option<TableScope> {
+        let Split::AllPartitions { over, .. } = self.data()?.split else { return None };
+        Some(over)
+    }
+
     /// Returns whether the command adds data, so that a full table rejects it.
     #[inline]
     pub const fn adds_data(&self) -> bool {
@@ -592,9 +680,7 @@ impl Spec {
                     | Split::Slot,
                 ..
             }) => Scope::PartitionRead,
-            // A leader applies commits before its followers do, so replicas are comparable only
-            // while no transaction is open.
-            Run::Data(Data { split: Split::Partition, .. }) if self.name == "verify" => {
+            Run::Data(Data { split: Split::Partition, .. }) if self.has(AWAITS_COMMITS) => {
                 Scope::PartitionRead
             }
             _ => Scope::Keys,
@@ -657,7 +743,7 @@ impl Spec {
     /// Returns whether the command is `QUIT` or `RESET`. Both end the connection's current state,
     /// so `MULTI` does not queue them.
     pub fn is_quit_or_reset(&self) -> bool {
-        self.doc.group == CommandGroup::Connection && matches!(self.name, "quit" | "reset")
+        self.has(ENDS_STATE)
     }
 
     /// Returns how the first argument identifies the script, if the command calls one.
@@ -675,7 +761,7 @@ impl Spec {
     pub fn may_write(&self) -> bool {
         self.flags & WRITE != 0
             || self.callee().is_some() && self.flags & READONLY == 0
-            || matches!(self.name, "publish" | "spublish" | "pfcount")
+            || self.has(MAY_REPLICATE)
     }
 
     /// Returns whether the command is `MULTI`.

@@ -5,9 +5,11 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, NodeCall, Run, STALE, Spec, help,
+    ADMIN, CommandGroup, Doc, Flags, LOADING, NOSCRIPT, NodeCall, PLAIN, Run, STALE, Spec, help,
 };
 use super::error::wrong_subcommand;
+use super::key_spec::NO_KEYS;
+use super::properties::{EACH_NODE, EACH_NODE_OK};
 use super::reply::Reply;
 use super::stats::{CommandStats, NodeStats};
 use quorate_store::number::parse_int;
@@ -18,44 +20,52 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
     Doc { group: CommandGroup::Server, since, complexity, summary, syntax }
 }
 
-const FLAGS: u32 = ADMIN | LOADING | STALE;
+const FLAGS: Flags = ADMIN | LOADING | STALE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "latency", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: LATENCY, bare: None },
-        doc: doc("2.8.13", "Groups the subcommands for the latency monitor.", "") },
+        doc: doc("2.8.13", "Groups the subcommands for the latency monitor.", ""), ..PLAIN },
     Spec { name: "slowlog", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SLOWLOG, bare: None },
-        doc: doc("2.2.12", "Groups the subcommands for the slow log.", "") },
+        doc: doc("2.2.12", "Groups the subcommands for the slow log.", ""), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const LATENCY: &[Spec] = &[
     Spec { name: "doctor", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_doctor),
-        doc: doc("2.8.13", "Returns a readable report on latency spikes.", "") },
+        doc: doc("2.8.13", "Returns a readable report on latency spikes.", ""),
+        tips: EACH_NODE, ..PLAIN },
     Spec { name: "graph", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_graph),
-        doc: doc("2.8.13", "Draws an event's latency samples as a text graph.", "event") },
+        doc: doc("2.8.13", "Draws an event's latency samples as a text graph.", "event"),
+        tips: EACH_NODE, ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("2.8.13", "Lists the subcommands.", "") },
+        doc: doc("2.8.13", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "histogram", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_histogram),
-        doc: doc("7.0.0", "Returns the distribution of each command's durations.", "[command [command ...]]") },
+        doc: doc("7.0.0", "Returns the distribution of each command's durations.", "[command [command ...]]"), ..PLAIN },
     Spec { name: "history", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_history),
-        doc: doc("2.8.13", "Returns an event's latency samples.", "event") },
+        doc: doc("2.8.13", "Returns an event's latency samples.", "event"),
+        tips: EACH_NODE, ..PLAIN },
     Spec { name: "latest", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_latest),
-        doc: doc("2.8.13", "Returns the newest latency sample of every event.", "") },
+        doc: doc("2.8.13", "Returns the newest latency sample of every event.", ""),
+        tips: EACH_NODE, ..PLAIN },
     Spec { name: "reset", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_reset),
-        doc: doc("2.8.13", "Discards the latency samples of events.", "[event [event ...]]") },
+        doc: doc("2.8.13", "Discards the latency samples of events.", "[event [event ...]]"),
+        tips: EACH_NODE_OK, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const SLOWLOG: &[Spec] = &[
     Spec { name: "get", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_get),
-        doc: doc("2.2.12", "Returns the newest entries of the slow log.", "[count]") },
+        doc: doc("2.2.12", "Returns the newest entries of the slow log.", "[count]"),
+        tips: &["request_policy:all_nodes", "nondeterministic_output"], ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("6.2.0", "Lists the subcommands.", "") },
+        doc: doc("6.2.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "len", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_len),
-        doc: doc("2.2.12", "Counts the entries of the slow log.", "") },
+        doc: doc("2.2.12", "Counts the entries of the slow log.", ""),
+        tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"], ..PLAIN },
     Spec { name: "reset", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_reset),
-        doc: doc("2.2.12", "Empties the slow log.", "") },
+        doc: doc("2.2.12", "Empties the slow log.", ""),
+        tips: EACH_NODE_OK, ..PLAIN },
 ];
 
 fn slowlog_get(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {

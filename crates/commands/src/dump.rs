@@ -48,12 +48,14 @@ mod write;
 
 use super::argv::integer;
 use super::call::{Call, reserve};
-use super::codes;
 use super::command::{
-    ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
+    ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, PLAIN, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, WRITE, data,
 };
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec::KEY;
+use super::properties::{EventualUse, ExpiryArgument, Unit, VARYING};
+use super::{codes, key_spec as key};
 use build::build;
 pub use convert::{ConvertError, convert};
 use dumped::{Dumped, unpacked_bytes};
@@ -65,6 +67,7 @@ pub use payload::sealed;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::access_stats::AccessStats;
+use quorate_store::events::event;
 use quorate_store::item::VALUE_BYTES_MAX;
 use quorate_store::large::Large;
 use quorate_store::packed::Packed;
@@ -84,15 +87,19 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "dump", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::DUMP, dump, Split::Single),
-        doc: doc("2.6.0", "Serializes a key's value, with a version and a checksum.", "key") },
+        doc: doc("2.6.0", "Serializes a key's value, with a version and a checksum.", "key"),
+        tips: VARYING, eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | GROWS_VALUES | SCANS_VALUES, keys: KEY, run: data(codes::RESTORE, restore, Split::Single),
         doc: doc("2.6.0", "Creates a key from a value serialized by DUMP.",
-            "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]") },
+            "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]"),
+        key_specs: &[key::all(key::REPLACE)], expiry: restore_expiry, padded_len: Some(expanded_len),
+        scan_cost: |args, _| expanded_len(args), ..PLAIN },
     // This opcode was `RESTORE` when that command accepted all formats. Logs from that time replay
     // through this spec.
     Spec { name: "restore-native", arity: -4, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(codes::RESTORE_NATIVE, restore_native, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc("7.0.0", "Creates a key from a value in a backup.",
-            "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") } },
+            "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") },
+        key_specs: &[key::all(key::REPLACE)], event: Some(event("restore")), ..PLAIN },
 ];
 
 /// The payload formats that a command accepts.
@@ -263,4 +270,10 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) -> CommandResult {
     }
     call.reply.ok();
     Ok(())
+}
+
+fn restore_expiry(args: Args<'_>) -> Option<ExpiryArgument<'_>> {
+    let is_absolute = args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"absttl"));
+    let unit = if is_absolute { Unit::UnixMilliseconds } else { Unit::Milliseconds };
+    (args.get(1) != b"0").then(|| (unit, args.get(1)))
 }

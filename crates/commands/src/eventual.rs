@@ -8,17 +8,20 @@
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
 use super::call::Call;
+use super::codes;
 use super::command::{
-    ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, SCRIPTING, Spec, Split,
-    WRITE, data,
+    ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, PLAIN, READONLY, SCRIPTING, Spec, Split, WRITE,
+    data,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
+use super::key_spec::{KEY, NO_KEYS};
+use super::properties::EventualUse;
 use super::reply::Reply;
-use super::{bits, codes, strings};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::Quorum;
 use quorate_batch::{Args, Op};
+use quorate_store::events::event;
 use quorate_store::eventual::context::Context;
 use quorate_store::eventual::progress::{ReplicationEnvelope, RoundSummary, take_u64};
 use quorate_store::eventual::record::{Record, SIBLINGS_MAX, Sibling, SiblingRule};
@@ -42,85 +45,44 @@ const SIBLINGS: &str = "O(N), where N is the number of values";
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(codes::V_GET, v_get, Split::Quorum),
-        doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ replicas]") },
+        doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ replicas]"),
+        eventual: EventualUse::Versioned { quorum_at: 1 }, ..PLAIN },
     Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::V_SET, v_set, Split::Quorum),
-        doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE replicas]") },
+        doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE replicas]"),
+        event: Some(event("set")), eventual: EventualUse::Versioned { quorum_at: 3 }, ..PLAIN },
     Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(codes::V_DEL, v_del, Split::Quorum),
-        doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE replicas]") },
+        doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE replicas]"),
+        event: Some(event("del")), eventual: EventualUse::Versioned { quorum_at: 2 }, ..PLAIN },
     Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(codes::V_MERGE, v_add, Split::Single),
-        doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
+        doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") },
+        eventual: EventualUse::Value, ..PLAIN },
 ];
 
 /// Internal operations for replication and anti-entropy. Clients cannot call them.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(merge)", arity: 4, flags: WRITE | FAST, keys: KEY, run: data(codes::MERGE, v_merge, Split::Single),
-        doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record envelope") },
+        doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record envelope"), ..PLAIN },
     Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::COLLECT, v_collect, Split::Single),
-        doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon") },
+        doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon"), ..PLAIN },
     Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(codes::SUMMARY, v_summary, Split::Scan),
-        doc: doc("O(1)", "Advances a replica's watermark.", "summary envelope") },
+        doc: doc("O(1)", "Advances a replica's watermark.", "summary envelope"), ..PLAIN },
     Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::LEAVES, v_leaves, Split::Scan),
-        doc: doc("O(1)", "Returns the leaves of a replica's hash tree.", "digest") },
+        doc: doc("O(1)", "Returns the leaves of a replica's hash tree.", "digest"), ..PLAIN },
     Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::KEYS_BELOW, v_leaf, Split::Scan),
-        doc: doc("O(N), where N is the number of keys in the subtree", "Returns the keys below a node of a replica's hash tree.", "node") },
+        doc: doc("O(N), where N is the number of keys in the subtree", "Returns the keys below a node of a replica's hash tree.", "node"), ..PLAIN },
     Spec { name: "(held)", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::HELD, v_held, Split::Single),
-        doc: doc(SIBLINGS, "Returns a replica's record of a key.", "key") },
+        doc: doc(SIBLINGS, "Returns a replica's record of a key.", "key"), ..PLAIN },
 ];
-
-/// The ordinary commands that eventual tables support. Each operates on one value per key.
-const ORDINARY: &[&str] = &[
-    "get",
-    "set",
-    "setex",
-    "psetex",
-    "getset",
-    "getdel",
-    "getex",
-    "mget",
-    "mset",
-    "del",
-    "unlink",
-    "exists",
-    "touch",
-    "type",
-    "append",
-    "strlen",
-    "digest",
-    "getrange",
-    "substr",
-    "setrange",
-    "getbit",
-    "setbit",
-    "bitcount",
-    "bitpos",
-    "ttl",
-    "pttl",
-    "expire",
-    "pexpire",
-    "expireat",
-    "pexpireat",
-    "expiretime",
-    "pexpiretime",
-    "persist",
-    "dump",
-];
-
-/// The subset of [`ORDINARY`] whose result does not depend on which value the key holds. These
-/// commands need no read quorum, and can run on a key with conflicting siblings.
-pub(super) const BLIND: &[&str] =
-    &["set", "setex", "psetex", "mset", "del", "unlink", "exists", "touch", "type"];
 
 /// Returns whether a command can run on a key with several siblings without choosing between them.
 fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
     let reads_value =
         |arg: &[u8]| arg.eq_ignore_ascii_case(b"get") || arg.eq_ignore_ascii_case(b"keepttl");
-    BLIND.contains(&spec.name) && !(spec.name == "set" && args.iter().skip(2).any(reads_value))
+    spec.eventual.is_blind()
+        && !(spec.eventual == EventualUse::OverwriteWithOptions
+            && args.iter().skip(2).any(reads_value))
 }
-
-/// Commands that record a write even if the value is unchanged, because that write must still
-/// compete with concurrent writes.
-const ALWAYS_WRITES: &[&str] = &["set", "setex", "psetex", "getset", "mset"];
 
 const CONFLICT: CommandError = CommandError::new(
     &"CONFLICT the key has several concurrent values: read them with V.GET, or replace them with SET or V.SET",
@@ -136,12 +98,10 @@ pub(super) fn refusal<'a>(
     spec: &Spec,
     args: impl Iterator<Item = &'a [u8]>,
 ) -> Option<CommandError> {
-    let is_conditional = spec.name == "set" && args.skip(2).any(super::strings::is_condition);
-    let is_known = ORDINARY.contains(&spec.name) || merging::MERGING.contains(&spec.name);
-    (is_conditional || !is_known && !spec.name.starts_with("v.")).then(|| {
-        // The internal operations of blocking commands have names in parentheses.
-        let is_internal = spec.name.starts_with('(');
-        let name = if is_internal { "blocking".into() } else { spec.name.to_uppercase() };
+    let is_conditional = spec.eventual == EventualUse::OverwriteWithOptions
+        && args.skip(2).any(super::strings::is_condition);
+    (is_conditional || spec.eventual == EventualUse::Unsupported).then(|| {
+        let name = if spec.is_internal() { "blocking".into() } else { spec.name.to_uppercase() };
         format!(
             "ERR {name} is not supported on eventual tables: it requires totally ordered writes"
         )
@@ -160,21 +120,17 @@ pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
             || parse_int(op.args.get(at + 1)).filter(|replicas| (1..=7).contains(replicas));
         is_given.then(|| replicas().map_or(1, |replicas| replicas as u8))
     };
-    let (read, write) = match spec.name {
-        "v.get" => (explicit_quorum(1, b"read"), None),
-        "v.set" => (None, explicit_quorum(3, b"write")),
-        "v.del" => (None, explicit_quorum(2, b"write")),
-        _ => (None, None),
-    };
-    if (usual.read, usual.write) == (1, 1) && !spec.name.starts_with("v.") {
-        return usual;
-    }
-    let reads_value = !BLIND.contains(&spec.name) && !matches!(spec.name, "v.set" | "v.del");
-    Quorum {
-        read: if reads_value { read.unwrap_or(usual.read) } else { 1 },
-        write: match spec.access() {
-            Access::Write => write.unwrap_or(usual.write),
-            Access::Read => 1,
+    let writes = spec.access() == Access::Write;
+    match spec.eventual {
+        EventualUse::Versioned { quorum_at } if writes => {
+            Quorum { read: 1, write: explicit_quorum(quorum_at, b"write").unwrap_or(usual.write) }
+        }
+        EventualUse::Versioned { quorum_at } => {
+            Quorum { read: explicit_quorum(quorum_at, b"read").unwrap_or(usual.read), write: 1 }
+        }
+        other => Quorum {
+            read: if other.is_blind() { 1 } else { usual.read },
+            write: if writes { usual.write } else { 1 },
         },
     }
 }
@@ -203,7 +159,7 @@ pub(super) fn run(
     if (codes::V_GET.0..=codes::SUMMARY.0).contains(&data.code.0) || spec.flags & SCRIPTING != 0 {
         return (data.run)(call);
     }
-    if rule != SiblingRule::Merged && try_fast_path(spec, call) {
+    if rule != SiblingRule::Merged && try_fast_path(data, call) {
         return Ok(());
     }
     let positions = spec.keys.positions(call.args.len() + 1).map(|at| at - 1);
@@ -214,7 +170,7 @@ pub(super) fn run(
     if let Some(reason) = refusal(spec, call.args.iter()) {
         return Err(reason);
     }
-    if rule != SiblingRule::Merged && merging::MERGING.contains(&spec.name) {
+    if rule != SiblingRule::Merged && spec.eventual.needs_crdt() {
         let name = spec.name.to_uppercase();
         return Err(format!(
             "ERR {name} is not supported on eventual tables without `conflict: merge`"
@@ -222,12 +178,7 @@ pub(super) fn run(
         .into());
     }
     // An offset can ask for 512 MiB, which must not be allocated just to be rejected.
-    let padded_len = match spec.name {
-        "setrange" if !call.args.get(2).is_empty() => strings::required_len(call.args),
-        "setbit" | "bitfield" => bits::required_len(call.args),
-        _ => 0,
-    };
-    if padded_len > RECORD_BYTES_MAX {
+    if spec.padded_len.is_some_and(|len| len(call.args) > RECORD_BYTES_MAX) {
         return Err(TOO_LONG);
     }
     let Some(mut copy) = call.tables.eventual.take() else { return Ok(()) };
@@ -281,7 +232,7 @@ fn run_on_values(
         Call { args, table, hash, partition, now, tables: &mut copy.scratch_tables, reply };
     inner.run(data.run);
     let failed = answer.first() == Some(&b'-');
-    let is_written = ALWAYS_WRITES.contains(&spec.name);
+    let is_written = spec.eventual.overwrites();
     for (key, mut record, value) in before {
         let after =
             copy.scratch_tables.peek(key.table, key.hash, key.name).map(|item| value_of(&item));
@@ -300,9 +251,9 @@ fn run_on_values(
 /// Runs the two most common commands, `SET key value` and `GET key`, without decoding a [`Record`].
 /// Returns `false` and does nothing for any other command, or for a `GET` whose record is not a
 /// single value.
-fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
-    match (spec.name, call.args.len()) {
-        ("get", 1) => {
+fn try_fast_path(data: &Data, call: &mut Call<'_>) -> bool {
+    match (data.code, call.args.len()) {
+        (codes::GET, 1) => {
             let held = call.tables.keyspace.content(call.key());
             match Record::only_value(held) {
                 Some((value, expires)) if expires.is_none_or(|expires| expires > call.now) => {
@@ -313,7 +264,7 @@ fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
             }
             true
         }
-        ("set", 2) => {
+        (codes::SET, 2) => {
             let Some(mut copy) = call.tables.eventual.take() else { return false };
             let (key, mut record) = (call.key(), std::mem::take(&mut copy.scratch));
             record.clear();

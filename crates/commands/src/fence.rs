@@ -15,14 +15,16 @@
 use super::argv::Argv;
 use super::call::Call;
 use super::command::{
-    ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys, NO_MULTI, NOSCRIPT, Spec, Split,
-    WRITE, data,
+    ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, NO_MULTI, NOSCRIPT, PLAIN, Run, Spec,
+    Split, WRITE, data,
 };
 use super::error::{CommandError, CommandResult};
+use super::key_spec::Keys;
 use super::{codes, dump, events, keys, strings};
 use quorate_base::ids::TableIndex;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Expires, FENCE_KEY, Tables};
 
@@ -43,13 +45,16 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "fenced", arity: -5, flags: WRITE | DENYOOM | GROWS_VALUES | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 3, last: 3, step: 1 }, run: data(codes::FENCED, fenced, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "That of the command",
             summary: "Runs a write of a bulk load, unless CLUSTER FENCE has ended its epoch.",
-            syntax: "epoch command key arg [arg ...]" } },
+            syntax: "epoch command key arg [arg ...]" },
+        padded_len: Some(|args| setrange_args(args).map_or(0, strings::required_len)), ..PLAIN },
     Spec { name: "fenced-add", arity: 4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: 2, step: 1 }, run: data(codes::FENCED_ADD, add, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(1)",
-            summary: "Is a short form of FENCED epoch SET key value NX.", syntax: "epoch key value" } },
+            summary: "Is a short form of FENCED epoch SET key value NX.", syntax: "epoch key value" },
+        event: Some(event("set")), ..PLAIN },
     Spec { name: "fenced-mset", arity: -4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: -1, step: 2 }, run: data(codes::FENCED_MSET, mset, Split::Gather),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(N) where N is the number of keys",
-            summary: "Is FENCED epoch SET key value for several keys of one slot.", syntax: "epoch key value [key value ...]" } },
+            summary: "Is FENCED epoch SET key value for several keys of one slot.", syntax: "epoch key value [key value ...]" },
+        event: Some(event("set")), ..PLAIN },
 ];
 
 /// Returns the partition's fence, or 0 if it has none.
@@ -66,7 +71,8 @@ fn stored(tables: &Tables) -> i64 {
 /// checks it, so the effect of a log entry depends on no clock.
 #[inline]
 pub fn is_huge(spec: &Spec, argv: Argv<'_>, now_ms: impl FnOnce() -> u64) -> bool {
-    spec.name == "fence" && parse_int(argv.get(2)).is_some_and(|epoch| epoch > now_ms() as i64)
+    matches!(spec.run, Run::Data(Data { code: codes::CLUSTER_FENCE, .. }))
+        && parse_int(argv.get(2)).is_some_and(|epoch| epoch > now_ms() as i64)
 }
 
 pub(super) fn raise(call: &mut Call<'_>) -> CommandResult {
@@ -170,7 +176,7 @@ fn fenced(call: &mut Call<'_>) -> CommandResult {
     }
     let Call { partition, table, hash, .. } = *call;
     let head = OpHead { code: data.code, partition, table, resp3: call.reply.resp3(), hash };
-    let event = events::default_event(spec.name);
+    let event = events::default_event(spec);
     events::run_with_events(spec, &data, (&Op { head, args }, event), call, |call| {
         call.run(data.run)
     });

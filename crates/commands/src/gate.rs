@@ -14,7 +14,7 @@
 use super::argv::{Argv, table_index};
 use super::command::client::Client;
 use super::command::{
-    ADMIN, AclCommand, CLUSTER_MODE, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE,
+    ADMIN, AclCommand, CLUSTER_MODE, EXPORTS, LOADING, NO_AUTH, PubSubCall, Run, Spec, WRITE,
 };
 use super::pubsub::is_allowed_while_subscribed;
 use super::spec::full_name;
@@ -80,11 +80,9 @@ pub fn check_role(
     role: ClusterRole,
     is_eventual: impl Fn(TableIndex) -> bool,
 ) -> Result<(), Rejection> {
-    let is_read = |table: &TableIndex| match spec.name {
-        "backup" | "sync" => {
-            !argv.from(0).skip(4).any(|skipped| table_index(skipped) == Ok(*table))
-        }
-        _ => *table == client.table && spec.data().is_some() && spec.flags & ADMIN == 0,
+    let is_read = |table: &TableIndex| match spec.has(EXPORTS) {
+        true => !argv.from(0).skip(4).any(|skipped| table_index(skipped) == Ok(*table)),
+        false => *table == client.table && spec.data().is_some() && spec.flags & ADMIN == 0,
     };
     match role {
         ClusterRole::Primary => Ok(()),

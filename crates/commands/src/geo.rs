@@ -8,17 +8,19 @@ mod geohash;
 use super::argv::integer;
 use super::call::Call;
 use super::command::{
-    DENYOOM, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, TWO_KEYS,
+    DENYOOM, Flags, MOVABLE_KEYS, PLAIN, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
     WRITE, data, data_with_keys, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
+use super::key_spec::{KEY, TWO_KEYS};
 use super::reply::Reply;
 use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
-use super::{codes, double, unsupported};
+use super::{codes, double, key_spec as key, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::packed::Text;
 use quorate_store::sorted_set::SortedSetRef;
 use quorate_store::tables::KeyRef;
@@ -26,8 +28,8 @@ use std::ops::Bound;
 
 doc_of_group!(Geo);
 
-const SEARCHES: u32 = READONLY | RETURNS_VALUES;
-const MAY_STORE: u32 = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
+const SEARCHES: Flags = READONLY | RETURNS_VALUES;
+const MAY_STORE: Flags = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
 
 const EACH: &str = "O(N), where N is the number of members requested";
 const NEAR: &str =
@@ -37,31 +39,37 @@ const NEAR: &str =
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "geoadd", arity: -5, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::GEOADD, geoadd, Split::Single),
         doc: doc("3.2.0", "O(log(N)) for each member, where N is the number of members", "Sets the coordinates of members in a geospatial index.",
-            "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]") },
+            "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]"),
+        event: Some(event("zadd")), ..PLAIN },
     Spec { name: "geodist", arity: -4, flags: READONLY, keys: KEY, run: data(codes::GEODIST, geodist, Split::Single),
-        doc: doc("3.2.0", "O(1)", "Returns the distance between two members of a geospatial index.", "key member1 member2 [M | KM | FT | MI]") },
+        doc: doc("3.2.0", "O(1)", "Returns the distance between two members of a geospatial index.", "key member1 member2 [M | KM | FT | MI]"), ..PLAIN },
     Spec { name: "geohash", arity: -2, flags: READONLY, keys: KEY, run: data(codes::GEOHASH, geohash_of, Split::Single),
-        doc: doc("3.2.0", EACH, "Returns the geohashes of members.", "key [member [member ...]]") },
+        doc: doc("3.2.0", EACH, "Returns the geohashes of members.", "key [member [member ...]]"), ..PLAIN },
     Spec { name: "geopos", arity: -2, flags: READONLY, keys: KEY, run: data(codes::GEOPOS, geopos, Split::Single),
-        doc: doc("3.2.0", EACH, "Returns the coordinates of members.", "key [member [member ...]]") },
+        doc: doc("3.2.0", EACH, "Returns the coordinates of members.", "key [member [member ...]]"), ..PLAIN },
     Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: data_with_keys(codes::GEORADIUS, georadius, Split::Gather, visit_radius_keys::<5>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a point.",
-            "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
+            "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]"),
+        key_specs: &[key::at(key::READ, 1, 1), key::after(key::REPLACE, "STORE", 6, key::KeywordKeys::One), key::after(key::REPLACE, "STOREDIST", 6, key::KeywordKeys::One)],
+        event: Some(event("georadiusstore")), reads_key: |_, index| index == 0, ..PLAIN },
     Spec { name: "georadius_ro", arity: -6, flags: SEARCHES, keys: KEY, run: data(codes::GEORADIUS_RO, georadius_ro, Split::Single),
         doc: doc("3.2.10", NEAR, "Lists the members within a radius of a point.",
-            "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
+            "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]"), ..PLAIN },
     Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: data_with_keys(codes::GEORADIUSBYMEMBER, georadiusbymember, Split::Gather, visit_radius_keys::<4>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a given member.",
-            "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
+            "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]"),
+        key_specs: &[key::at(key::READ, 1, 1), key::after(key::REPLACE, "STORE", 5, key::KeywordKeys::One), key::after(key::REPLACE, "STOREDIST", 5, key::KeywordKeys::One)],
+        event: Some(event("georadiusstore")), reads_key: |_, index| index == 0, ..PLAIN },
     Spec { name: "georadiusbymember_ro", arity: -5, flags: SEARCHES, keys: KEY, run: data(codes::GEORADIUSBYMEMBER_RO, georadiusbymember_ro, Split::Single),
         doc: doc("3.2.10", NEAR, "Lists the members within a radius of a given member.",
-            "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
+            "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]"), ..PLAIN },
     Spec { name: "geosearch", arity: -7, flags: SEARCHES, keys: KEY, run: data(codes::GEOSEARCH, geosearch, Split::Single),
         doc: doc("6.2.0", NEAR, "Lists the members in a circle or a box.",
-            "key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]") },
+            "key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]"), ..PLAIN },
     Spec { name: "geosearchstore", arity: -8, flags: WRITE | DENYOOM | SCANS_VALUES, keys: TWO_KEYS, run: data(codes::GEOSEARCHSTORE, geosearchstore, Split::Gather),
         doc: doc("6.2.0", NEAR, "Stores the members in a circle or a box.",
-            "destination source FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [STOREDIST]") },
+            "destination source FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [STOREDIST]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::at(key::READ, 2, 2)], reads_key: |_, index| index > 0, ..PLAIN },
 ];
 
 fn number(arg: &[u8], otherwise: impl Into<CommandError>) -> CommandResult<f64> {

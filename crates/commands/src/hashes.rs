@@ -5,20 +5,24 @@
 
 use super::argv::integer;
 use super::call::Call;
-use super::codes;
 use super::command::{
-    DENYOOM, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data,
-    doc_of_group,
+    ALWAYS_CREATES, DENYOOM, FAST, Flags, PLAIN, READONLY, READS_CLOCK, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, WRITE, data, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, NOT_NEGATABLE, SYNTAX, wrong_arity_text};
 use super::float::{Float, is_infinite};
 use super::iteration::{ElementScan, write_scan_reply};
+use super::key_spec::KEY;
+use super::properties::{
+    ChangeProof, ChangedKey, EventualUse, KeyEvents, UNORDERED, Unit, VARYING, events, pattern_cost,
+};
 use super::reply::Reply;
-use super::strings::Unit;
+use super::{codes, key_spec as key};
 use quorate_base::ids::Millis;
 use quorate_base::meter;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::hash::HashMut;
 use quorate_store::number::parse_int;
 use std::collections::BTreeSet;
@@ -28,68 +32,94 @@ doc_of_group!(Hash);
 
 const FIELDS: &str = "O(N), where N is the number of fields given";
 const ALL: &str = "O(N), where N is the number of fields";
-const CHANGES: u32 = WRITE | DENYOOM | FAST;
+const CHANGES: Flags = WRITE | DENYOOM | FAST;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "hget", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HGET, hget, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Returns the value of a hash field.", "key field") },
+        doc: doc("2.0.0", "O(1)", "Returns the value of a hash field.", "key field"),
+        eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hset", arity: -4, flags: CHANGES, keys: KEY, run: data(codes::HSET, hset, Split::Single),
-        doc: doc("2.0.0", FIELDS, "Sets fields of a hash.", "key field value [field value ...]") },
+        doc: doc("2.0.0", FIELDS, "Sets fields of a hash.", "key field value [field value ...]"),
+        eventual: EventualUse::CrdtAdd { step: 2 }, proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "hmset", arity: -4, flags: CHANGES, keys: KEY, run: data(codes::HMSET, hmset, Split::Single),
-        doc: doc("2.0.0", FIELDS, "Sets fields of a hash, as HSET does.", "key field value [field value ...]") },
+        doc: doc("2.0.0", FIELDS, "Sets fields of a hash, as HSET does.", "key field value [field value ...]"),
+        event: Some(event("hset")), eventual: EventualUse::CrdtAdd { step: 2 }, proof: ChangeProof::Ok, ..PLAIN },
     Spec { name: "hsetnx", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HSETNX, hsetnx, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Sets a hash field only if it does not exist.", "key field value") },
+        doc: doc("2.0.0", "O(1)", "Sets a hash field only if it does not exist.", "key field value"),
+        key_specs: &[key::all(key::EXTEND)], event: Some(event("hset")), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "hmget", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(codes::HMGET, hmget, Split::Single),
-        doc: doc("2.0.0", FIELDS, "Returns the values of several hash fields.", "key field [field ...]") },
+        doc: doc("2.0.0", FIELDS, "Returns the values of several hash fields.", "key field [field ...]"),
+        eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hgetall", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HGETALL, hgetall, Split::Single),
-        doc: doc("2.0.0", ALL, "Returns all fields of a hash with their values.", "key") },
+        doc: doc("2.0.0", ALL, "Returns all fields of a hash with their values.", "key"),
+        tips: UNORDERED, eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hkeys", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HKEYS, hkeys, Split::Single),
-        doc: doc("2.0.0", ALL, "Lists the fields of a hash.", "key") },
+        doc: doc("2.0.0", ALL, "Lists the fields of a hash.", "key"),
+        tips: UNORDERED, eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hvals", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HVALS, hvals, Split::Single),
-        doc: doc("2.0.0", ALL, "Lists the values of a hash.", "key") },
+        doc: doc("2.0.0", ALL, "Lists the values of a hash.", "key"),
+        tips: UNORDERED, eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::HLEN, hlen, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Returns the number of fields in a hash.", "key") },
+        doc: doc("2.0.0", "O(1)", "Returns the number of fields in a hash.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hstrlen", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HSTRLEN, hstrlen, Split::Single),
-        doc: doc("3.2.0", "O(1)", "Returns the length of a field's value.", "key field") },
+        doc: doc("3.2.0", "O(1)", "Returns the length of a field's value.", "key field"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hexists", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HEXISTS, hexists, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Checks whether a hash has a field.", "key field") },
+        doc: doc("2.0.0", "O(1)", "Checks whether a hash has a field.", "key field"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "hdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::HDEL, hdel, Split::Single),
-        doc: doc("2.0.0", FIELDS, "Removes fields of a hash.", "key field [field ...]") },
+        doc: doc("2.0.0", FIELDS, "Removes fields of a hash.", "key field [field ...]"),
+        key_specs: &[key::all(key::CUT)], eventual: EventualUse::Crdt, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "hincrby", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HINCRBY, hincrby, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Adds an integer to a hash field. A missing field counts as 0.", "key field increment") },
+        doc: doc("2.0.0", "O(1)", "Adds an integer to a hash field. A missing field counts as 0.", "key field increment"),
+        key_specs: &[key::all(key::CHANGE)], eventual: EventualUse::CrdtCounter, proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "hincrbyfloat", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HINCRBYFLOAT, hincrbyfloat, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a hash field. A missing field counts as 0.", "key field increment") },
+        doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a hash field. A missing field counts as 0.", "key field increment"),
+        key_specs: &[key::all(key::CHANGE)], proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "hrandfield", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HRANDFIELD, hrandfield, Split::Single),
-        doc: doc("6.2.0", "O(N), where N is the number of fields returned", "Returns random fields of a hash.", "key [count [WITHVALUES]]") },
+        doc: doc("6.2.0", "O(N), where N is the number of fields returned", "Returns random fields of a hash.", "key [count [WITHVALUES]]"),
+        tips: VARYING, ..PLAIN },
     Spec { name: "hscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::HSCAN, hscan, Split::Single),
-        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the fields and values of a hash with a cursor.", "key cursor [MATCH pattern] [COUNT count] [NOVALUES]") },
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the fields and values of a hash with a cursor.", "key cursor [MATCH pattern] [COUNT count] [NOVALUES]"),
+        tips: VARYING, scan_cost: pattern_cost, ..PLAIN },
     Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HEXPIRE, hexpire, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]"),
+        events: Some(expiry_events), expiry: |args| Some((Unit::Seconds, args.get(1))), ..PLAIN },
     Spec { name: "hpexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HPEXPIRE, hpexpire, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in milliseconds.", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in milliseconds.", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]"),
+        events: Some(expiry_events), expiry: |args| Some((Unit::Milliseconds, args.get(1))), ..PLAIN },
     Spec { name: "hexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HEXPIREAT, hexpireat, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]"),
+        events: Some(expiry_events), expiry: |args| Some((Unit::UnixSeconds, args.get(1))), ..PLAIN },
     Spec { name: "hpexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HPEXPIREAT, hpexpireat, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
-    Spec { name: "httl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HTTL, httl, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in seconds.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hpttl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HPTTL, hpttl, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in milliseconds.", "key FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]"),
+        events: Some(expiry_events), expiry: |args| Some((Unit::UnixMilliseconds, args.get(1))), ..PLAIN },
+    Spec { name: "httl", arity: -5, flags: READONLY | FAST | READS_CLOCK, keys: KEY, run: data(codes::HTTL, httl, Split::Single),
+        doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in seconds.", "key FIELDS numfields field [field ...]"), ..PLAIN },
+    Spec { name: "hpttl", arity: -5, flags: READONLY | FAST | READS_CLOCK, keys: KEY, run: data(codes::HPTTL, hpttl, Split::Single),
+        doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in milliseconds.", "key FIELDS numfields field [field ...]"), ..PLAIN },
     Spec { name: "hexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HEXPIRETIME, hexpiretime, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in seconds.", "key FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in seconds.", "key FIELDS numfields field [field ...]"), ..PLAIN },
     Spec { name: "hpexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HPEXPIRETIME, hpexpiretime, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in milliseconds.", "key FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in milliseconds.", "key FIELDS numfields field [field ...]"), ..PLAIN },
     Spec { name: "hpersist", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HPERSIST, hpersist, Split::Single),
-        doc: doc("7.4.0", FIELDS, "Clears the expiry of hash fields.", "key FIELDS numfields field [field ...]") },
+        doc: doc("7.4.0", FIELDS, "Clears the expiry of hash fields.", "key FIELDS numfields field [field ...]"), ..PLAIN },
     Spec { name: "hgetdel", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HGETDEL, hgetdel, Split::Single),
-        doc: doc("8.0.0", FIELDS, "Returns the values of hash fields and deletes the fields.", "key FIELDS numfields field [field ...]") },
+        doc: doc("8.0.0", FIELDS, "Returns the values of hash fields and deletes the fields.", "key FIELDS numfields field [field ...]"),
+        key_specs: &[key::all(key::TAKE)], event: Some(event("hdel")), ..PLAIN },
     Spec { name: "hgetex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HGETEX, hgetex, Split::Single),
         doc: doc("8.0.0", FIELDS, "Returns the values of hash fields and optionally sets or clears their expiry.",
-            "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]") },
-    Spec { name: "hsetex", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HSETEX, hsetex, Split::Single),
+            "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]"),
+        key_specs: &[key::all(key::CHANGE)],
+        events: Some(|change| if change.expiry.is_some() { expiry_events(change) } else { events!["hpersist"] }),
+        expiry: |args| expiry_option(FieldSyntax::Get, args), ..PLAIN },
+    Spec { name: "hsetex", arity: -6, flags: CHANGES | ALWAYS_CREATES, keys: KEY, run: data(codes::HSETEX, hsetex, Split::Single),
         doc: doc("8.0.0", FIELDS, "Sets hash fields and optionally their expiry.",
-            "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]") },
+            "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]"),
+        events: Some(|change| [events!["hset"], expiry_events(change)].concat().into()),
+        expiry: |args| expiry_option(FieldSyntax::Set, args), ..PLAIN },
 ];
 
 fn hget(call: &mut Call<'_>) -> CommandResult {
@@ -446,8 +476,7 @@ fn parse_options(
 
 /// Returns the unit and the unparsed time of the expiry option of `HGETEX` or `HSETEX`. A field or value
 /// named `EX` does not count.
-pub(super) fn expiry_option<'a>(command: &str, args: Args<'a>) -> Option<(Unit, &'a [u8])> {
-    let syntax = if command == "hsetex" { FieldSyntax::Set } else { FieldSyntax::Get };
+fn expiry_option(syntax: FieldSyntax, args: Args<'_>) -> Option<(Unit, &[u8])> {
     let mut found = None;
     let parsed = parse_options(args, syntax, |at| {
         let Some(unit) = Unit::named(args.get(at)) else { return Ok(Some(1)) };
@@ -457,10 +486,13 @@ pub(super) fn expiry_option<'a>(command: &str, args: Args<'a>) -> Option<(Unit, 
     parsed.ok().and(found)
 }
 
-/// Returns whether a field expiry is `cutoff` or earlier, so that setting it deletes the field. A relative
-/// time counts from `now`.
-pub(super) fn has_passed((unit, time): (Unit, &[u8]), now: Millis, cutoff: Millis) -> bool {
-    moment(time, unit, now, "").is_ok_and(|at| at <= cutoff)
+/// Returns the event for the expiry of fields, if the command sets one. A time in the past deletes them.
+fn expiry_events(change: &ChangedKey<'_>) -> KeyEvents {
+    let Some((unit, time)) = change.expiry else { return events![] };
+    match moment(time, unit, change.now, "").is_ok_and(|at| at <= change.cutoff) {
+        true => events!["hdel"],
+        false => events!["hexpire"],
+    }
 }
 
 /// The condition under which a field's expiry is set.

@@ -8,13 +8,15 @@
 mod sketch;
 
 use super::call::Call;
-use super::codes;
 use super::command::{
-    ADMIN, DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run, SCANS_VALUES,
-    SessionCall, Spec, Split, WRITE, data, doc_of_group,
+    ADMIN, DENYOOM, FAST, GROWS_VALUES, IN_SCRIPT, MAY_REPLICATE, PLAIN, READONLY, Run,
+    SCANS_VALUES, SessionCall, Spec, Split, WRITE, data, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, clip};
+use super::key_spec::{KEY, KEYS, Keys, NO_KEYS};
 use super::reply::Reply;
+use super::{codes, key_spec as key};
+use quorate_store::events::event;
 use quorate_store::tables::{Encoding, Expires, KeyRef};
 pub(super) use sketch::DENSE_BYTES;
 use sketch::{Corrupted, InvalidSketch, REGISTERS, Sketch, SketchBuf, add_to_dense};
@@ -37,15 +39,20 @@ const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "pfadd", arity: -2, flags: WRITE | DENYOOM | FAST | GROWS_VALUES, keys: KEY, run: data(codes::PFADD, pfadd, Split::Single),
-        doc: doc("2.8.9", "O(N), where N is the number of elements", "Adds elements to a HyperLogLog.", "key [element [element ...]]") },
-    Spec { name: "pfcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEYS, run: data(codes::PFCOUNT, pfcount, Split::Gather),
-        doc: doc("2.8.9", "O(N), where N is the number of keys", "Estimates the number of distinct elements across HyperLogLogs.", "key [key ...]") },
-    Spec { name: "pfdebug", arity: 3, flags: WRITE | DENYOOM | ADMIN | GROWS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::PFDEBUG, pfdebug, Split::Single),
-        doc: doc("2.8.9", "O(1)", "Inspects or converts the encoding of a HyperLogLog.", "GETREG | DECODE | ENCODING | TODENSE key") },
+        doc: doc("2.8.9", "O(N), where N is the number of elements", "Adds elements to a HyperLogLog.", "key [element [element ...]]"),
+        key_specs: &[key::all(key::EXTEND)], padded_len: Some(|_| DENSE_BYTES), ..PLAIN },
+    Spec { name: "pfcount", arity: -2, flags: READONLY | SCANS_VALUES | MAY_REPLICATE, keys: KEYS, run: data(codes::PFCOUNT, pfcount, Split::Gather),
+        doc: doc("2.8.9", "O(N), where N is the number of keys", "Estimates the number of distinct elements across HyperLogLogs.", "key [key ...]"),
+        key_specs: &[key::all(&["RW", "access"]).noted("RW because it may change the internal representation of the key, and propagate to replicas")], ..PLAIN },
+    Spec { name: "pfdebug", arity: 3, flags: WRITE | DENYOOM | ADMIN | GROWS_VALUES | IN_SCRIPT, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::PFDEBUG, pfdebug, Split::Single),
+        doc: doc("2.8.9", "O(1)", "Inspects or converts the encoding of a HyperLogLog.", "GETREG | DECODE | ENCODING | TODENSE key"),
+        key_specs: &[key::all(&["RW", "access"])], padded_len: Some(|_| DENSE_BYTES), ..PLAIN },
     Spec { name: "pfmerge", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: KEYS, run: data(codes::PFMERGE, pfmerge, Split::Gather),
-        doc: doc("2.8.9", "O(N), where N is the number of keys", "Stores the union of HyperLogLogs in the destination key.", "destkey [sourcekey [sourcekey ...]]") },
+        doc: doc("2.8.9", "O(N), where N is the number of keys", "Stores the union of HyperLogLogs in the destination key.", "destkey [sourcekey [sourcekey ...]]"),
+        key_specs: &[key::at(&["RW", "access", "insert"], 1, 1), key::at(key::READ, 2, -1)], event: Some(event("pfadd")),
+        reads_key: |_, _| true, padded_len: Some(|_| DENSE_BYTES), ..PLAIN },
     Spec { name: "pfselftest", arity: 1, flags: ADMIN, keys: NO_KEYS, run: Run::Session(pfselftest),
-        doc: doc("2.8.9", "O(1)", "Runs the HyperLogLog self-test.", "") },
+        doc: doc("2.8.9", "O(1)", "Runs the HyperLogLog self-test.", ""), ..PLAIN },
 ];
 
 const INVALID_SKETCH: CommandError =

@@ -168,7 +168,7 @@ fn stats(node_stats: &NodeStats, section: &mut InfoSection) {
 /// Writes the Persistence section. `aof_enabled` reports whether writes to table 0 are logged to
 /// disk.
 fn persistence(stats: &NodeStats, section: &mut InfoSection) {
-    let durability = stats.classes.first().map_or("none", |class| class.durability);
+    let durability = stats.classes.first().map_or("none", |class| class.durability.name());
     section.field("loading", 0);
     section.field("async_loading", 0);
     // `BGSAVE` completes before it replies, and replies with any error itself.
@@ -205,7 +205,7 @@ fn replication(stats: &NodeStats, section: &mut InfoSection) {
     section.field("quorate_holds", stats.holds.join(","));
     for (number, class) in stats.classes.iter().enumerate() {
         let tables = runs(class.tables.iter().map(|table| u16::from(*table))).replace(", ", " ");
-        let (replicas, durability) = (class.replicas, class.durability);
+        let (replicas, durability) = (class.replicas, class.durability.name());
         let mode = if class.is_eventual { "mode=eventual," } else { "" };
         let mode = if class.has_failover { "failover=yes," } else { mode };
         let text = format!("{mode}replicas={replicas},durability={durability},tables={tables}");

@@ -4,8 +4,10 @@
 use super::argv::integer;
 use super::call::Call;
 use super::codes;
-use super::command::{DANGEROUS, NO_KEYS, READONLY, Spec, Split, data, doc_of_group};
+use super::command::{DANGEROUS, PLAIN, READONLY, Spec, Split, data, doc_of_group};
 use super::error::{CommandError, CommandResult, SYNTAX, clip};
+use super::key_spec::NO_KEYS;
+use super::properties::{UNORDERED, VARYING};
 use super::reply::Reply;
 use quorate_base::slots::slot_of;
 use quorate_batch::Args;
@@ -18,12 +20,15 @@ doc_of_group!(Generic);
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(codes::KEYS, keys, Split::Iterate),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Lists the keys whose names match a pattern.", "pattern") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Lists the keys whose names match a pattern.", "pattern"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(codes::RANDOMKEY, randomkey, Split::Iterate),
-        doc: doc("1.0.0", "O(1)", "Returns a random key from the selected table.", "") },
+        doc: doc("1.0.0", "O(1)", "Returns a random key from the selected table.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(codes::SCAN, scan, Split::Scan),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan, where N is the number of keys", "Scans the keys of the selected table with a cursor.",
-            "cursor [MATCH pattern] [COUNT count] [TYPE type]") },
+            "cursor [MATCH pattern] [COUNT count] [TYPE type]"),
+        tips: VARYING, ..PLAIN },
 ];
 
 /// The maximum number of hash table cells that one step visits, regardless of `COUNT`. This takes

@@ -2,45 +2,65 @@
 
 use super::argv::integer;
 use super::call::Call;
-use super::codes;
-use super::command::{FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data, doc_of_group};
+use super::command::{
+    FAST, Merge, PLAIN, READONLY, READS_CLOCK, Spec, Split, WRITE, data, doc_of_group,
+};
 use super::error::{CommandResult, clip};
-use super::strings::{self, Unit};
+use super::key_spec::{KEY, KEYS};
+use super::properties::{ChangeProof, EventualUse, Unit, VARYING};
+use super::{codes, key_spec as key};
 use quorate_base::ids::Millis;
-use quorate_batch::Op;
+use quorate_store::events::event;
 
 doc_of_group!(Generic);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "del", arity: -2, flags: WRITE, keys: KEYS, run: data(codes::DEL, del, Split::PerKey(Merge::Sum)),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]"),
+        key_specs: &[key::all(key::REMOVE)], eventual: EventualUse::Blind, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "exists", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(codes::EXISTS, exists, Split::PerKey(Merge::Sum)),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Counts how many of the given keys exist, including repeats.", "key [key ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Counts how many of the given keys exist, including repeats.", "key [key ...]"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Blind, ..PLAIN },
     Spec { name: "expire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::EXPIRE, expire, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Sets a key's TTL in seconds.", "key seconds [NX | XX | GT | LT]") },
+        doc: doc("1.0.0", "O(1)", "Sets a key's TTL in seconds.", "key seconds [NX | XX | GT | LT]"),
+        expiry: |args| Some((Unit::Seconds, args.get(1))), eventual: EventualUse::Value, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "expireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::EXPIREAT, expireat, Split::Single),
-        doc: doc("1.2.0", "O(1)", "Sets a key's expiry as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT]") },
+        doc: doc("1.2.0", "O(1)", "Sets a key's expiry as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT]"),
+        event: Some(event("expire")), expiry: |args| Some((Unit::UnixSeconds, args.get(1))), eventual: EventualUse::Value,
+        proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "expiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::EXPIRETIME, expiretime, Split::Single),
-        doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.", "key") },
+        doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.", "key"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "persist", arity: 2, flags: WRITE | FAST, keys: KEY, run: data(codes::PERSIST, persist, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Clears a key's expiry.", "key") },
+        doc: doc("2.2.0", "O(1)", "Clears a key's expiry.", "key"),
+        eventual: EventualUse::Value, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "pexpire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::PEXPIRE, pexpire, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Sets a key's TTL in milliseconds.", "key milliseconds [NX | XX | GT | LT]") },
+        doc: doc("2.6.0", "O(1)", "Sets a key's TTL in milliseconds.", "key milliseconds [NX | XX | GT | LT]"),
+        event: Some(event("expire")), expiry: |args| Some((Unit::Milliseconds, args.get(1))), eventual: EventualUse::Value,
+        proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "pexpireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::PEXPIREAT, pexpireat, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Sets a key's expiry as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT]") },
+        doc: doc("2.6.0", "O(1)", "Sets a key's expiry as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT]"),
+        event: Some(event("expire")), expiry: |args| Some((Unit::UnixMilliseconds, args.get(1))), eventual: EventualUse::Value,
+        proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "pexpiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::PEXPIRETIME, pexpiretime, Split::Single),
-        doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.", "key") },
-    Spec { name: "pttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::PTTL, pttl, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Returns a key's remaining TTL in milliseconds.", "key") },
+        doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.", "key"),
+        eventual: EventualUse::Value, ..PLAIN },
+    Spec { name: "pttl", arity: 2, flags: READONLY | FAST | READS_CLOCK, keys: KEY, run: data(codes::PTTL, pttl, Split::Single),
+        doc: doc("2.6.0", "O(1)", "Returns a key's remaining TTL in milliseconds.", "key"),
+        tips: VARYING, eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "touch", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(codes::TOUCH, touch, Split::PerKey(Merge::Sum)),
-        doc: doc("3.2.1", "O(N), where N is the number of keys", "Marks keys as accessed and returns how many exist.", "key [key ...]") },
-    Spec { name: "ttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::TTL, ttl, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Returns a key's remaining TTL in seconds.", "key") },
+        doc: doc("3.2.1", "O(N), where N is the number of keys", "Marks keys as accessed and returns how many exist.", "key [key ...]"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Blind, ..PLAIN },
+    Spec { name: "ttl", arity: 2, flags: READONLY | FAST | READS_CLOCK, keys: KEY, run: data(codes::TTL, ttl, Split::Single),
+        doc: doc("1.0.0", "O(1)", "Returns a key's remaining TTL in seconds.", "key"),
+        tips: VARYING, eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "type", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::TYPE, type_of, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Returns the type of a key's value.", "key") },
+        doc: doc("1.0.0", "O(1)", "Returns the type of a key's value.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Blind, ..PLAIN },
     Spec { name: "unlink", arity: -2, flags: WRITE | FAST, keys: KEYS, run: data(codes::UNLINK, del, Split::PerKey(Merge::Sum)),
-        doc: doc("4.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]") },
+        doc: doc("4.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]"),
+        key_specs: &[key::all(key::REMOVE)], event: Some(event("del")), eventual: EventualUse::Blind, proof: ChangeProof::NonZero, ..PLAIN },
 ];
 
 fn del(call: &mut Call<'_>) -> CommandResult {
@@ -215,30 +235,4 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) -> 
     }
     call.reply.int(1);
     Ok(())
-}
-
-/// Returns the unit and the unparsed value of the expiry that an operation sets.
-pub(super) fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
-    let args = op.args;
-    let option = || {
-        let options = 1..args.len().saturating_sub(1);
-        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).next_back()
-    };
-    let unit = match name {
-        "set" if args.len() <= 2 => return None,
-        "set" => return strings::expiry_option(args),
-        "msetex" => return strings::msetex::expiry_option(args),
-        "getex" => return option(),
-        "hgetex" | "hsetex" => return super::hashes::expiry_option(name, args),
-        "setex" | "expire" | "hexpire" => Unit::Seconds,
-        "expireat" | "hexpireat" => Unit::UnixSeconds,
-        "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,
-        "restore" if args.get(1) == b"0" => return None,
-        "restore" if args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"absttl")) => {
-            Unit::UnixMilliseconds
-        }
-        "psetex" | "pexpire" | "hpexpire" | "restore" => Unit::Milliseconds,
-        _ => return None,
-    };
-    Some((unit, args.get(1)))
 }

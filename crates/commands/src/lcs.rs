@@ -5,9 +5,10 @@ use super::argv::integer;
 use super::call::{Call, reserve};
 use super::codes;
 use super::command::{
-    CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
+    CommandGroup, Doc, PLAIN, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
 };
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec::Keys;
 
 /// The maximum number of cells in the dynamic-programming table, which limits the product of the
 /// two strings' lengths. A full table takes 128 MiB and about 0.1 s to compute.
@@ -18,7 +19,8 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(codes::LCS, lcs, Split::Gather),
         doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M), where N and M are the lengths of the strings",
             summary: "Finds the longest common subsequence of two strings.",
-            syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" } },
+            syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" },
+        scan_cost: |_, bytes| (bytes() / 2).saturating_pow(2), ..PLAIN },
 ];
 
 /// The options of `LCS`.

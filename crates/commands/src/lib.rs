@@ -54,7 +54,7 @@
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
 //! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`] |
-//! | Definitions | Specs and handler signatures | `command`, [`client`], [`node_query`], [`written`], `call`, `codes` |
+//! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes` |
 //! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `float`, `double` |
 //! | | Node state | [`stats`], [`settings`], [`latency`], [`histogram`] |
 //!
@@ -95,6 +95,7 @@ mod holds;
 mod hyperloglog;
 mod info;
 mod iteration;
+mod key_spec;
 mod keys;
 pub mod latency;
 mod lcs;
@@ -103,6 +104,7 @@ pub mod migrate;
 pub mod object;
 pub mod persistence;
 pub mod plan;
+mod properties;
 pub mod pubsub;
 mod rename;
 pub mod reply;

@@ -7,16 +7,19 @@ pub(super) mod steps;
 
 use super::argv::integer;
 use super::call::Call;
-use super::codes;
 use super::command::{
-    DENYOOM, FAST, KEY, MOVABLE_KEYS, MOVES_ELEMENT, NO_KEYS, READONLY, RETURNS_VALUES,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
-    doc_of_group, in_steps,
+    DENYOOM, FAST, MOVABLE_KEYS, MOVES_ELEMENT, PLAIN, PUSHES_FIRST, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, WRITE, counted, counted_keys, data, data_with_keys, doc_of_group,
+    in_steps,
 };
 use super::error::{CommandError, CommandResult, NOT_NEGATABLE, SYNTAX, wrong_arity_text};
+use super::key_spec::{KEY, NO_KEYS, TWO_KEYS};
+use super::properties::{ChangeProof, ChangedKey, KeyEvents, events};
 use super::reply::Reply;
+use super::{codes, key_spec as key};
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
 use quorate_store::packed::Element;
@@ -28,39 +31,54 @@ doc_of_group!(List);
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "llen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::LLEN, llen, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Returns the number of elements in a list.", "key") },
+        doc: doc("1.0.0", "O(1)", "Returns the number of elements in a list.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
     Spec { name: "lpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::LPUSH, lpush, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the head of a list.", "key element [element ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the head of a list.", "key element [element ...]"),
+        key_specs: &[key::all(key::EXTEND)], proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "rpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::RPUSH, rpush, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of a list.", "key element [element ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of a list.", "key element [element ...]"),
+        key_specs: &[key::all(key::EXTEND)], proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "lpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::LPOP, lpop, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the head of a list.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the head of a list.", "key [count]"),
+        key_specs: &[key::all(key::TAKE)], proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "rpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::RPOP, rpop, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the tail of a list.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the tail of a list.", "key [count]"),
+        key_specs: &[key::all(key::TAKE)], proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "lpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::LPUSHX, lpushx, Split::Single),
-        doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the head of an existing list.", "key element [element ...]") },
+        doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the head of an existing list.", "key element [element ...]"),
+        key_specs: &[key::all(key::EXTEND)], event: Some(event("lpush")), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "rpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::RPUSHX, rpushx, Split::Single),
-        doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of an existing list.", "key element [element ...]") },
+        doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of an existing list.", "key element [element ...]"),
+        key_specs: &[key::all(key::EXTEND)], event: Some(event("rpush")), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "lrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::LRANGE, lrange, Split::Single),
-        doc: doc("1.0.0", "O(log(L)+N), where L is the length and N the number of elements returned", "Returns the list elements in an index range.", "key start stop") },
+        doc: doc("1.0.0", "O(log(L)+N), where L is the length and N the number of elements returned", "Returns the list elements in an index range.", "key start stop"), ..PLAIN },
     Spec { name: "lindex", arity: 3, flags: READONLY, keys: KEY, run: data(codes::LINDEX, lindex, Split::Single),
-        doc: doc("1.0.0", "O(log(N)), where N is the length", "Returns the list element at an index.", "key index") },
+        doc: doc("1.0.0", "O(log(N)), where N is the length", "Returns the list element at an index.", "key index"), ..PLAIN },
     Spec { name: "lset", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::LSET, lset, Split::Single),
-        doc: doc("1.0.0", "O(log(N)), where N is the length", "Replaces the list element at an index.", "key index element") },
+        doc: doc("1.0.0", "O(log(N)), where N is the length", "Replaces the list element at an index.", "key index element"), ..PLAIN },
     Spec { name: "linsert", arity: 5, flags: WRITE | DENYOOM | SCANS_VALUES, keys: KEY, run: data(codes::LINSERT, linsert, Split::Single),
-        doc: doc("2.2.0", "O(N), where N is the number of elements before the pivot", "Inserts an element into a list before or after a pivot.", "key <BEFORE | AFTER> pivot element") },
+        doc: doc("2.2.0", "O(N), where N is the number of elements before the pivot", "Inserts an element into a list before or after a pivot.", "key <BEFORE | AFTER> pivot element"),
+        key_specs: &[key::all(key::EXTEND)], ..PLAIN },
     Spec { name: "lrem", arity: 4, flags: WRITE | SCANS_VALUES, keys: KEY, run: data(codes::LREM, lrem, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the length", "Removes occurrences of an element from a list.", "key count element") },
+        doc: doc("1.0.0", "O(N), where N is the length", "Removes occurrences of an element from a list.", "key count element"),
+        key_specs: &[key::all(key::CUT)], proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "ltrim", arity: 4, flags: WRITE, keys: KEY, run: data(codes::LTRIM, ltrim, Split::Single),
-        doc: doc("1.0.0", "O(log(N)), where N is the length", "Trims a list to an index range.", "key start stop") },
+        doc: doc("1.0.0", "O(log(N)), where N is the length", "Trims a list to an index range.", "key start stop"),
+        key_specs: &[key::all(key::CUT)], ..PLAIN },
     Spec { name: "lpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::LPOS, lpos, Split::Single),
-        doc: doc("6.0.6", "O(N), where N is the number of elements compared", "Returns the positions of an element in a list.", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]") },
-    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::LMOVE, lmove, Split::Gather), &steps::MOVE),
-        doc: doc("6.2.0", "O(1)", "Moves an element between the ends of two lists and returns it.", "source destination <LEFT | RIGHT> <LEFT | RIGHT>") },
-    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM | MOVES_ELEMENT, keys: TWO_KEYS, run: in_steps(data(codes::RPOPLPUSH, rpoplpush, Split::Gather), &steps::POP_AND_PUSH),
-        doc: doc("1.2.0", "O(1)", "Moves the tail of one list to the head of another and returns it.", "source destination") },
+        doc: doc("6.0.6", "O(N), where N is the number of elements compared", "Returns the positions of an element in a list.", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]"), ..PLAIN },
+    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM | MOVES_ELEMENT | PUSHES_FIRST, keys: TWO_KEYS, run: in_steps(data(codes::LMOVE, lmove, Split::Gather), &steps::MOVE),
+        doc: doc("6.2.0", "O(1)", "Moves an element between the ends of two lists and returns it.", "source destination <LEFT | RIGHT> <LEFT | RIGHT>"),
+        key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::EXTEND, 2, 2)], events: Some(move_events), ..PLAIN },
+    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM | MOVES_ELEMENT | PUSHES_FIRST, keys: TWO_KEYS, run: in_steps(data(codes::RPOPLPUSH, rpoplpush, Split::Gather), &steps::POP_AND_PUSH),
+        doc: doc("1.2.0", "O(1)", "Moves the tail of one list to the head of another and returns it.", "source destination"),
+        key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::EXTEND, 2, 2)],
+        events: Some(|change| change.by_key(events!["rpop"], events!["lpush"])), ..PLAIN },
     Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | RETURNS_VALUES, keys: NO_KEYS, run: in_steps(data_with_keys(codes::LMPOP, lmpop, Split::Gather, counted::<0>), &steps::POP_FIRST),
-        doc: doc("7.0.0", "O(N+M), where N is the number of keys and M the number of elements popped", "Pops elements from the first non-empty list.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
+        doc: doc("7.0.0", "O(N+M), where N is the number of keys and M the number of elements popped", "Pops elements from the first non-empty list.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]"),
+        key_specs: &[key::counted(key::TAKE, 1)],
+        events: Some(|change| if change.has(b"left") { events!["lpop"] } else { events!["rpop"] }), ..PLAIN },
 ];
 
 impl Reply<'_> {
@@ -459,4 +477,13 @@ pub(super) fn pop_first(
         }
     }
     Ok(false)
+}
+
+/// Returns the events of `LMOVE` and `BLMOVE`.
+pub(super) fn move_events(change: &ChangedKey<'_>) -> KeyEvents {
+    let is_left = |at| change.args.get(at).eq_ignore_ascii_case(b"left");
+    change.by_key(
+        if is_left(2) { events!["lpop"] } else { events!["rpop"] },
+        if is_left(3) { events!["lpush"] } else { events!["rpush"] },
+    )
 }

@@ -5,10 +5,13 @@ use super::argv::{Argv, integer};
 pub use super::command::node_query::Migration;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
-    CommandGroup, DANGEROUS, Doc, Keys, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, NodeCall, Run, Spec,
-    WRITE,
+    CommandGroup, DANGEROUS, Doc, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, REACHES_DATA,
+    Run, Spec, WRITE,
 };
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec as key;
+use super::key_spec::Keys;
+use super::properties::VARYING;
 use super::reply::Reply;
 use quorate_store::number::parse_int;
 
@@ -22,10 +25,12 @@ const DEFAULT_TIMEOUT_MS: u64 = 1000;
 // Transactions and scripts hold locks, which must not wait for another server.
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "migrate", arity: -6, flags: WRITE | DANGEROUS | MOVABLE_KEYS | NOSCRIPT | NO_MULTI, keys: Keys { first: 3, last: 3, step: 1 }, run: Run::Node(migrate),
+    Spec { name: "migrate", arity: -6, flags: WRITE | DANGEROUS | MOVABLE_KEYS | NOSCRIPT | NO_MULTI | REACHES_DATA, keys: Keys { first: 3, last: 3, step: 1 }, run: Run::Node(migrate),
         doc: Doc { group: CommandGroup::Generic, since: "2.6.0", complexity: "O(N), where N is the size of the values",
             summary: "Moves or copies keys to another server, one key at a time.",
-            syntax: "host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]" } },
+            syntax: "host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]" },
+        key_specs: &[key::all(key::TAKE), key::after(&["RW", "access", "delete", "incomplete"], "KEYS", -2, key::KeywordKeys::All)],
+        tips: VARYING, request_keys: Some(|argv| keys(argv).collect()), ..PLAIN },
 ];
 
 fn migrate(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {

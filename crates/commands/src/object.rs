@@ -1,12 +1,14 @@
 //! `OBJECT`: reports a value's encoding, idle time, access frequency and reference count.
 
 use super::call::Call;
-use super::codes;
 use super::command::{
-    CommandGroup, Doc, Keys, LOADING, NO_KEYS, READONLY, Run, STALE, SessionCall, Spec, Split, data,
+    CommandGroup, Doc, LOADING, PLAIN, READONLY, Run, STALE, SessionCall, Spec, Split, data,
 };
 use super::error::CommandResult;
+use super::key_spec::{Keys, NO_KEYS};
+use super::properties::VARYING;
 use super::reply::Reply;
+use super::{codes, key_spec as key};
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Encoding;
@@ -22,21 +24,25 @@ const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "object", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: OBJECT, bare: None },
-        doc: doc("2.2.3", "Groups the subcommands for inspecting values.", "") },
+        doc: doc("2.2.3", "Groups the subcommands for inspecting values.", ""), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const OBJECT: &[Spec] = &[
     Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_ENCODING, encoding, Split::Single),
-        doc: doc("2.2.3", "Returns the encoding that Redis would use for a value.", "key") },
+        doc: doc("2.2.3", "Returns the encoding that Redis would use for a value.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], tips: VARYING, ..PLAIN },
     Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_FREQ, freq, Split::Single),
-        doc: doc("4.0.0", "Returns the logarithmic access counter of a key in a table that has an eviction policy.", "key") },
+        doc: doc("4.0.0", "Returns the logarithmic access counter of a key in a table that has an eviction policy.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], tips: VARYING, ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("6.2.0", "Lists the subcommands.", "") },
+        doc: doc("6.2.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_IDLETIME, idletime, Split::Single),
-        doc: doc("2.2.3", "Returns the seconds since a key was last accessed.", "key") },
+        doc: doc("2.2.3", "Returns the seconds since a key was last accessed.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], tips: VARYING, ..PLAIN },
     Spec { name: "refcount", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_REFCOUNT, refcount, Split::Single),
-        doc: doc("2.2.3", "Returns the reference count that Redis would report for a value.", "key") },
+        doc: doc("2.2.3", "Returns the reference count that Redis would report for a value.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], tips: VARYING, ..PLAIN },
 ];
 
 /// The maximum length of a string that Redis allocates together with its header (`embstr`).

@@ -10,10 +10,12 @@ use super::argv::Argv;
 use super::command::client::SyncOptions;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, CommandGroup, Doc, FAST, LOADING, NO_KEYS, NO_MULTI,
-    NOSCRIPT, NodeCall, Run, STALE, SessionCall, Spec,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, CommandGroup, Doc, EXPORTS, FAST, LOADING, NO_MULTI,
+    NOSCRIPT, NodeCall, PLAIN, REACHES_DATA, Run, STALE, SessionCall, Spec,
 };
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec::NO_KEYS;
+use super::properties::VARYING;
 use super::reply::Reply;
 use super::stats::NodeStats;
 use super::unsupported::NO_REPLICATION;
@@ -25,15 +27,17 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "bgsave", arity: -1, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Node(bgsave),
-        doc: doc("1.0.0", "Does the same as SAVE, and has finished when it replies.", "[SCHEDULE]") },
+        doc: doc("1.0.0", "Does the same as SAVE, and has finished when it replies.", "[SCHEDULE]"), ..PLAIN },
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
-        doc: doc("1.0.0", "Returns the time of this node's last SAVE or BGSAVE, or else its start time.", "") },
+        doc: doc("1.0.0", "Returns the time of this node's last SAVE or BGSAVE, or else its start time.", ""),
+        tips: VARYING, ..PLAIN },
     Spec { name: "replconf", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY, keys: NO_KEYS, run: Run::Session(replconf),
-        doc: doc("3.0.0", "Sets the options of a later SYNC.", "[CAPA capability] [RDB-ONLY 0 | 1] [RDB-FILTER-ONLY functions]") },
+        doc: doc("3.0.0", "Sets the options of a later SYNC.", "[CAPA capability] [RDB-ONLY 0 | 1] [RDB-FILTER-ONLY functions]"), ..PLAIN },
     Spec { name: "save", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|call, _| save("OK", call.stats)),
-        doc: doc("1.0.0", "Syncs this node's log to disk. It writes no RDB file.", "") },
-    Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(sync),
-        doc: Doc { complexity: "O(N), where N is the size of the data", ..doc("1.0.0", "Sends one moment of the whole cluster as an RDB file, for `redis-cli --rdb`. Replicas are refused.", "") } },
+        doc: doc("1.0.0", "Syncs this node's log to disk. It writes no RDB file.", ""), ..PLAIN },
+    Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI | EXPORTS | REACHES_DATA, keys: NO_KEYS, run: Run::Node(sync),
+        doc: Doc { complexity: "O(N), where N is the size of the data", ..doc("1.0.0", "Sends one moment of the whole cluster as an RDB file, for `redis-cli --rdb`. Replicas are refused.", "") },
+        unnamed_keys: Some(|_| Some("An export")), ..PLAIN },
 ];
 
 fn save(status: &'static str, stats: &NodeStats) -> NodeResult {

@@ -10,10 +10,11 @@
 
 use super::argv::{Argv, table_index};
 use super::command::{
-    AclCommand, BLOCKING, Data, Merge, NodeFn, PubSubCall, Run, ScriptCommand, SessionFn, Spec,
-    Split, TableScope,
+    AclCommand, BLOCKING, Data, Merge, NEEDS_ORDER, NodeFn, PubSubCall, Run, ScriptCommand,
+    SessionFn, Spec, Split, TableScope, WRITE,
 };
 use super::error::{CommandError, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
+use super::properties::EventualUse;
 use super::routing::ReplyPiece;
 pub use super::routing::{ReplyLayout, RoutingContext};
 use super::scan::ClusterScan;
@@ -133,7 +134,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let has_keys = spec.keys.first > 0 || data.visit_keys.is_some();
     let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
     let eventual = |table| place.slot_map.is_eventual(table);
-    if is_eventual && matches!(spec.name, "flushdb" | "hold" | "unhold" | "fence" | "fences")
+    if is_eventual && spec.has(NEEDS_ORDER)
         || swaps && swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
     {
         return Plan::Rejected(format!(
@@ -474,12 +475,8 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
 
 /// Returns an error message if a command requires more than the table's number of `replicas`.
 fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandError> {
-    let (at, option) = match spec.name {
-        "v.get" => (2, "READ"),
-        "v.set" => (4, "WRITE"),
-        "v.del" => (3, "WRITE"),
-        _ => return None,
-    };
+    let EventualUse::Versioned { quorum_at } = spec.eventual else { return None };
+    let (at, option) = (quorum_at + 1, if spec.has(WRITE) { "WRITE" } else { "READ" });
     if argv.len() != at + 2 || !argv.get(at).eq_ignore_ascii_case(option.as_bytes()) {
         return None;
     }

@@ -5,11 +5,12 @@
 
 use super::argv::Argv;
 use super::command::{
-    CommandGroup, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec,
-    doc_of_group, help,
+    ENDS_STATE, FAST, Flags, LOADING, MAY_REPLICATE, NOSCRIPT, PLAIN, PROBES, PUBSUB, Run,
+    SENTINEL, STALE, Spec, doc_of_group, help,
 };
 pub use super::command::{PubSubCall, SubscriptionQuery};
 use super::error::wrong_subcommand;
+use super::key_spec::{KEY, KEYS, NO_KEYS};
 use super::reply::Reply;
 use TopicKind::{Channel, Pattern, Shard};
 use quorate_pubsub::{SubscriptionTable, TopicKind};
@@ -17,28 +18,28 @@ use quorate_store::glob;
 
 doc_of_group!(PubSub);
 
-const FLAGS: u32 = PUBSUB | LOADING | STALE;
+const FLAGS: Flags = PUBSUB | LOADING | STALE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
-        doc: doc("2.0.0", "O(N), where N is the number of patterns to subscribe to", "Subscribes to channels by pattern.", "pattern [pattern ...]") },
-    Spec { name: "publish", arity: 3, flags: FLAGS | FAST, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Publish(Channel)),
-        doc: doc("2.0.0", "O(N+M), where N is the number of subscribers to the channel and M the number of patterns in the cluster that share its prefix", "Sends a message to a channel's subscribers on all nodes.", "channel message") },
+    Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
+        doc: doc("2.0.0", "O(N), where N is the number of patterns to subscribe to", "Subscribes to channels by pattern.", "pattern [pattern ...]"), ..PLAIN },
+    Spec { name: "publish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Publish(Channel)),
+        doc: doc("2.0.0", "O(N+M), where N is the number of subscribers to the channel and M the number of patterns in the cluster that share its prefix", "Sends a message to a channel's subscribers on all nodes.", "channel message"), ..PLAIN },
     Spec { name: "pubsub", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SUBCOMMANDS, bare: None },
-        doc: doc("2.8.0", "Depends on subcommand.", "Groups the subcommands for inspecting subscriptions.", "") },
-    Spec { name: "punsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Pattern)),
-        doc: doc("2.0.0", "O(N), where N is the number of patterns to unsubscribe", "Unsubscribes from channel patterns.", "[pattern [pattern ...]]") },
-    Spec { name: "spublish", arity: 3, flags: FLAGS | FAST, keys: KEY, run: Run::PubSub(PubSubCall::Publish(Shard)),
-        doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to a shard channel's subscribers on all nodes.", "shardchannel message") },
+        doc: doc("2.8.0", "Depends on subcommand.", "Groups the subcommands for inspecting subscriptions.", ""), ..PLAIN },
+    Spec { name: "punsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Pattern)),
+        doc: doc("2.0.0", "O(N), where N is the number of patterns to unsubscribe", "Unsubscribes from channel patterns.", "[pattern [pattern ...]]"), ..PLAIN },
+    Spec { name: "spublish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: KEY, run: Run::PubSub(PubSubCall::Publish(Shard)),
+        doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to a shard channel's subscribers on all nodes.", "shardchannel message"), ..PLAIN },
     Spec { name: "ssubscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
-        doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Subscribes to shard channels.", "shardchannel [shardchannel ...]") },
-    Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
-        doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Subscribes to channels.", "channel [channel ...]") },
+        doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Subscribes to shard channels.", "shardchannel [shardchannel ...]"), ..PLAIN },
+    Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
+        doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Subscribes to channels.", "channel [channel ...]"), ..PLAIN },
     Spec { name: "sunsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Shard)),
-        doc: doc("7.0.0", "O(N), where N is the number of shard channels to unsubscribe", "Unsubscribes from shard channels.", "[shardchannel [shardchannel ...]]") },
-    Spec { name: "unsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Channel)),
-        doc: doc("2.0.0", "O(N), where N is the number of channels to unsubscribe", "Unsubscribes from channels.", "[channel [channel ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of shard channels to unsubscribe", "Unsubscribes from shard channels.", "[shardchannel [shardchannel ...]]"), ..PLAIN },
+    Spec { name: "unsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Channel)),
+        doc: doc("2.0.0", "O(N), where N is the number of channels to unsubscribe", "Unsubscribes from channels.", "[channel [channel ...]]"), ..PLAIN },
 ];
 
 const COUNTS: &str = "O(N), where N is the number of requested channels";
@@ -47,17 +48,17 @@ const LISTS: &str = "O(N), where N is the number of active channels";
 #[rustfmt::skip]
 const SUBCOMMANDS: &[Spec] = &[
     Spec { name: "channels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Channel))),
-        doc: doc("2.8.0", LISTS, "Lists the channels of the cluster that have subscribers.", "[pattern]") },
+        doc: doc("2.8.0", LISTS, "Lists the channels of the cluster that have subscribers.", "[pattern]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("6.2.0", "O(1)", "Lists the subcommands.", "") },
+        doc: doc("6.2.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "numpat", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Patterns)),
-        doc: doc("2.8.0", "O(1)", "Counts the patterns that clients of the cluster subscribe to.", "") },
+        doc: doc("2.8.0", "O(1)", "Counts the patterns that clients of the cluster subscribe to.", ""), ..PLAIN },
     Spec { name: "numsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Subscribers(Channel))),
-        doc: doc("2.8.0", COUNTS, "Counts the subscribers of channels, on all nodes.", "[channel [channel ...]]") },
+        doc: doc("2.8.0", COUNTS, "Counts the subscribers of channels, on all nodes.", "[channel [channel ...]]"), ..PLAIN },
     Spec { name: "shardchannels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Shard))),
-        doc: doc("7.0.0", LISTS, "Lists the shard channels of the cluster that have subscribers.", "[pattern]") },
+        doc: doc("7.0.0", LISTS, "Lists the shard channels of the cluster that have subscribers.", "[pattern]"), ..PLAIN },
     Spec { name: "shardnumsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Subscribers(Shard))),
-        doc: doc("7.0.0", COUNTS, "Counts the subscribers of shard channels, on all nodes.", "[shardchannel [shardchannel ...]]") },
+        doc: doc("7.0.0", COUNTS, "Counts the subscribers of shard channels, on all nodes.", "[shardchannel [shardchannel ...]]"), ..PLAIN },
 ];
 
 /// Writes the reply to a `PUBSUB` query. With `only_node`, it covers only this node's clients, as
@@ -166,10 +167,6 @@ pub(super) fn is_allowed_while_subscribed(spec: &Spec) -> bool {
     };
     match spec.run {
         Run::PubSub(call) => subscribes(call),
-        Run::Session(_) => {
-            spec.doc.group == CommandGroup::Connection
-                && matches!(spec.name, "ping" | "quit" | "reset")
-        }
-        _ => false,
+        _ => spec.has(PROBES | ENDS_STATE),
     }
 }

@@ -3,14 +3,17 @@
 
 use super::argv::{NO_TABLE, table_index};
 use super::call::Call;
-use super::codes;
 use super::command::{
-    DANGEROUS, DENYOOM, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge, NO_KEYS,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys, doc_of_group,
+    DANGEROUS, DENYOOM, FAST, GROWS_VALUES, KEYSPACE, MOVES_VALUE, Merge, PLAIN, RECREATES,
+    RENAMES, SCANS_VALUES, Spec, Split, TableScope, WRITE, data, data_with_keys, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
+use super::key_spec::{KEY, NO_KEYS, TWO_KEYS};
+use super::properties::events;
+use super::{codes, key_spec as key};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::tables::{Expires, KeyRef, ValueBuf};
 
 doc_of_group!(Generic);
@@ -20,17 +23,25 @@ const EVERYWHERE: Split =
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(codes::COPY, copy, Split::Gather, copy_keys),
+    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES | RECREATES, keys: TWO_KEYS, run: data_with_keys(codes::COPY, copy, Split::Gather, copy_keys),
         doc: doc("6.2.0", "O(N), where N is the length of the value", "Copies a key's value and expiry to another key.",
-            "source destination [DB destination-db] [REPLACE]") },
-    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES | MOVES_VALUE, keys: KEY, run: data_with_keys(codes::MOVE, move_to, Split::Gather, move_keys),
-        doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db") },
-    Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(codes::RENAME, rename, Split::Gather),
-        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key, overwriting any key with the new name.", "key newkey") },
-    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: TWO_KEYS, run: data(codes::RENAMENX, renamenx, Split::Gather),
-        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key only if the new name does not exist.", "key newkey") },
+            "source destination [DB destination-db] [REPLACE]"),
+        key_specs: &[key::at(key::READ, 1, 1), key::at(key::REPLACE, 2, 2)], event: Some(event("copy_to")),
+        reads_key: |_, index| index == 0, other_table: Some(|table, args| Some(copy_options(table, args).ok()?.0)), ..PLAIN },
+    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES | MOVES_VALUE | RENAMES, keys: KEY, run: data_with_keys(codes::MOVE, move_to, Split::Gather, move_keys),
+        doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db"),
+        key_specs: &[key::all(key::CHANGE)], events: Some(|change| change.by_key(events!["move_from"], events!["move_to"])),
+        other_table: Some(|_, args| table_index(args.get(1)).ok()), ..PLAIN },
+    Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES | RENAMES | RECREATES, keys: TWO_KEYS, run: data(codes::RENAME, rename, Split::Gather),
+        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key, overwriting any key with the new name.", "key newkey"),
+        key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::REPLACE, 2, 2)],
+        events: Some(|change| change.by_key(events!["rename_from"], events!["rename_to"])), ..PLAIN },
+    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES | RENAMES | RECREATES, keys: TWO_KEYS, run: data(codes::RENAMENX, renamenx, Split::Gather),
+        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key only if the new name does not exist.", "key newkey"),
+        key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::CREATE, 2, 2)],
+        events: Some(|change| change.by_key(events!["rename_from"], events!["rename_to"])), ..PLAIN },
     Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::SWAPDB, swapdb, EVERYWHERE),
-        doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2") },
+        doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2"), ..PLAIN },
 ];
 
 const SAME: CommandError = CommandError::new(&"ERR source and destination objects are the same");
@@ -97,15 +108,6 @@ fn copy_options(table: TableIndex, args: Args<'_>) -> CommandResult<(TableIndex,
         at += 1;
     }
     Ok((table, replace))
-}
-
-/// Returns the destination table of `COPY` or `MOVE`, or `None` for other or invalid commands.
-pub(super) fn destination(spec: &Spec, table: TableIndex, args: Args<'_>) -> Option<TableIndex> {
-    match spec.name {
-        "copy" => copy_options(table, args).ok().map(|(table, _)| table),
-        "move" => table_index(args.get(1)).ok(),
-        _ => None,
-    }
 }
 
 fn copy_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {

@@ -4,12 +4,15 @@ use super::argv::Argv;
 use super::call::Call;
 pub use super::codes::{CALL, KILL, READ_ONLY_CALL, REVOKE};
 use super::command::{
-    ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_KEYS,
-    NO_MANDATORY_KEYS, NOSCRIPT, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, SessionCall, Spec,
-    Split, WRITE, data, help,
+    ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_MANDATORY_KEYS,
+    NOSCRIPT, PLAIN, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, SessionCall, Spec, Split,
+    WRITE, data, help,
 };
 pub use super::command::{Callee, ScriptCommand};
 use super::error::{CommandResult, NOT_AN_INTEGER, wrong_subcommand};
+use super::key_spec as key;
+use super::key_spec::NO_KEYS;
+use super::properties::{UNORDERED, VARYING};
 use super::reply::Reply;
 use quorate_store::number::parse_int;
 
@@ -28,72 +31,80 @@ const fn call(callee: Callee) -> Run {
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "eval", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Source),
-        doc: doc("2.6.0", "Runs a Lua script atomically. Its keys may be on any nodes.", "script numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("2.6.0", "Runs a Lua script atomically. Its keys may be on any nodes.", "script numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::CHANGE, 2).noted(key::WORST_WRITES)], ..PLAIN },
     Spec { name: "eval_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Source),
-        doc: doc("7.0.0", "Runs a read-only Lua script.", "script numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only Lua script.", "script numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::READ, 2).noted(key::WORST_READS)], ..PLAIN },
     Spec { name: "evalsha", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Digest),
-        doc: doc("2.6.0", "Runs a script that was loaded on any node, by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("2.6.0", "Runs a script that was loaded on any node, by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::CHANGE, 2)], ..PLAIN },
     Spec { name: "evalsha_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Digest),
-        doc: doc("7.0.0", "Runs a read-only script by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only script by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::READ, 2)], ..PLAIN },
     Spec { name: "fcall", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Function),
-        doc: doc("7.0.0", "Runs a function atomically. Its keys may be on any nodes.", "function numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a function atomically. Its keys may be on any nodes.", "function numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::CHANGE, 2).noted(key::WORST_WRITES)], ..PLAIN },
     Spec { name: "fcall_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Function),
-        doc: doc("7.0.0", "Runs a read-only function.", "function numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only function.", "function numkeys [key [key ...]] [arg [arg ...]]"),
+        key_specs: &[key::counted(key::READ, 2).noted(key::WORST_READS)], ..PLAIN },
     Spec { name: "function", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: FUNCTION, bare: None },
-        doc: doc("7.0.0", "Groups the subcommands for function libraries.", "") },
+        doc: doc("7.0.0", "Groups the subcommands for function libraries.", ""), ..PLAIN },
     Spec { name: "script", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SCRIPT, bare: None },
-        doc: doc("2.6.0", "Groups the subcommands for scripts.", "") },
+        doc: doc("2.6.0", "Groups the subcommands for scripts.", ""), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const FUNCTION: &[Spec] = &[
     Spec { name: "delete", arity: 3, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::DeleteLibrary),
-        doc: doc("7.0.0", "Deletes a library on all nodes.", "library-name") },
+        doc: doc("7.0.0", "Deletes a library on all nodes.", "library-name"), ..PLAIN },
     Spec { name: "dump", arity: 2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::DumpLibraries),
-        doc: doc("7.0.0", "Serializes all libraries.", "") },
+        doc: doc("7.0.0", "Serializes all libraries.", ""), ..PLAIN },
     Spec { name: "flush", arity: -2, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::FlushLibraries),
-        doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]") },
+        doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("7.0.0", "Lists the subcommands.", "") },
+        doc: doc("7.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: true }),
-        doc: doc("7.0.0", "Stops long-running functions on all nodes and discards their writes.", "") },
+        doc: doc("7.0.0", "Stops long-running functions on all nodes and discards their writes.", ""), ..PLAIN },
     Spec { name: "list", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::ListLibraries),
-        doc: doc("7.0.0", "Describes the libraries.", "[LIBRARYNAME library-name-pattern] [WITHCODE]") },
+        doc: doc("7.0.0", "Describes the libraries.", "[LIBRARYNAME library-name-pattern] [WITHCODE]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "load", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::LoadLibrary),
-        doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code") },
+        doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code"), ..PLAIN },
     Spec { name: "restore", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::RestoreLibraries),
-        doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]") },
+        doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]"), ..PLAIN },
     Spec { name: "stats", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Stats),
-        doc: doc("7.0.0", "Returns function counts and any long-running function on this node.", "") },
+        doc: doc("7.0.0", "Returns function counts and any long-running function on this node.", ""),
+        tips: VARYING, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const SCRIPT: &[Spec] = &[
     Spec { name: "debug", arity: 3, flags: ABOUT, keys: NO_KEYS, run: Run::Session(debug),
-        doc: doc("3.2.0", "Accepts only NO, because script debugging is not supported.", "YES | SYNC | NO") },
+        doc: doc("3.2.0", "Accepts only NO, because script debugging is not supported.", "YES | SYNC | NO"), ..PLAIN },
     Spec { name: "exists", arity: -3, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Exists),
-        doc: doc("2.6.0", "Checks which of the given scripts are loaded.", "sha1 [sha1 ...]") },
+        doc: doc("2.6.0", "Checks which of the given scripts are loaded.", "sha1 [sha1 ...]"), ..PLAIN },
     Spec { name: "flush", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Flush),
-        doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]") },
+        doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("5.0.0", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: false }),
-        doc: doc("2.6.0", "Stops long-running scripts on all nodes and discards their writes.", "") },
+        doc: doc("2.6.0", "Stops long-running scripts on all nodes and discards their writes.", ""), ..PLAIN },
     Spec { name: "load", arity: 3, flags: ABOUT | STALE, keys: NO_KEYS, run: Run::Script(ScriptCommand::Load),
-        doc: doc("2.6.0", "Loads a script for use on all nodes.", "script") },
+        doc: doc("2.6.0", "Loads a script for use on all nodes.", "script"), ..PLAIN },
 ];
 
 /// Internal operations that the Bucket handles itself. They never reach a partition or its log.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a script on the leader of its keys' partition.", "") },
+        doc: doc("7.0.0", "Runs a script on the leader of its keys' partition.", ""), ..PLAIN },
     Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", "") },
+        doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", ""), ..PLAIN },
     Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Stops the long-running script on a node.", "") },
+        doc: doc("7.0.0", "Stops the long-running script on a node.", ""), ..PLAIN },
     Spec { name: "(revoke)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(REVOKE, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Revokes the leases of the script caches on a node.", "") },
+        doc: doc("7.0.0", "Revokes the leases of the script caches on a node.", ""), ..PLAIN },
 ];
 
 fn misplaced(_: &mut Call<'_>) -> CommandResult {

@@ -1,10 +1,11 @@
 //! The operations that seal partitions for a split or merge, and that cancel a seal. Only the cluster's
 //! controller sends them. [`Tables::try_seal`](quorate_store::tables::Tables::try_seal) has their effect.
 
-use crate::call::Call;
-use crate::command::{Merge, NO_KEYS, Spec, Split, TableScope, WRITE, data_with_keys};
-use crate::error::{CommandResult, SYNTAX};
-use crate::{codes, scripts};
+use super::call::Call;
+use super::command::{Merge, PLAIN, Spec, Split, TableScope, WRITE, data_with_keys};
+use super::error::{CommandResult, SYNTAX};
+use super::key_spec::NO_KEYS;
+use super::{codes, scripts};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Args, Batch, OpCode, OpHead};
 use quorate_store::tables::SEAL_KEY;
@@ -16,9 +17,9 @@ const WHOLE: Split =
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(seal)", arity: -2, flags: WRITE, keys: NO_KEYS, run: data_with_keys(codes::SEAL, seal, WHOLE, visit_keys),
-        doc: scripts::doc("7.0.0", "Freezes a partition's keys for a split or merge.", "") },
+        doc: scripts::doc("7.0.0", "Freezes a partition's keys for a split or merge.", ""), ..PLAIN },
     Spec { name: "(cancel seal)", arity: 2, flags: WRITE, keys: NO_KEYS, run: data_with_keys(codes::CANCEL_SEAL, cancel, Split::Gather, visit_keys),
-        doc: scripts::doc("7.0.0", "Makes a seal fail, unless it has succeeded.", "") },
+        doc: scripts::doc("7.0.0", "Makes a seal fail, unless it has succeeded.", ""), ..PLAIN },
 ];
 
 /// Returns the transaction that seals all of the `parents`, or none of them.

@@ -49,36 +49,20 @@
 
 use super::argv::Argv;
 use super::command::client::{Client, SessionAction};
-use super::command::{AclCommand, PubSubCall, Run};
+use super::command::{AclCommand, PubSubCall, Run, SENTINEL};
 use super::error::{ECHOED_BYTES_MAX, clip, wrong_arity_text};
 use super::reply::Reply;
 use super::resolve::{resolve, unknown_command};
+use super::spec::lookup;
 use super::stats::{NodeStats, REDIS_VERSION};
 use super::{pubsub, session};
 use quorate_base::ids::NodeId;
+use quorate_base::random::Random;
 use quorate_cluster::availability::HostSet;
 use quorate_pubsub::{Subscriptions, TopicKind};
 use quorate_store::glob;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-
-/// The commands that the Sentinel port shares with the data port.
-const SHARED: &[&str] = &[
-    "auth",
-    "client",
-    "hello",
-    "info",
-    "ping",
-    "psubscribe",
-    "punsubscribe",
-    "quit",
-    "role",
-    "subscribe",
-    "unsubscribe",
-];
-
-/// The subcommands of `CLIENT` on the Sentinel port. They affect only the caller's connection.
-const CLIENT: &[&str] = &["getname", "id", "info", "setinfo", "setname"];
 
 const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask another Sentinel";
 
@@ -165,12 +149,12 @@ impl SentinelConnection {
             reply.error("NOAUTH Authentication required.");
         } else if is(&"sentinel") {
             return view.answer(client, replicas, argv, reply);
-        } else if !SHARED.iter().any(is) {
+        } else if !lookup(argv.name()).is_some_and(|spec| spec.has(SENTINEL)) {
             unknown_command(argv, false, reply);
         } else if let Some(spec) = resolve(argv, false, reply) {
             client.last = Some(spec);
             match spec.run {
-                _ if is(&"client") && !CLIENT.contains(&spec.name) => {
+                _ if !spec.has(SENTINEL) => {
                     reply.error(&format!(
                         "ERR unknown subcommand '{}' on the Sentinel port: use GETNAME, ID, INFO, \
                          SETINFO or SETNAME",
@@ -437,12 +421,7 @@ fn host_of(client: &Client) -> &str {
 /// Returns the rank of a node for the clients on `host`. All builds must compute the same value, or
 /// Sentinels would disagree during an upgrade.
 fn rank(host: &str, node: NodeId) -> u64 {
-    // The finaliser of SplitMix64 (Steele et al., 2014).
-    let mix = |mut bits: u64| {
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
-    };
+    let mix = |bits| Random::new(bits).bits();
     host.bytes().fold(mix(node.0.into()), |hash, byte| mix(hash ^ u64::from(byte)))
 }
 

@@ -6,13 +6,15 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CONNECTION, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge, NO_KEYS,
-    NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE, data,
-    doc_of_group, help,
+    ADMIN, CONNECTION, COUNTS_KEYS, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge,
+    NEEDS_ORDER, NOSCRIPT, NodeCall, PLAIN, READONLY, Run, SENTINEL, STALE, SessionCall, Spec,
+    Split, TableScope, WRITE, data, doc_of_group, help,
 };
 use super::describe::{describe, getkeys, getkeysandflags};
 use super::error::{CommandResult, SYNTAX};
 use super::iteration::pattern;
+use super::key_spec::NO_KEYS;
+use super::properties::{EACH_NODE_OK, UNORDERED, VARYING};
 use super::reply::Reply;
 use super::settings::SettingsChange;
 use super::stats::NodeStats;
@@ -32,53 +34,59 @@ const FLUSH_ALL: Split =
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "command", arity: -1, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS,
         run: Run::Container { subcommands: COMMAND, bare: Some(command) },
-        doc: doc("2.8.13", "O(N), where N is the number of commands", "Describes all commands, or runs an introspection subcommand.", "") },
+        doc: doc("2.8.13", "O(N), where N is the number of commands", "Describes all commands, or runs an introspection subcommand.", ""),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "config", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CONFIG, bare: None },
-        doc: doc("2.0.0", "O(1)", "Groups the subcommands for configuration.", "") },
-    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(codes::DBSIZE, dbsize, COUNT_KEYS),
-        doc: doc("1.0.0", "O(1)", "Counts the keys in the selected table.", "") },
+        doc: doc("2.0.0", "O(1)", "Groups the subcommands for configuration.", ""), ..PLAIN },
+    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE | COUNTS_KEYS, keys: NO_KEYS, run: data(codes::DBSIZE, dbsize, COUNT_KEYS),
+        doc: doc("1.0.0", "O(1)", "Counts the keys in the selected table.", ""), ..PLAIN },
     Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::FLUSHALL, flushall, FLUSH_ALL),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]") },
-    Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::FLUSHDB, flushdb, FLUSH),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]") },
-    Spec { name: "info", arity: -1, flags: LOADING | STALE | DANGEROUS, keys: NO_KEYS, run: Run::Node(info),
-        doc: doc("1.0.0", "O(1)", "Returns this node's status and statistics.", "[section [section ...]]") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]"), ..PLAIN },
+    Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::FLUSHDB, flushdb, FLUSH),
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]"), ..PLAIN },
+    Spec { name: "info", arity: -1, flags: LOADING | STALE | DANGEROUS | SENTINEL, keys: NO_KEYS, run: Run::Node(info),
+        doc: doc("1.0.0", "O(1)", "Returns this node's status and statistics.", "[section [section ...]]"),
+        tips: VARYING, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const COMMAND: &[Spec] = &[
     Spec { name: "count", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_count),
-        doc: doc("2.8.13", "O(1)", "Counts the supported commands.", "") },
+        doc: doc("2.8.13", "O(1)", "Counts the supported commands.", ""), ..PLAIN },
     Spec { name: "docs", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_docs),
-        doc: doc("7.0.0", "O(N), where N is the number of commands", "Returns the documentation of commands.", "[command-name [command-name ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of commands", "Returns the documentation of commands.", "[command-name [command-name ...]]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "getkeys", arity: -3, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(getkeys),
-        doc: doc("2.8.13", "O(N), where N is the number of arguments", "Returns the key arguments of a command line.", "command [arg [arg ...]]") },
+        doc: doc("2.8.13", "O(N), where N is the number of arguments", "Returns the key arguments of a command line.", "command [arg [arg ...]]"), ..PLAIN },
     Spec { name: "getkeysandflags", arity: -3, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(getkeysandflags),
-        doc: doc("7.0.0", "O(N), where N is the number of arguments", "Returns the key arguments of a command line with their access flags.", "command [arg [arg ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of arguments", "Returns the key arguments of a command line with their access flags.", "command [arg [arg ...]]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "info", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_info),
-        doc: doc("2.8.13", "O(N), where N is the number of commands", "Returns the arity, flags and key positions of commands.", "[command-name [command-name ...]]") },
+        doc: doc("2.8.13", "O(N), where N is the number of commands", "Returns the arity, flags and key positions of commands.", "[command-name [command-name ...]]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "list", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_list),
-        doc: doc("7.0.0", "O(N), where N is the number of commands", "Lists the command names.", "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]") },
+        doc: doc("7.0.0", "O(N), where N is the number of commands", "Lists the command names.", "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]"),
+        tips: UNORDERED, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const CONFIG: &[Spec] = &[
     Spec { name: "get", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_get),
-        doc: doc("2.0.0", "O(N), where N is the number of settings", "Returns settings whose names match patterns.", "parameter [parameter ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of settings", "Returns settings whose names match patterns.", "parameter [parameter ...]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
-        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "overrides", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_overrides),
-        doc: doc("7.0.0", "O(N), where N is the number of settings", "Lists the values stored by CONFIG SET, each with this node's configured value.", "") },
+        doc: doc("7.0.0", "O(N), where N is the number of settings", "Lists the values stored by CONFIG SET, each with this node's configured value.", ""), ..PLAIN },
     Spec { name: "reset", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_reset),
-        doc: doc("7.0.0", "O(N), where N is the number of settings", "Returns settings to their configured values on all nodes.", "parameter [parameter ...]") },
+        doc: doc("7.0.0", "O(N), where N is the number of settings", "Returns settings to their configured values on all nodes.", "parameter [parameter ...]"), ..PLAIN },
     Spec { name: "resetstat", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_resetstat),
-        doc: doc("2.0.0", "O(1)", "Resets the counters reported by INFO.", "") },
+        doc: doc("2.0.0", "O(1)", "Resets the counters reported by INFO.", ""), ..PLAIN },
     Spec { name: "rewrite", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_rewrite),
-        doc: doc("2.8.0", "O(1)", "Succeeds without writing the file, because CONFIG SET is already durable.", "") },
+        doc: doc("2.8.0", "O(1)", "Succeeds without writing the file, because CONFIG SET is already durable.", ""), ..PLAIN },
     Spec { name: "set", arity: -4, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_set),
-        doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings durably on all nodes.", "parameter value [parameter value ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings durably on all nodes.", "parameter value [parameter value ...]"),
+        tips: EACH_NODE_OK, ..PLAIN },
 ];
 
 fn dbsize(call: &mut Call<'_>) -> CommandResult {

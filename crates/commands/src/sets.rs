@@ -2,14 +2,16 @@
 
 use super::argv::integer;
 use super::call::Call;
-use super::codes;
 use super::command::{
-    DENYOOM, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
-    Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, doc_of_group, in_steps,
+    DENYOOM, FAST, Flags, MOVABLE_KEYS, PLAIN, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
+    Steps, WRITE, counted, data, data_with_keys, doc_of_group, in_steps,
 };
 use super::error::{CommandResult, MALFORMED_REPLY, NOT_NEGATABLE, SYNTAX};
 use super::iteration::{ElementScan, write_scan_reply};
+use super::key_spec::{KEY, KEYS, NO_KEYS, TWO_KEYS};
+use super::properties::{ChangeProof, EventualUse, UNORDERED, VARYING, events, pattern_cost};
 use super::reply::Reply;
+use super::{codes, key_spec as key};
 use quorate_base::ids::Millis;
 use quorate_base::meter;
 use quorate_base::meter::MeteredIterator;
@@ -26,46 +28,64 @@ use std::collections::BTreeSet;
 doc_of_group!(Set);
 
 /// The flags of the commands that combine sets, which scan their inputs.
-const COMBINES: u32 = READONLY | RETURNS_VALUES | SCANS_VALUES;
-const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
+const COMBINES: Flags = READONLY | RETURNS_VALUES | SCANS_VALUES;
+const STORES: Flags = WRITE | DENYOOM | SCANS_VALUES;
 const ALL: &str = "O(N), where N is the number of members in all sets";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "sadd", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::SADD, sadd, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of members", "Adds members to a set.", "key member [member ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Adds members to a set.", "key member [member ...]"),
+        key_specs: &[key::all(key::EXTEND)], eventual: EventualUse::CrdtAdd { step: 1 }, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "sismember", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::SISMEMBER, sismember, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Checks whether a set contains a member.", "key member") },
+        doc: doc("1.0.0", "O(1)", "Checks whether a set contains a member.", "key member"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "srem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::SREM, srem, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of members", "Removes members from a set.", "key member [member ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Removes members from a set.", "key member [member ...]"),
+        key_specs: &[key::all(key::CUT)], eventual: EventualUse::Crdt, proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "scard", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::SCARD, scard, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Returns the number of members in a set.", "key") },
+        doc: doc("1.0.0", "O(1)", "Returns the number of members in a set.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "smismember", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(codes::SMISMEMBER, smismember, Split::Single),
-        doc: doc("6.2.0", "O(N), where N is the number of members", "Checks whether a set contains each of the given members.", "key member [member ...]") },
+        doc: doc("6.2.0", "O(N), where N is the number of members", "Checks whether a set contains each of the given members.", "key member [member ...]"),
+        eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "smembers", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SMEMBERS, sinter, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of members", "Lists the members of a set.", "key") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Lists the members of a set.", "key"),
+        tips: UNORDERED, eventual: EventualUse::Crdt, ..PLAIN },
     Spec { name: "smove", arity: 4, flags: WRITE | FAST, keys: TWO_KEYS, run: in_steps(data(codes::SMOVE, smove, Split::Gather), &MOVE),
-        doc: doc("1.0.0", "O(1)", "Moves a member from one set to another.", "source destination member") },
+        doc: doc("1.0.0", "O(1)", "Moves a member from one set to another.", "source destination member"),
+        key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::EXTEND, 2, 2)],
+        events: Some(|change| change.by_key(events!["srem"], events!["sadd"])), ..PLAIN },
     Spec { name: "spop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::SPOP, spop, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of members", "Pops random members from a set.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Pops random members from a set.", "key [count]"),
+        key_specs: &[key::all(key::TAKE)], tips: VARYING, proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "srandmember", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SRANDMEMBER, srandmember, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the number of members", "Returns random members of a set.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Returns random members of a set.", "key [count]"),
+        tips: VARYING, ..PLAIN },
     Spec { name: "sinter", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SINTER, sinter, Split::Gather),
-        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Lists the members in the intersection of sets.", "key [key ...]") },
+        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Lists the members in the intersection of sets.", "key [key ...]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "sintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(codes::SINTERCARD, sintercard, Split::Gather, counted::<0>),
-        doc: doc("7.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Counts the members in the intersection of sets.", "numkeys key [key ...] [LIMIT limit]") },
+        doc: doc("7.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Counts the members in the intersection of sets.", "numkeys key [key ...] [LIMIT limit]"),
+        key_specs: &[key::counted(key::READ, 1)], ..PLAIN },
     Spec { name: "sinterstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SINTERSTORE, sinterstore, Split::Gather),
-        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Stores the intersection of sets.", "destination key [key ...]") },
+        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Stores the intersection of sets.", "destination key [key ...]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::at(key::READ, 2, -1)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "sunion", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SUNION, sunion, Split::Gather),
-        doc: doc("1.0.0", ALL, "Lists the members in the union of sets.", "key [key ...]") },
+        doc: doc("1.0.0", ALL, "Lists the members in the union of sets.", "key [key ...]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "sunionstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SUNIONSTORE, sunionstore, Split::Gather),
-        doc: doc("1.0.0", ALL, "Stores the union of sets.", "destination key [key ...]") },
+        doc: doc("1.0.0", ALL, "Stores the union of sets.", "destination key [key ...]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::at(key::READ, 2, -1)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "sdiff", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SDIFF, sdiff, Split::Gather),
-        doc: doc("1.0.0", ALL, "Lists the members of the first set that are in none of the other sets.", "key [key ...]") },
+        doc: doc("1.0.0", ALL, "Lists the members of the first set that are in none of the other sets.", "key [key ...]"),
+        tips: UNORDERED, ..PLAIN },
     Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SDIFFSTORE, sdiffstore, Split::Gather),
-        doc: doc("1.0.0", ALL, "Stores the members of the first set that are in none of the other sets.", "destination key [key ...]") },
+        doc: doc("1.0.0", ALL, "Stores the members of the first set that are in none of the other sets.", "destination key [key ...]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::at(key::READ, 2, -1)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "sscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::SSCAN, sscan, Split::Single),
-        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members of a set with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members of a set with a cursor.", "key cursor [MATCH pattern] [COUNT count]"),
+        tips: VARYING, scan_cost: pattern_cost, ..PLAIN },
 ];
 
 fn sadd(call: &mut Call<'_>) -> CommandResult {

@@ -8,16 +8,18 @@
 
 use super::argv::{Argv, integer};
 use super::call::{Call, reserve};
-use super::codes;
 use super::command::{
-    CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
+    CommandGroup, DANGEROUS, DENYOOM, Doc, MOVABLE_KEYS, PLAIN, READONLY, RETURNS_VALUES,
     SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
 use super::error::{CommandResult, SYNTAX, refusal_text};
+use super::key_spec::KEY;
+use super::{codes, key_spec as key};
 use quorate_base::ids::TableIndex;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;
+use quorate_store::events::event;
 use quorate_store::hash::HashRef;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
@@ -38,10 +40,13 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "sort", arity: -2, flags: WRITE | DENYOOM | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(codes::SORT, sort, Split::Gather, visit_keys),
         doc: doc("1.0.0", "Sorts a list, a set or a sorted set.",
-            "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]") },
+            "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]"),
+        key_specs: &[key::at(key::READ, 1, 1), key::unknown(key::BY_OR_GET, key::READ), key::unknown(key::STORE, key::REPLACE)],
+        unnamed_keys: Some(dynamic_key_option), event: Some(event("sortstore")), reads_key: |_, index| index == 0, ..PLAIN },
     Spec { name: "sort_ro", arity: -2, flags: READONLY | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(codes::SORT_RO, sort_ro, Split::Gather, visit_keys),
         doc: doc("7.0.0", "Sorts a list, a set or a sorted set.",
-            "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]") },
+            "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]"),
+        key_specs: &[key::at(key::READ, 1, 1), key::unknown(key::BY_OR_GET, key::READ)], unnamed_keys: Some(dynamic_key_option), ..PLAIN },
 ];
 
 /// The maximum total bytes that one command's patterns may look up. The values are copied, and a

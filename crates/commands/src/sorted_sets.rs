@@ -10,18 +10,20 @@ pub(super) use steps::OPERATIONS;
 use super::argv::integer;
 use super::call::Call;
 use super::command::{
-    COPIES_VALUE, DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
-    data_with_keys, doc_of_group, in_steps,
+    COPIES_VALUE, DENYOOM, FAST, Flags, MOVABLE_KEYS, PLAIN, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, WRITE, counted, counted_after_destination, data, data_with_keys,
+    doc_of_group, in_steps,
 };
 use super::error::{CommandError, CommandResult, SYNTAX, wrong_arity_text};
 use super::iteration::{ElementScan, write_scan_reply};
-
+use super::key_spec::{KEY, NO_KEYS, TWO_KEYS};
+use super::properties::{ChangeProof, VARYING, events, pattern_cost};
 use super::reply::Reply;
-use super::{codes, double};
+use super::{codes, double, key_spec as key};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::packed::Text;
 use quorate_store::sorted_set::{SortedSetMut, SortedSetRef};
@@ -36,11 +38,11 @@ use std::ops::{Deref, Range};
 
 doc_of_group!(SortedSet);
 
-const READS: u32 = READONLY | FAST;
-const LISTS: u32 = READONLY | RETURNS_VALUES;
+const READS: Flags = READONLY | FAST;
+const LISTS: Flags = READONLY | RETURNS_VALUES;
 /// The flags of the commands that combine sorted sets, which scan their inputs.
-const COMBINES: u32 = LISTS | SCANS_VALUES | MOVABLE_KEYS;
-const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
+const COMBINES: Flags = LISTS | SCANS_VALUES | MOVABLE_KEYS;
+const STORES: Flags = WRITE | DENYOOM | SCANS_VALUES;
 
 const LOG: &str = "O(log(N)), where N is the number of members";
 const PART: &str = "O(log(N)+M), where N is the number of members and M the number in the range";
@@ -52,70 +54,91 @@ const STORE_OPTIONS: &str = "destination numkeys key [key ...] [WEIGHTS weight [
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "zadd", arity: -4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::ZADD, zadd, Split::Single),
         doc: doc("1.2.0", "O(log(N)) for each member, where N is the number of members", "Adds members to a sorted set or updates their scores.",
-            "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]") },
+            "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]"),
+        events: Some(|change| if change.has(b"incr") { events!["zincr"] } else { events!["zadd"] }), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "zscore", arity: 3, flags: READS, keys: KEY, run: data(codes::ZSCORE, zscore, Split::Single),
-        doc: doc("1.2.0", "O(1)", "Returns the score of a member.", "key member") },
+        doc: doc("1.2.0", "O(1)", "Returns the score of a member.", "key member"), ..PLAIN },
     Spec { name: "zrem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::ZREM, zrem, Split::Single),
-        doc: doc("1.2.0", "O(M*log(N)), where N is the number of members and M the number removed", "Removes members from a sorted set.", "key member [member ...]") },
+        doc: doc("1.2.0", "O(M*log(N)), where N is the number of members and M the number removed", "Removes members from a sorted set.", "key member [member ...]"),
+        key_specs: &[key::all(key::CUT)], proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "zcard", arity: 2, flags: READS, keys: KEY, run: data(codes::ZCARD, zcard, Split::Single),
-        doc: doc("1.2.0", "O(1)", "Returns the number of members in a sorted set.", "key") },
+        doc: doc("1.2.0", "O(1)", "Returns the number of members in a sorted set.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
     Spec { name: "zincrby", arity: 4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::ZINCRBY, zincrby, Split::Single),
-        doc: doc("1.2.0", LOG, "Adds to the score of a member.", "key increment member") },
+        doc: doc("1.2.0", LOG, "Adds to the score of a member.", "key increment member"),
+        key_specs: &[key::all(key::CHANGE)], event: Some(event("zincr")), ..PLAIN },
     Spec { name: "zmscore", arity: -3, flags: READS, keys: KEY, run: data(codes::ZMSCORE, zmscore, Split::Single),
-        doc: doc("6.2.0", "O(N), where N is the number of members requested", "Returns the scores of several members.", "key member [member ...]") },
+        doc: doc("6.2.0", "O(N), where N is the number of members requested", "Returns the scores of several members.", "key member [member ...]"), ..PLAIN },
     Spec { name: "zrank", arity: -3, flags: READS, keys: KEY, run: data(codes::ZRANK, zrank, Split::Single),
-        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the lowest score.", "key member [WITHSCORE]") },
+        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the lowest score.", "key member [WITHSCORE]"), ..PLAIN },
     Spec { name: "zrevrank", arity: -3, flags: READS, keys: KEY, run: data(codes::ZREVRANK, zrevrank, Split::Single),
-        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the highest score.", "key member [WITHSCORE]") },
+        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the highest score.", "key member [WITHSCORE]"), ..PLAIN },
     Spec { name: "zcount", arity: 4, flags: READS, keys: KEY, run: data(codes::ZCOUNT, zcount, Split::Single),
-        doc: doc("2.0.0", LOG, "Counts the members with scores in a range.", "key min max") },
+        doc: doc("2.0.0", LOG, "Counts the members with scores in a range.", "key min max"), ..PLAIN },
     Spec { name: "zlexcount", arity: 4, flags: READS, keys: KEY, run: data(codes::ZLEXCOUNT, zlexcount, Split::Single),
-        doc: doc("2.8.9", LOG, "Counts the members in a lexicographic range, assuming equal scores.", "key min max") },
+        doc: doc("2.8.9", LOG, "Counts the members in a lexicographic range, assuming equal scores.", "key min max"), ..PLAIN },
     Spec { name: "zrange", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGE, zrange, Split::Single),
-        doc: doc("1.2.0", PART, "Lists the members in a rank, score or lexicographic range.", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]") },
+        doc: doc("1.2.0", PART, "Lists the members in a rank, score or lexicographic range.", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]"), ..PLAIN },
     Spec { name: "zrevrange", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGE, zrevrange, Split::Single),
-        doc: doc("1.2.0", PART, "Lists the members in a range of ranks, highest score first.", "key start stop [WITHSCORES]") },
+        doc: doc("1.2.0", PART, "Lists the members in a range of ranks, highest score first.", "key start stop [WITHSCORES]"), ..PLAIN },
     Spec { name: "zrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGEBYSCORE, zrangebyscore, Split::Single),
-        doc: doc("1.0.5", PART, "Lists the members with scores in a range.", "key min max [WITHSCORES] [LIMIT offset count]") },
+        doc: doc("1.0.5", PART, "Lists the members with scores in a range.", "key min max [WITHSCORES] [LIMIT offset count]"), ..PLAIN },
     Spec { name: "zrevrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGEBYSCORE, zrevrangebyscore, Split::Single),
-        doc: doc("2.2.0", PART, "Lists the members with scores in a range, highest score first.", "key max min [WITHSCORES] [LIMIT offset count]") },
+        doc: doc("2.2.0", PART, "Lists the members with scores in a range, highest score first.", "key max min [WITHSCORES] [LIMIT offset count]"), ..PLAIN },
     Spec { name: "zrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGEBYLEX, zrangebylex, Split::Single),
-        doc: doc("2.8.9", PART, "Lists the members in a lexicographic range, assuming equal scores.", "key min max [LIMIT offset count]") },
+        doc: doc("2.8.9", PART, "Lists the members in a lexicographic range, assuming equal scores.", "key min max [LIMIT offset count]"), ..PLAIN },
     Spec { name: "zrevrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGEBYLEX, zrevrangebylex, Split::Single),
-        doc: doc("2.8.9", PART, "Lists the members in a lexicographic range in reverse, assuming equal scores.", "key max min [LIMIT offset count]") },
+        doc: doc("2.8.9", PART, "Lists the members in a lexicographic range in reverse, assuming equal scores.", "key max min [LIMIT offset count]"), ..PLAIN },
     Spec { name: "zrangestore", arity: -5, flags: STORES, keys: TWO_KEYS, run: in_steps(data(codes::ZRANGESTORE, zrangestore, Split::Gather), &steps::STORE_RANGE),
-        doc: doc("6.2.0", PART, "Stores the members in a rank, score or lexicographic range.", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]") },
+        doc: doc("6.2.0", PART, "Stores the members in a rank, score or lexicographic range.", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::at(key::READ, 2, 2)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "zremrangebyrank", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYRANK, zremrangebyrank, Split::Single),
-        doc: doc("2.0.0", PART, "Removes the members in a range of ranks.", "key start stop") },
+        doc: doc("2.0.0", PART, "Removes the members in a range of ranks.", "key start stop"),
+        key_specs: &[key::all(key::CUT)], ..PLAIN },
     Spec { name: "zremrangebyscore", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYSCORE, zremrangebyscore, Split::Single),
-        doc: doc("1.2.0", PART, "Removes the members with scores in a range.", "key min max") },
+        doc: doc("1.2.0", PART, "Removes the members with scores in a range.", "key min max"),
+        key_specs: &[key::all(key::CUT)], ..PLAIN },
     Spec { name: "zremrangebylex", arity: 4, flags: WRITE | COPIES_VALUE, keys: KEY, run: data(codes::ZREMRANGEBYLEX, zremrangebylex, Split::Single),
-        doc: doc("2.8.9", PART, "Removes the members in a lexicographic range, assuming equal scores.", "key min max") },
+        doc: doc("2.8.9", PART, "Removes the members in a lexicographic range, assuming equal scores.", "key min max"),
+        key_specs: &[key::all(key::CUT)], ..PLAIN },
     Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::ZPOPMIN, zpopmin, Split::Single),
-        doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the lowest-scoring members from a sorted set.", "key [count]") },
+        doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the lowest-scoring members from a sorted set.", "key [count]"),
+        key_specs: &[key::all(key::TAKE)], ..PLAIN },
     Spec { name: "zpopmax", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::ZPOPMAX, zpopmax, Split::Single),
-        doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the highest-scoring members from a sorted set.", "key [count]") },
+        doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the highest-scoring members from a sorted set.", "key [count]"),
+        key_specs: &[key::all(key::TAKE)], ..PLAIN },
     Spec { name: "zmpop", arity: -4, flags: WRITE | RETURNS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(codes::ZMPOP, zmpop, Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(K+M*log(N)), where K is the number of keys, N the number of members and M the number popped", "Pops members from the first non-empty sorted set.",
-            "numkeys key [key ...] MIN | MAX [COUNT count]") },
+            "numkeys key [key ...] MIN | MAX [COUNT count]"),
+        key_specs: &[key::counted(key::TAKE, 1)],
+        events: Some(|change| if change.has(b"min") { events!["zpopmin"] } else { events!["zpopmax"] }), ..PLAIN },
     Spec { name: "zrandmember", arity: -2, flags: LISTS, keys: KEY, run: data(codes::ZRANDMEMBER, zrandmember, Split::Single),
-        doc: doc("6.2.0", "O(M*log(N)), where N is the number of members and M the number returned", "Returns random members of a sorted set.", "key [count [WITHSCORES]]") },
+        doc: doc("6.2.0", "O(M*log(N)), where N is the number of members and M the number returned", "Returns random members of a sorted set.", "key [count [WITHSCORES]]"),
+        tips: VARYING, ..PLAIN },
     Spec { name: "zscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::ZSCAN, zscan, Split::Single),
-        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members and scores of a sorted set with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members and scores of a sorted set with a cursor.", "key cursor [MATCH pattern] [COUNT count]"),
+        tips: VARYING, scan_cost: pattern_cost, ..PLAIN },
     Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZUNION, zunion, Split::Gather, counted::<0>),
-        doc: doc("6.2.0", ALL, "Lists the members in the union of sorted sets.", OPTIONS) },
+        doc: doc("6.2.0", ALL, "Lists the members in the union of sorted sets.", OPTIONS),
+        key_specs: &[key::counted(key::READ, 1)], ..PLAIN },
     Spec { name: "zinter", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZINTER, zinter, Split::Gather, counted::<0>),
-        doc: doc("6.2.0", ALL, "Lists the members in the intersection of sorted sets.", OPTIONS) },
+        doc: doc("6.2.0", ALL, "Lists the members in the intersection of sorted sets.", OPTIONS),
+        key_specs: &[key::counted(key::READ, 1)], ..PLAIN },
     Spec { name: "zdiff", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZDIFF, zdiff, Split::Gather, counted::<0>),
-        doc: doc("6.2.0", ALL, "Lists the members of the first sorted set that are in none of the other sets.", "numkeys key [key ...] [WITHSCORES]") },
+        doc: doc("6.2.0", ALL, "Lists the members of the first sorted set that are in none of the other sets.", "numkeys key [key ...] [WITHSCORES]"),
+        key_specs: &[key::counted(key::READ, 1)], ..PLAIN },
     Spec { name: "zunionstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZUNIONSTORE, zunionstore, Split::Gather, counted_after_destination),
-        doc: doc("2.0.0", ALL, "Stores the union of sorted sets.", STORE_OPTIONS) },
+        doc: doc("2.0.0", ALL, "Stores the union of sorted sets.", STORE_OPTIONS),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::counted(key::READ, 2)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "zinterstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZINTERSTORE, zinterstore, Split::Gather, counted_after_destination),
-        doc: doc("2.0.0", ALL, "Stores the intersection of sorted sets.", STORE_OPTIONS) },
+        doc: doc("2.0.0", ALL, "Stores the intersection of sorted sets.", STORE_OPTIONS),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::counted(key::READ, 2)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "zdiffstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZDIFFSTORE, zdiffstore, Split::Gather, counted_after_destination),
-        doc: doc("6.2.0", ALL, "Stores the members of the first sorted set that are in none of the other sets.", "destination numkeys key [key ...]") },
+        doc: doc("6.2.0", ALL, "Stores the members of the first sorted set that are in none of the other sets.", "destination numkeys key [key ...]"),
+        key_specs: &[key::at(key::REPLACE, 1, 1), key::counted(key::READ, 2)], reads_key: |_, index| index > 0, ..PLAIN },
     Spec { name: "zintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(codes::ZINTERCARD, zintercard, Split::Gather, counted::<0>),
-        doc: doc("7.0.0", ALL, "Counts the members in the intersection of sorted sets.", "numkeys key [key ...] [LIMIT limit]") },
+        doc: doc("7.0.0", ALL, "Counts the members in the intersection of sorted sets.", "numkeys key [key ...] [LIMIT limit]"),
+        key_specs: &[key::counted(key::READ, 1)], ..PLAIN },
 ];
 
 pub(super) const NOT_A_FLOAT: CommandError = CommandError::new(&"ERR value is not a valid float");

@@ -13,6 +13,7 @@ mod name;
 pub mod standby;
 
 pub use super::command::*;
+pub use super::key_spec::{KEY, Keys};
 pub use machine::Redis;
 
 use self::name::{FoldedName, NameRow};
@@ -135,13 +136,13 @@ fn traits_of(code: OpCode) -> Traits {
         let mut traits = [UNKNOWN; CODES];
         let mut code = 0;
         while code < CODES {
-            if let Some(spec @ Spec { name, flags, doc, .. }) = BY_CODE_CONST[code] {
+            if let Some(spec @ Spec { flags, doc, .. }) = BY_CODE_CONST[code] {
                 let is_on_collection = doc.group.is_collection();
                 let is_wrapper = matches!(
                     OpCode(code as u16),
                     crate::codes::EFFECT | crate::codes::GROWING_EFFECT | crate::codes::GUARDED
                 );
-                let is_internal = name.as_bytes()[0] == b'(' || *flags & ADMIN != 0;
+                let is_internal = spec.is_internal() || *flags & ADMIN != 0;
                 let pops_one = *flags & (BLOCKING | MOVABLE_KEYS) == BLOCKING;
                 traits[code] = Traits {
                     flags: *flags,
@@ -311,6 +312,9 @@ const fn index_code(index: &mut [Option<&'static Spec>; CODES], spec: &'static S
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key_spec::KEYS;
+    use crate::key_spec::NO_KEYS;
+    use crate::key_spec::PAIRS;
 
     #[test]
     fn every_spec_is_found_by_name_and_code() {

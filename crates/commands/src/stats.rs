@@ -4,6 +4,7 @@
 use super::histogram::LatencyHistogram;
 use super::settings::Settings;
 use quorate_base::archive::RoleState;
+use quorate_base::class::Durability;
 use quorate_base::ids::{Millis, TABLES};
 use quorate_pubsub::MessageCounts;
 
@@ -222,8 +223,8 @@ pub struct StorageClassInfo {
     pub has_failover: bool,
     /// The number of replicas of each partition.
     pub replicas: usize,
-    /// The durability mode of acknowledged writes: `sync`, `interval` or `none`.
-    pub durability: &'static str,
+    /// The durability of acknowledged writes.
+    pub durability: Durability,
 }
 
 /// The guarantee that an acknowledged write to a table provides.

@@ -13,16 +13,19 @@ mod references;
 
 use super::argv::{Argv, ArgvBuf, integer};
 use super::call::Call;
-use super::codes;
 use super::command::{
-    BLOCKING, DENYOOM, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
-    Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
+    BLOCKING, DENYOOM, FAST, Flags, LOADING, MOVABLE_KEYS, PLAIN, READONLY, RETURNS_VALUES, Run,
+    STALE, STREAM_BLOCKS, STREAM_EVENTS, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, SYNTAX, clip, wrong_arity_text};
+use super::key_spec::{KEY, Keys, NO_KEYS};
+use super::properties::{BlockingForm, ChangeProof, VARYING, events};
 use super::reply::Reply;
+use super::{codes, key_spec as key};
 use quorate_base::ids::Millis;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{BlockSize, EntryId, Stream, StreamEntry, Trim};
 use references::References;
@@ -32,77 +35,99 @@ doc_of_group!(Stream);
 /// One key, which follows the subcommand.
 const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 
-const READS: u32 = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
+const READS: Flags = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(codes::XACK, groups::xack, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Acknowledges entries that are pending in a consumer group.", "key group id [id ...]") },
-    Spec { name: "xackdel", arity: -6, flags: WRITE | FAST, keys: KEY, run: data(codes::XACKDEL, references::xackdel, Split::Single),
-        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Acknowledges pending entries and deletes them.", "key group [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
-    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(codes::XADD, xadd, Split::Single),
+        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Acknowledges entries that are pending in a consumer group.", "key group id [id ...]"),
+        reads_key: |_, _| true, ..PLAIN },
+    Spec { name: "xackdel", arity: -6, flags: WRITE | FAST | STREAM_EVENTS, keys: KEY, run: data(codes::XACKDEL, references::xackdel, Split::Single),
+        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Acknowledges pending entries and deletes them.", "key group [KEEPREF | DELREF | ACKED] IDS numids id [id ...]"),
+        key_specs: &[key::all(&["RW", "update", "delete"])],
+        events: Some(|change| if change.entries.is_lt() { events!["", "xdel"] } else { events![""] }), ..PLAIN },
+    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS | STREAM_EVENTS, keys: KEY, run: data(codes::XADD, xadd, Split::Single),
         doc: doc("5.0.0", "O(1), plus O(N) to trim N entries", "Adds an entry to a stream.",
-            "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
-    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::XAUTOCLAIM, groups::xautoclaim, Split::Single),
-        doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
-    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::XCLAIM, groups::xclaim, Split::Single),
+            "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]"),
+        key_specs: &[key::all(key::ALTER).noted("UPDATE instead of INSERT because of the optional trimming feature")], tips: VARYING,
+        events: Some(|change| if change.entries.is_gt() { events!["xadd"] } else { events!["xadd", "xtrim"] }),
+        proof: ChangeProof::NonNil, ..PLAIN },
+    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES | STREAM_EVENTS, keys: KEY, run: data(codes::XAUTOCLAIM, groups::xautoclaim, Split::Single),
+        doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]"),
+        key_specs: &[key::all(key::CUT)], tips: VARYING, reads_key: |_, _| true, ..PLAIN },
+    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES | STREAM_EVENTS, keys: KEY, run: data(codes::XCLAIM, groups::xclaim, Split::Single),
         doc: doc("5.0.0", "O(N log(M)), where N is the number of IDs and M the number of pending entries", "Transfers the given pending entries to a consumer.",
-            "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]") },
+            "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]"),
+        tips: VARYING, reads_key: |_, _| true, ..PLAIN },
     Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::XDEL, xdel, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Removes entries from a stream.", "key id [id ...]") },
-    Spec { name: "xdelex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::XDELEX, references::xdelex, Split::Single),
-        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Removes entries from a stream, with a rule for those that consumer groups still need.", "key [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
+        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Removes entries from a stream.", "key id [id ...]"),
+        key_specs: &[key::all(key::CUT)], proof: ChangeProof::NonZero, ..PLAIN },
+    Spec { name: "xdelex", arity: -5, flags: WRITE | FAST | STREAM_EVENTS, keys: KEY, run: data(codes::XDELEX, references::xdelex, Split::Single),
+        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Removes entries from a stream, with a rule for those that consumer groups still need.", "key [KEEPREF | DELREF | ACKED] IDS numids id [id ...]"),
+        key_specs: &[key::all(key::CUT)], events: Some(|change| if change.entries.is_lt() { events!["", "xdel"] } else { events![""] }), ..PLAIN },
     Spec { name: "xgroup", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XGROUP, bare: None },
-        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", "") },
+        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", ""), ..PLAIN },
     Spec { name: "xinfo", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XINFO, bare: None },
-        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for inspecting streams.", "") },
+        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for inspecting streams.", ""), ..PLAIN },
     Spec { name: "xlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::XLEN, xlen, Split::Single),
-        doc: doc("5.0.0", "O(1)", "Returns the number of entries in a stream.", "key") },
+        doc: doc("5.0.0", "O(1)", "Returns the number of entries in a stream.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
     Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(codes::XPENDING, groups::xpending, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of entries examined", "Lists or summarizes the pending entries of a consumer group.",
-            "key group [[IDLE min-idle-time] start end count [consumer]]") },
+            "key group [[IDLE min-idle-time] start end count [consumer]]"),
+        tips: VARYING, ..PLAIN },
     Spec { name: "xrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::XRANGE, xrange, Split::Single),
-        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs.", "key start end [COUNT count]") },
+        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs.", "key start end [COUNT count]"), ..PLAIN },
     Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: data_with_keys(codes::XREAD, read::xread, Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Returns the stream entries after the given IDs, optionally blocking until some arrive.",
-            "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]") },
-    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(codes::XREADGROUP, read::xreadgroup, Split::Streams, read::visit_keys),
+            "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]"),
+        key_specs: &[key::after(key::READ, "STREAMS", 1, key::KeywordKeys::HalfOfAll)], blocking: Some(BlockingForm::Streams), ..PLAIN },
+    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS | STREAM_EVENTS, keys: NO_KEYS, run: data_with_keys(codes::XREADGROUP, read::xreadgroup, Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Delivers stream entries to a consumer in a group, optionally blocking until some arrive.",
-            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]") },
+            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]"),
+        key_specs: &[key::after(key::READ, "STREAMS", 4, key::KeywordKeys::HalfOfAll)], reads_key: |_, _| true,
+        blocking: Some(BlockingForm::Streams), ..PLAIN },
     Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::XREVRANGE, xrevrange, Split::Single),
-        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs, newest first.", "key end start [COUNT count]") },
+        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs, newest first.", "key end start [COUNT count]"), ..PLAIN },
     Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::XSETID, xsetid, Split::Single),
-        doc: doc("5.0.0", "O(1)", "Sets a stream's last ID and related metadata.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
+        doc: doc("5.0.0", "O(1)", "Sets a stream's last ID and related metadata.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]"), ..PLAIN },
     Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(codes::XTRIM, xtrim, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]") },
+        doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]"),
+        key_specs: &[key::all(key::CUT)], tips: VARYING, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const XGROUP: &[Spec] = &[
     Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_CREATE, groups::create, Split::Single),
-        doc: doc("5.0.0", "O(1)", "Creates a consumer group on a stream.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]") },
+        doc: doc("5.0.0", "O(1)", "Creates a consumer group on a stream.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]"),
+        key_specs: &[key::all(key::EXTEND)], event: Some(event("xgroup-create")), ..PLAIN },
     Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_CREATECONSUMER, groups::create_consumer, Split::Single),
-        doc: doc("6.2.0", "O(1)", "Adds a consumer to a group.", "key group consumer") },
+        doc: doc("6.2.0", "O(1)", "Adds a consumer to a group.", "key group consumer"),
+        key_specs: &[key::all(key::EXTEND)], event: Some(event("xgroup-createconsumer")), ..PLAIN },
     Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_DELCONSUMER, groups::delete_consumer, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Removes a consumer from a group.", "key group consumer") },
+        doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Removes a consumer from a group.", "key group consumer"),
+        key_specs: &[key::all(key::CUT)], event: Some(event("xgroup-delconsumer")), ..PLAIN },
     Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_DESTROY, groups::destroy, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of the group's pending entries", "Deletes a consumer group.", "key group") },
+        doc: doc("5.0.0", "O(N), where N is the number of the group's pending entries", "Deletes a consumer group.", "key group"),
+        key_specs: &[key::all(key::CUT)], event: Some(event("xgroup-destroy")), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(groups::help),
-        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_SETID, groups::set_id, Split::Single),
-        doc: doc("5.0.0", "O(1)", "Sets the ID of the last entry delivered to a group.", "key group <id | $> [ENTRIESREAD entries-read]") },
+        doc: doc("5.0.0", "O(1)", "Sets the ID of the last entry delivered to a group.", "key group <id | $> [ENTRIESREAD entries-read]"),
+        event: Some(event("xgroup-setid")), ..PLAIN },
 ];
 
 #[rustfmt::skip]
 const XINFO: &[Spec] = &[
     Spec { name: "consumers", arity: 4, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_CONSUMERS, info::consumers, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of consumers", "Lists the consumers of a group.", "key group") },
+        doc: doc("5.0.0", "O(N), where N is the number of consumers", "Lists the consumers of a group.", "key group"),
+        tips: VARYING, ..PLAIN },
     Spec { name: "groups", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_GROUPS, info::groups, Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of groups", "Lists the consumer groups of a stream.", "key") },
+        doc: doc("5.0.0", "O(N), where N is the number of groups", "Lists the consumer groups of a stream.", "key"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(info::help),
-        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
+        doc: doc("5.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "stream", arity: -3, flags: READONLY | RETURNS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_STREAM, info::stream, Split::Single),
-        doc: doc("5.0.0", "O(1)", "Describes a stream.", "key [FULL [COUNT count]]") },
+        doc: doc("5.0.0", "O(1)", "Describes a stream.", "key [FULL [COUNT count]]"), ..PLAIN },
 ];
 
 const INVALID_ID: CommandError =

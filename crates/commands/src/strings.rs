@@ -3,19 +3,24 @@
 mod compare;
 pub(super) mod msetex;
 
-use super::argv::integer;
+use super::argv::{Argv, integer};
 use super::call::{Call, VALUE_BYTES_MAX, reserve};
-use super::codes;
 use super::command::{
-    COPIES_VALUE, DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
-    READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
-    in_steps,
+    COPIES_VALUE, DENYOOM, FAST, GROWS_VALUES, MOVABLE_KEYS, Merge, PLAIN, READONLY,
+    REPEATS_EVENTS, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys,
+    doc_of_group, in_steps,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::float::{Float, is_infinite};
+use super::key_spec::{KEY, KEYS, NO_KEYS, PAIRS};
+use super::properties::{
+    ChangeProof, ChangedKey, EventualUse, ExpiryArgument, KeyEvents, Unit, events, has_word,
+};
+use super::{codes, key_spec as key};
 use compare::Comparison;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
 
@@ -24,59 +29,100 @@ doc_of_group!(String);
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST | COPIES_VALUE, keys: KEY, run: data(codes::APPEND, append, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Appends to a string value. A missing key counts as empty.", "key value") },
+        doc: doc("2.0.0", "O(1)", "Appends to a string value. A missing key counts as empty.", "key value"),
+        key_specs: &[key::all(key::EXTEND)], eventual: EventualUse::Value, proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "decr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::DECR, decr, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Subtracts 1 from an integer value. A missing key counts as 0.", "key") },
+        doc: doc("1.0.0", "O(1)", "Subtracts 1 from an integer value. A missing key counts as 0.", "key"),
+        key_specs: &[key::all(key::CHANGE)], event: Some(event("incrby")), eventual: EventualUse::CrdtCounter,
+        proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "decrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::DECRBY, decrby, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Subtracts an amount from an integer value. A missing key counts as 0.", "key decrement") },
+        doc: doc("1.0.0", "O(1)", "Subtracts an amount from an integer value. A missing key counts as 0.", "key decrement"),
+        key_specs: &[key::all(key::CHANGE)], event: Some(event("incrby")), eventual: EventualUse::CrdtCounter,
+        proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "delex", arity: -2, flags: WRITE | FAST, keys: KEY, run: data(codes::DELEX, compare::delex, Split::Single),
         doc: doc("8.4.0", "O(N), where N is the length compared", "Deletes a key, optionally only if its value or digest passes a comparison.",
-            "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]") },
+            "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]"),
+        key_specs: &[key::all(&["RW", "delete", "variable_flags"])],
+        key_flags: Some(|argv| if argv.from(2).any(is_comparison) { key::CUT } else { key::REMOVE }), event: Some(event("del")),
+        proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "delifeq", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::DELIFEQ, compare::delifeq, Split::Single),
-        doc: doc("9.0.0", "O(N), where N is the length compared", "Deletes a key if it holds the given string.", "key value") },
+        doc: doc("9.0.0", "O(N), where N is the length compared", "Deletes a key if it holds the given string.", "key value"),
+        key_specs: &[key::all(key::REMOVE)], event: Some(event("del")), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "digest", arity: 2, flags: READONLY | FAST | SCANS_VALUES, keys: KEY, run: data(codes::DIGEST, compare::digest, Split::Single),
-        doc: doc("8.4.0", "O(N), where N is the length of the string", "Returns the XXH3 hash of a string value, in hexadecimal.", "key") },
+        doc: doc("8.4.0", "O(N), where N is the length of the string", "Returns the XXH3 hash of a string value, in hexadecimal.", "key"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "get", arity: 2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GET, get, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Returns a key's string value.", "key") },
+        doc: doc("1.0.0", "O(1)", "Returns a key's string value.", "key"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "getdel", arity: 2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETDEL, getdel, Split::Single),
-        doc: doc("6.2.0", "O(1)", "Returns a string value and deletes the key.", "key") },
+        doc: doc("6.2.0", "O(1)", "Returns a string value and deletes the key.", "key"),
+        key_specs: &[key::all(key::TAKE)], event: Some(event("del")), reads_key: |_, _| true, eventual: EventualUse::Value,
+        proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "getex", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETEX, getex, Split::Single),
         doc: doc("6.2.0", "O(1)", "Returns a string value and optionally sets or clears its expiry.",
-            "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]") },
+            "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]"),
+        key_specs: &[key::all(key::CHANGE).noted("RW and UPDATE because it changes the TTL")], events: Some(getex_events),
+        reads_key: |_, _| true, expiry: getex_expiry, eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "getrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::GETRANGE, getrange, Split::Single),
-        doc: doc("2.4.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end") },
+        doc: doc("2.4.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end"),
+        eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "getset", arity: 3, flags: WRITE | DENYOOM | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETSET, getset, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Sets a string value and returns the previous one.", "key value") },
+        doc: doc("1.0.0", "O(1)", "Sets a string value and returns the previous one.", "key value"),
+        key_specs: &[key::all(key::CHANGE)], event: Some(event("set")), reads_key: |_, _| true, eventual: EventualUse::Exchange,
+        proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "incr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCR, incr, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Adds 1 to an integer value. A missing key counts as 0.", "key") },
+        doc: doc("1.0.0", "O(1)", "Adds 1 to an integer value. A missing key counts as 0.", "key"),
+        key_specs: &[key::all(key::CHANGE)], event: Some(event("incrby")), eventual: EventualUse::CrdtCounter,
+        proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "incrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCRBY, incrby, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Adds an amount to an integer value. A missing key counts as 0.", "key increment") },
+        doc: doc("1.0.0", "O(1)", "Adds an amount to an integer value. A missing key counts as 0.", "key increment"),
+        key_specs: &[key::all(key::CHANGE)], eventual: EventualUse::CrdtCounter, proof: ChangeProof::Integer, ..PLAIN },
     Spec { name: "incrbyfloat", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCRBYFLOAT, incrbyfloat, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a value. A missing key counts as 0.", "key increment") },
+        doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a value. A missing key counts as 0.", "key increment"),
+        key_specs: &[key::all(key::CHANGE)], proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "mget", arity: -2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEYS, run: data(codes::MGET, mget, Split::PerKey(Merge::Array)),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Returns the string values of several keys atomically.", "key [key ...]") },
-    Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(codes::MSET, mset, Split::PerKey(Merge::Status)),
-        doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically.", "key value [key value ...]") },
-    Spec { name: "msetex", arity: -4, flags: WRITE | DENYOOM | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(codes::MSETEX, msetex::run, Split::Gather, msetex::visit_keys), &msetex::STEPS),
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Returns the string values of several keys atomically.", "key [key ...]"),
+        eventual: EventualUse::Value, ..PLAIN },
+    Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM | REPEATS_EVENTS, keys: PAIRS, run: data(codes::MSET, mset, Split::PerKey(Merge::Status)),
+        doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically.", "key value [key value ...]"),
+        key_specs: &[key::all(key::REPLACE)], event: Some(event("set")), eventual: EventualUse::Overwrite, proof: ChangeProof::Ok, ..PLAIN },
+    Spec { name: "msetex", arity: -4, flags: WRITE | DENYOOM | MOVABLE_KEYS | REPEATS_EVENTS, keys: NO_KEYS, run: in_steps(data_with_keys(codes::MSETEX, msetex::run, Split::Gather, msetex::visit_keys), &msetex::STEPS),
         doc: doc("8.4.0", "O(N), where N is the number of keys", "Sets several keys atomically, with a shared expiry.",
-            "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
-    Spec { name: "msetnx", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(codes::MSETNX, msetnx, Split::Gather),
-        doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically if none of them exists.", "key value [key value ...]") },
+            "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]"),
+        key_specs: &[key::counted_pairs(key::REPLACE, 1)],
+        events: Some(|change| match change.expiry { _ if !change.exists => events![], Some(_) => events!["expire", "set"], None => events!["set"] }),
+        expiry: msetex::expiry_option, ..PLAIN },
+    Spec { name: "msetnx", arity: -3, flags: WRITE | DENYOOM | REPEATS_EVENTS, keys: PAIRS, run: data(codes::MSETNX, msetnx, Split::Gather),
+        doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically if none of them exists.", "key value [key value ...]"),
+        key_specs: &[key::all(key::CREATE)], event: Some(event("set")), ..PLAIN },
     Spec { name: "psetex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::PSETEX, psetex, Split::Single),
-        doc: doc("2.6.0", "O(1)", "Sets a string value with a TTL in milliseconds.", "key milliseconds value") },
+        doc: doc("2.6.0", "O(1)", "Sets a string value with a TTL in milliseconds.", "key milliseconds value"),
+        key_specs: &[key::all(key::REPLACE)], events: Some(|_| events!["set", "expire"]),
+        expiry: |args| Some((Unit::Milliseconds, args.get(1))), eventual: EventualUse::Overwrite, proof: ChangeProof::Ok, ..PLAIN },
     Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(codes::SET, set, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key to a string, overwriting a value of any type.",
-            "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
+            "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]"),
+        key_specs: &[key::all(key::VARIES).noted("RW and ACCESS due to the optional `GET` argument")], key_flags: Some(set_key_flags),
+        events: Some(|change| match change.expiry { _ if !change.exists => events![], Some(_) => events!["set", "expire"], None => events!["set"] }),
+        reads_key: |args, _| args.len() > 2 && has_word(args, b"get"),
+        expiry: |args| if args.len() > 2 { expiry_option(args) } else { None }, eventual: EventualUse::OverwriteWithOptions,
+        proof: ChangeProof::Ok, ..PLAIN },
     Spec { name: "setex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::SETEX, setex, Split::Single),
-        doc: doc("2.0.0", "O(1)", "Sets a string value with a TTL in seconds.", "key seconds value") },
+        doc: doc("2.0.0", "O(1)", "Sets a string value with a TTL in seconds.", "key seconds value"),
+        key_specs: &[key::all(key::REPLACE)], events: Some(|_| events!["set", "expire"]),
+        expiry: |args| Some((Unit::Seconds, args.get(1))), eventual: EventualUse::Overwrite, proof: ChangeProof::Ok, ..PLAIN },
     Spec { name: "setnx", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::SETNX, setnx, Split::Single),
-        doc: doc("1.0.0", "O(1)", "Sets a key if it does not exist.", "key value") },
+        doc: doc("1.0.0", "O(1)", "Sets a key if it does not exist.", "key value"),
+        key_specs: &[key::all(key::CREATE)], event: Some(event("set")), proof: ChangeProof::NonZero, ..PLAIN },
     Spec { name: "setrange", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::SETRANGE, setrange, Split::Single),
-        doc: doc("2.2.0", "O(N), where N is the length written", "Overwrites a string value from an offset, padding with zero bytes if needed.", "key offset value") },
+        doc: doc("2.2.0", "O(N), where N is the length written", "Overwrites a string value from an offset, padding with zero bytes if needed.", "key offset value"),
+        eventual: EventualUse::Value, padded_len: Some(|args| if args.get(2).is_empty() { 0 } else { required_len(args) }), ..PLAIN },
     Spec { name: "strlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::STRLEN, strlen, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Returns the length of a string value.", "key") },
+        doc: doc("2.2.0", "O(1)", "Returns the length of a string value.", "key"),
+        key_specs: &[key::all(key::METADATA_READ)], eventual: EventualUse::Value, ..PLAIN },
     Spec { name: "substr", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SUBSTR, getrange, Split::Single),
-        doc: doc("1.0.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end") },
+        doc: doc("1.0.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end"),
+        eventual: EventualUse::Value, ..PLAIN },
 ];
 
 const OVERFLOW: CommandError = CommandError::new(&"ERR increment or decrement would overflow");
@@ -150,57 +196,6 @@ enum When<'a> {
     Present,
     /// The current value passes a comparison with this operand.
     Passes(Comparison, &'a [u8]),
-}
-
-/// The unit of an expiry argument.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Unit {
-    Seconds,
-    Milliseconds,
-    UnixSeconds,
-    UnixMilliseconds,
-}
-
-impl Unit {
-    /// Parses the option `EX`, `PX`, `EXAT` or `PXAT`.
-    pub(super) fn named(arg: &[u8]) -> Option<Unit> {
-        let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
-        match () {
-            () if is("ex") => Some(Unit::Seconds),
-            () if is("px") => Some(Unit::Milliseconds),
-            () if is("exat") => Some(Unit::UnixSeconds),
-            () if is("pxat") => Some(Unit::UnixMilliseconds),
-            () => None,
-        }
-    }
-
-    /// Returns the option that [`Unit::named`] parses.
-    fn name(self) -> &'static str {
-        match self {
-            Unit::Seconds => "ex",
-            Unit::Milliseconds => "px",
-            Unit::UnixSeconds => "exat",
-            Unit::UnixMilliseconds => "pxat",
-        }
-    }
-
-    /// Converts `number` to an absolute expiry time. Returns `None` if it is not positive or
-    /// overflows, using the same checks as Redis.
-    pub(super) fn expires_at(self, number: i64, now: Millis) -> Option<Millis> {
-        let scaled = match self {
-            Unit::Seconds | Unit::UnixSeconds => number.checked_mul(1000)?,
-            Unit::Milliseconds | Unit::UnixMilliseconds => number,
-        };
-        let moment = match self {
-            Unit::Seconds | Unit::Milliseconds => scaled.checked_add_unsigned(now.0)?,
-            Unit::UnixSeconds | Unit::UnixMilliseconds => scaled,
-        };
-        (number > 0).then_some(Millis(moment as u64))
-    }
-
-    pub(super) fn is_absolute(self) -> bool {
-        matches!(self, Unit::UnixSeconds | Unit::UnixMilliseconds)
-    }
 }
 
 /// Parses the options of `SET`, or of `GETEX` if `getex` is set, starting at index `first`. Returns
@@ -500,4 +495,24 @@ fn add(call: &mut Call<'_>, increment: i64) -> CommandResult {
     call.put(itoa::Buffer::new().format(after).as_bytes(), Expires::Keep);
     call.reply.int(after);
     Ok(())
+}
+
+fn set_key_flags(argv: Argv<'_>) -> key::KeyFlags {
+    if argv.from(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) {
+        return key::CHANGE;
+    }
+    if argv.from(3).any(is_comparison) { key::ALTER } else { key::REPLACE }
+}
+
+fn getex_expiry(args: Args<'_>) -> Option<ExpiryArgument<'_>> {
+    let options = 1..args.len().saturating_sub(1);
+    options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).next_back()
+}
+
+fn getex_events(change: &ChangedKey<'_>) -> KeyEvents {
+    match change.exists {
+        false => events!["del"],
+        true if change.has(b"persist") => events!["persist"],
+        true => events!["expire"],
+    }
 }

@@ -4,6 +4,7 @@ use super::argv::{Argv, integer};
 use super::command::client::Client;
 use super::command::{READONLY, Spec, WRITE};
 use super::error::{CommandResult, SYNTAX};
+use super::properties::ChangeProof;
 use super::spec::{self, Redis};
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
@@ -142,15 +143,11 @@ pub fn writes_one_key(spec: &Spec, argv: Argv<'_>) -> bool {
 /// needs no invalidation.
 pub fn changed_key_once(code: OpCode, reply: &[u8]) -> bool {
     let Some((spec, _)) = spec::by_code(code) else { return false };
-    match spec.name {
-        "set" | "setex" | "psetex" | "mset" | "hmset" => reply.starts_with(b"+OK"),
-        "del" | "unlink" | "hdel" | "srem" | "zrem" | "sadd" | "expire" | "pexpire" | "persist"
-        | "expireat" | "pexpireat" | "setnx" | "hsetnx" | "lpushx" | "rpushx" | "lrem" | "zadd"
-        | "xdel" | "delex" | "delifeq" => reply.starts_with(b":") && !reply.starts_with(b":0"),
-        "getdel" | "getset" | "incrbyfloat" | "hincrbyfloat" | "lpop" | "rpop" | "spop"
-        | "xadd" => reply.starts_with(b"$") && !reply.starts_with(b"$-1"),
-        "append" | "incr" | "decr" | "incrby" | "decrby" | "hset" | "hincrby" | "lpush"
-        | "rpush" => reply.starts_with(b":"),
-        _ => false,
+    match spec.proof {
+        ChangeProof::None => false,
+        ChangeProof::Ok => reply.starts_with(b"+OK"),
+        ChangeProof::Integer => reply.starts_with(b":"),
+        ChangeProof::NonZero => reply.starts_with(b":") && !reply.starts_with(b":0"),
+        ChangeProof::NonNil => reply.starts_with(b"$") && !reply.starts_with(b"$-1"),
     }
 }

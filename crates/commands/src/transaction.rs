@@ -27,15 +27,14 @@
 //! are held.
 
 use super::argv::{Argv, ArgvBuf, table_index};
-
 use super::command::client::Client;
-use super::command::{Data, Merge, Run, Spec, Split, TableScope};
+use super::command::{Data, Merge, Run, SELECTS_TABLE, SETS_CACHING, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
 use super::plan::{Plan, plan};
 use super::reply::{Reply, integer_reply};
 use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
 use super::server::flushes;
-use super::spec::{Redis, full_name, is_client_subcommand, lookup};
+use super::spec::{Redis, full_name, lookup};
 use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
 use super::{codes, eventual, session};
@@ -307,7 +306,7 @@ impl Queue {
             )
             .into());
         }
-        if spec.name == "select" {
+        if spec.has(SELECTS_TABLE) {
             self.selected = table_index(argv.get(1)).ok().or(self.selected);
         }
         self.commands.push((spec, argv.from(0).collect()));
@@ -360,7 +359,7 @@ impl Queue {
     pub fn record_writes(&self, client: &mut Client) {
         let mut table = client.table;
         for (spec, argv_buf) in &self.commands {
-            if spec.name == "select" {
+            if spec.has(SELECTS_TABLE) {
                 table = table_index(argv_buf.argv().get(1)).unwrap_or(table);
             }
             client.written.record(spec, argv_buf.argv(), table);
@@ -370,7 +369,7 @@ impl Queue {
     /// Returns whether `CLIENT CACHING` is queued. It then applies to the reads of the whole
     /// transaction.
     pub fn has_client_caching(&self) -> bool {
-        self.commands.iter().any(|(spec, _)| spec.name == "caching" && is_client_subcommand(spec))
+        self.commands.iter().any(|(spec, _)| spec.has(SETS_CACHING))
     }
 
     /// Marks the transaction as aborted because a command could not be queued. `EXEC` will fail
@@ -497,7 +496,7 @@ impl DraftStep {
             DraftStep::Ready(reply) => {
                 Some(String::from_utf8_lossy(reply.strip_prefix(b"-")?).trim_end().to_owned())
             }
-            DraftStep::Deferred(spec, args) if spec.name == "select" => {
+            DraftStep::Deferred(spec, args) if spec.has(SELECTS_TABLE) => {
                 table_index(args.argv().get(1)).err().map(String::from)
             }
             DraftStep::Deferred(spec, _) | DraftStep::KeyCount { late: (spec, _), .. } => Some(
@@ -808,10 +807,12 @@ impl KeyCountTracker {
     /// Records a queued `FLUSHDB`, `FLUSHALL` or `SWAPDB`, so that a later `DBSIZE` in the
     /// transaction accounts for it.
     fn touch_tables(&mut self, spec: &Spec, argv: Argv<'_>, table: TableIndex) {
-        match spec.name {
-            "flushdb" if flushes(argv) => self.empty(table),
-            "flushall" if flushes(argv) => TableIndex::all().for_each(|table| self.empty(table)),
-            "flushdb" | "flushall" => {}
+        match spec.data().map(|data| data.code) {
+            Some(codes::FLUSHDB) if flushes(argv) => self.empty(table),
+            Some(codes::FLUSHALL) if flushes(argv) => {
+                TableIndex::all().for_each(|table| self.empty(table))
+            }
+            Some(codes::FLUSHDB | codes::FLUSHALL) => {}
             _ => self.swapped.extend(argv.from(1).filter_map(|arg| table_index(arg).ok())),
         }
     }

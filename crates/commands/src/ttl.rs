@@ -5,7 +5,6 @@
 //! count from the commit, and keys that were given the same TTL still expire together.
 
 use super::command::CommandGroup;
-use super::keys::expiry_argument;
 use super::spec::{self, effects};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::Batch;
@@ -42,7 +41,7 @@ impl ScriptTtls {
     pub fn record(&mut self, effects: &Batch) {
         for (timestamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
             let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
-            let relative = expiry_argument(spec.name, &op).filter(|(unit, _)| !unit.is_absolute());
+            let relative = (spec.expiry)(op.args).filter(|(unit, _)| !unit.is_absolute());
             let expiry =
                 relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, timestamp));
             let Some(expiry) = expiry else { continue };

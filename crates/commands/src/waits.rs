@@ -10,8 +10,9 @@
 
 use super::call::Call;
 use super::codes;
-use super::command::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
+use super::command::{CommandGroup, Doc, PLAIN, READONLY, Spec, Split, data};
 use super::error::{CommandResult, SYNTAX};
+use super::key_spec::KEY;
 use super::streams::read::{claimable, has_after};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_batch::{Batch, OpHead};
@@ -25,9 +26,9 @@ use quorate_store::waiters::{ALL, WaitTarget, Waiter};
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::GUARD, guard, Split::Single),
-        doc: doc("Fails if a key has data for a blocked client.") },
+        doc: doc("Fails if a key has data for a blocked client."), ..PLAIN },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::WAIT_IN_QUEUE, wait, Split::Single),
-        doc: doc("Registers a blocked client on a key.") },
+        doc: doc("Registers a blocked client on a key."), ..PLAIN },
 ];
 
 pub(super) const fn doc(summary: &'static str) -> Doc {

@@ -2,32 +2,34 @@
 //! partition. [`transaction`](super::transaction) plans the transactions.
 
 use super::call::Call;
-use super::codes;
 use super::command::{
-    ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, KEYS, LOADING, Merge, NO_KEYS, NOSCRIPT,
+    ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, Flags, LOADING, Merge, NOSCRIPT, PLAIN,
     Run, SKIP_SLOWLOG, STALE, Spec, Split,
 };
 use super::error::CommandResult;
+use super::key_spec::{KEYS, NO_KEYS};
+use super::{codes, key_spec as key};
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     Doc { group: CommandGroup::Transactions, since, complexity: "O(1)", summary, syntax }
 }
 
-const CONTROL: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
+const CONTROL: Flags = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "discard", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Discard),
-        doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", "") },
+        doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", ""), ..PLAIN },
     Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG, keys: NO_KEYS, run: Run::Control(Control::Exec),
-        doc: doc("1.2.0", "Executes the queued commands atomically.", "") },
+        doc: doc("1.2.0", "Executes the queued commands atomically.", ""), ..PLAIN },
     Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
-        doc: doc("1.2.0", "Starts queuing commands for a transaction.", "") },
+        doc: doc("1.2.0", "Starts queuing commands for a transaction.", ""), ..PLAIN },
     Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: codes::UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Stops watching all keys.", "") },
+        doc: doc("2.2.0", "Stops watching all keys.", ""), ..PLAIN },
     Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
         run: Run::Control(Control::Watch(Data { code: codes::WATCH, run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]") },
+        doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]"),
+        key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
 ];
 
 /// Handles `WATCH` in a partition: registers a watch on each key and replies with the keys'

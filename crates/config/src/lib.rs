@@ -47,6 +47,7 @@
 #![forbid(unsafe_code)]
 
 mod archive;
+pub mod duration;
 mod environment;
 mod limits;
 pub mod machine;

@@ -9,6 +9,7 @@
 //! field's value. The readers of the settings cannot tell the difference.
 
 use crate::Size;
+use crate::duration::{EXPECTED, parse_duration};
 use crate::environment::{Override, below};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
@@ -443,12 +444,15 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Reads the value as a duration, such as `5000` (milliseconds) or `5s`.
+    /// Reads the value as a duration, such as `500ms` or `5s`.
     pub(super) fn duration(&self, range: RangeInclusive<Duration>) -> Result<Duration, YamlError> {
-        const UNITS: [(&str, u64); 5] =
-            [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-        let ms = self.quantity(&UNITS, "a time such as 5000 (milliseconds), 500ms, 5s or 2m")?;
-        let duration = Duration::from_millis(ms);
+        let found = match &self.tree.value {
+            Value::Number(0) => Some(Duration::ZERO),
+            Value::Text(text) => parse_duration(text).ok(),
+            _ => None,
+        };
+        let duration = found.ok_or_else(|| self.expected(EXPECTED))?;
+        let ms = duration.as_millis();
         if !range.contains(&duration) {
             return Err(self.error(format!(
                 "{ms} ms is out of range; expected {} to {} ms",
@@ -457,21 +461,6 @@ impl<'a> Field<'a> {
             )));
         }
         Ok(duration)
-    }
-
-    /// Reads an integer with an optional unit suffix. A bare integer is in the first of `units`.
-    fn quantity(&self, units: &[(&str, u64)], description: &str) -> Result<u64, YamlError> {
-        let found = match &self.tree.value {
-            Value::Number(number) => u64::try_from(*number).ok(),
-            Value::Text(text) => {
-                let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-                let unit = text[digits.len()..].trim_start();
-                let factor = units.iter().find(|(name, _)| *name == unit).map(|(_, by)| *by);
-                digits.parse::<u64>().ok().zip(factor).and_then(|(n, by)| n.checked_mul(by))
-            }
-            _ => None,
-        };
-        found.ok_or_else(|| self.expected(description))
     }
 }
 

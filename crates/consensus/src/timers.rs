@@ -6,6 +6,7 @@
 //! needless election. Ticks are therefore spaced one interval apart, and a pause counts as a single
 //! tick.
 
+use quorate_base::random::Random;
 use raft::StateRole;
 
 /// The schedule of raft ticks, which drive elections and heartbeats.
@@ -54,7 +55,7 @@ impl Ticks {
 /// the term or role changes. Each initial voter draws from a disjoint set of values, so that two
 /// replicas do not campaign simultaneously and split the vote.
 pub(crate) struct Timeouts {
-    rng: SplitMix64,
+    rng: Random,
     /// The minimum timeout, in ticks. Every timeout is less than twice this value.
     ticks: usize,
     place: usize,
@@ -69,7 +70,7 @@ impl Timeouts {
     pub(crate) fn new(seed: u64, ticks: usize, place: usize, places: usize) -> Timeouts {
         let places = places.clamp(1, ticks);
         Timeouts {
-            rng: SplitMix64(seed),
+            rng: Random::new(seed),
             ticks,
             place: place % places,
             places,
@@ -84,23 +85,9 @@ impl Timeouts {
         if self.at != Some(term_and_role) {
             self.at = Some(term_and_role);
             let turns = (self.ticks / self.places) as u64;
-            let turn = (self.rng.next() % turns) as usize;
+            let turn = (self.rng.bits() % turns) as usize;
             self.drawn = self.ticks + turn * self.places + self.place;
         }
         self.drawn
-    }
-}
-
-/// SplitMix64 (Steele, Lea and Flood 2014), a seeded random generator that makes election timeouts
-/// reproducible.
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
     }
 }

@@ -6,8 +6,9 @@
 
 use crate::events::{self, EVENTS_MAX, NodeEvent, TimelineEntry};
 use crate::journal::Journal;
-use crate::report::{HistoryPosition, NodePhase, NodeReport, NodeStatus, ReportRequest};
+use crate::report::{HistoryPosition, NodeReport, ReportRequest};
 use crate::series::{HISTORY_SECONDS, LoadSample};
+use crate::status::{NodeCondition, NodeStatus};
 use crate::workload::{ClusterWorkload, NodeWorkload};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -224,10 +225,10 @@ impl Collector {
     /// Returns a node's state.
     pub fn state(&self, id: u16, now: u64) -> NodeState {
         let link = self.nodes.get(&id).and_then(|node| node.link);
-        match (self.status(id, now).map(|status| status.phase), link) {
-            (Some(NodePhase::Starting), _) => NodeState::Starting,
-            (Some(NodePhase::Serving), _) => NodeState::Up,
-            (Some(NodePhase::Stopping), _) => NodeState::Stopping,
+        match (self.status(id, now).map(NodeStatus::condition), link) {
+            (Some(NodeCondition::Starting), _) => NodeState::Starting,
+            (Some(NodeCondition::Stopping), _) => NodeState::Stopping,
+            (Some(_), _) => NodeState::Up,
             (None, None | Some(LinkChange::Disconnected | LinkChange::Exited)) => NodeState::Down,
             (None, Some(_)) => NodeState::Unresponsive,
         }

@@ -2,8 +2,9 @@
 
 use crate::events::{Alarm, EVENTS_MAX, Election, NodeEvent};
 use crate::journal::Journal;
-use crate::report::{HistoryPosition, NodeReport, NodeStatus, ReportRequest};
+use crate::report::{HistoryPosition, NodeReport, ReportRequest};
 use crate::series::{HISTORY_SECONDS, LoadSample};
+use crate::status::NodeStatus;
 use std::collections::BTreeMap;
 
 /// The latest status, load samples and events of this node.
@@ -44,7 +45,7 @@ impl Recorder {
     pub fn record_sample(&mut self, status: NodeStatus, load: LoadSample, now: u64) {
         let mut elections = Vec::new();
         let earlier_terms = std::mem::take(&mut self.terms);
-        for replica in status.replicas.iter().map(|replica| &replica.state) {
+        for replica in &status.replicas {
             let (partition, term) = (replica.id, replica.term);
             self.terms.extend(earlier_terms.get_key_value(&partition));
             let Some(leader) = replica.leader.filter(|_| replica.voters.len() > 1) else {
@@ -60,8 +61,8 @@ impl Recorder {
             self.events.push(now, NodeEvent::Elected(elections));
         }
         for (alarm, was_raised, is_raised) in [
-            (Alarm::Memory, self.status.has_memory_alarm, status.has_memory_alarm),
-            (Alarm::Disk, self.status.is_disk_stalled, status.is_disk_stalled),
+            (Alarm::Memory, self.status.memory.alarm, status.memory.alarm),
+            (Alarm::Disk, self.status.disk_stalled, status.disk_stalled),
         ] {
             if was_raised != is_raised {
                 self.events.push(now, NodeEvent::AlarmChanged { alarm, is_raised });

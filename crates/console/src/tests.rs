@@ -4,10 +4,10 @@ use crate::collector::{
     Collector, LinkChange, NodeState, REUSE_MS, RoundStep, TIMEOUT_MS, VIEWS_PER_ROUND,
 };
 use crate::events::{EVENTS_MAX, NodeEvent};
-use crate::health::ReplicaObservation;
 use crate::recorder::Recorder;
-use crate::report::{NodePhase, NodeReport, NodeStatus, ReplicaStatus, ReportRequest};
+use crate::report::{NodeReport, ReportRequest};
 use crate::series::{Distribution, HISTORY_SECONDS, LoadSample};
+use crate::status::{NodeStatus, ReplicaStatus};
 use crate::views::{ClusterLayout, ClusterView, render};
 use crate::workload::{NodeWorkload, SlowCommand};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ impl Nodes {
             now: START,
             recorders: BTreeMap::new(),
             collector: Collector::new(1, [1, 2, 3]),
-            status: NodeStatus { phase: NodePhase::Serving, ..NodeStatus::default() },
+            status: NodeStatus { formed: true, ..NodeStatus::default() },
         };
         [1, 2, 3].into_iter().for_each(|id| nodes.start(id));
         nodes
@@ -81,9 +81,7 @@ impl Nodes {
     fn lead(&mut self, partitions: u16, term: u64, leader: fn(u16) -> u16) {
         let replica = |id| {
             let (leader, voters) = (Some(leader(id)), vec![1, 2, 3]);
-            let state =
-                ReplicaObservation { id: id.into(), term, leader, voters, ..Default::default() };
-            ReplicaStatus { state, ..ReplicaStatus::default() }
+            ReplicaStatus { id: id.into(), term, leader, voters, ..Default::default() }
         };
         self.status.replicas = (0..partitions).map(replica).collect();
     }
@@ -265,7 +263,7 @@ fn changes_and_alarms_appear_once() {
     }
     nodes.record(3, set(4, "5"));
     for is_raised in [true, false] {
-        nodes.status.has_memory_alarm = is_raised;
+        nodes.status.memory.alarm = is_raised;
         nodes.run(2);
     }
     let expected = [

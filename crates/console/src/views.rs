@@ -1,9 +1,10 @@
 //! The JSON that the browser polls: the overview, the series, the partitions and the events.
 
 use crate::collector::Collector;
-use crate::health::{self, ClusterHealth, NodeCondition, NodeObservation, TableLayout};
-use crate::report::{NodePhase, NodeStatus, ReplicaRole, ReplicaStatus};
+use crate::health::{self, ClusterHealth, NodeObservation};
+use crate::layout::TableLayout;
 use crate::series;
+use crate::status::{NodeStatus, ReplicaRole, ReplicaStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -97,7 +98,7 @@ impl CurrentReports<'_> {
         let health = self.health();
         let mut tables = BTreeMap::<u8, u64>::new();
         let sources = self.layout.partitions.iter().filter_map(|partition| self.source(partition));
-        for (table, keys) in sources.flat_map(|(_, replica)| &replica.keys) {
+        for (table, keys) in sources.flat_map(|(_, replica)| &replica.table_items) {
             let sum = tables.entry(*table).or_default();
             *sum = sum.saturating_add(*keys);
         }
@@ -137,11 +138,11 @@ impl CurrentReports<'_> {
                 "replicas": status.replicas.len(),
                 "commands_per_s": latest.map_or(0, |(_, sample)| sample.commands),
                 "memory": status.memory,
-                "memory_alarm": status.has_memory_alarm,
-                "disk_free": status.disk_free,
-                "disk_low": status.is_disk_low,
-                "archive": status.archive,
-                "disk_stalled": status.is_disk_stalled,
+                "memory_alarm": status.memory.alarm,
+                "disk_free": status.disk.map(|disk| disk.free),
+                "disk_low": status.disk.is_some_and(|disk| disk.low),
+                "archive": status.archive.as_ref().filter(|archive| archive.is_active),
+                "disk_stalled": status.disk_stalled,
             })
         };
         json!({
@@ -170,7 +171,7 @@ impl CurrentReports<'_> {
                     _ => "healthy",
                 },
                 "leader": self.leader(partition),
-                "keys": source.map(ReplicaStatus::key_count),
+                "keys": source.map(|replica| replica.items),
                 "bytes": source.map(|replica| replica.bytes),
                 "ops_per_s": self.replicas(partition)
                     .map(|(_, replica)| replica.ops_per_s)
@@ -190,21 +191,24 @@ impl CurrentReports<'_> {
         let replica = self.replicas(partition).find(|(at, _)| *at == node).map(|(_, one)| one);
         let leader = self.source(partition).filter(|_| self.leader(partition).is_some());
         let lag = leader.and_then(|(at, leader)| {
-            let follower = leader.state.followers.iter().find(|follower| follower.node == node);
+            let follower = leader.followers.iter().find(|follower| follower.node == node);
             if at == node { Some(0) } else { follower.map(|follower| follower.lag) }
         });
-        let senders = self.replicas(partition).flat_map(|(_, one)| &one.state.peer_replicas);
+        let senders = self.replicas(partition).flat_map(|(_, one)| &one.peer_replicas);
         let lag_ms = senders.filter(|peer| peer.node == Some(node)).map(|peer| peer.lag_ms).max();
         json!({
             "node": node,
             "role": match replica {
                 None => json!("missing"),
                 Some(_) if partition.is_eventual => json!("replica"),
+                Some(one) if one.role == ReplicaRole::Follower && !one.voters.contains(&node) => {
+                    json!("learner")
+                }
                 Some(replica) => json!(replica.role),
             },
             "lag": lag,
             "lag_ms": lag_ms,
-            "keys": replica.map(ReplicaStatus::key_count),
+            "keys": replica.map(|replica| replica.items),
             "bytes": replica.map(|replica| replica.bytes),
             "ops_per_s": replica.map(|replica| replica.ops_per_s),
             "entries_per_s": replica.map(|replica| replica.entries_per_s),
@@ -213,27 +217,7 @@ impl CurrentReports<'_> {
 
     fn health(&self) -> ClusterHealth {
         let observe = |node: &NodeAddresses| {
-            let Some(status) = self.collector.status(node.id, self.now) else {
-                return NodeObservation { id: node.id, ..NodeObservation::default() };
-            };
-            NodeObservation {
-                id: node.id,
-                condition: match status.phase {
-                    NodePhase::Starting => NodeCondition::Starting,
-                    NodePhase::Stopping => NodeCondition::Stopping,
-                    NodePhase::Serving if status.is_disk_stalled => NodeCondition::DiskStalled,
-                    NodePhase::Serving if status.has_memory_alarm || status.is_full => {
-                        NodeCondition::OutOfMemory
-                    }
-                    NodePhase::Serving if status.has_expired_certificate => {
-                        NodeCondition::CertificateExpired
-                    }
-                    NodePhase::Serving if status.is_disk_low => NodeCondition::DiskLow,
-                    NodePhase::Serving => NodeCondition::Up,
-                },
-                unreachable: status.unreachable.clone(),
-                replicas: status.replicas.iter().map(|replica| replica.state.clone()).collect(),
-            }
+            NodeObservation::of(node.id, self.collector.status(node.id, self.now))
         };
         let nodes: Vec<_> = self.layout.nodes.iter().map(observe).collect();
         health::assess(&self.layout.tables, &nodes)
@@ -249,13 +233,13 @@ impl CurrentReports<'_> {
     /// Returns the replica with the most recent data: the latest leader, or else the largest.
     fn source(&self, partition: &PartitionLayout) -> Option<(u16, &ReplicaStatus)> {
         self.replicas(partition).max_by_key(|(_, replica)| {
-            let is_leader = !partition.is_eventual && replica.role == ReplicaRole::Leader;
-            (is_leader.then_some(replica.state.term), replica.key_count())
+            let is_leader = !partition.is_eventual && replica.leads();
+            (is_leader.then_some(replica.term), replica.items)
         })
     }
 
     fn leader(&self, partition: &PartitionLayout) -> Option<u16> {
         let (node, replica) = self.source(partition).filter(|_| !partition.is_eventual)?;
-        (replica.role == ReplicaRole::Leader).then_some(node)
+        replica.leads().then_some(node)
     }
 }

@@ -4,6 +4,7 @@
 //! Its Zipfian generator is from Gray et al., "Quickly Generating Billion-Record Synthetic
 //! Databases", SIGMOD 1994.
 
+use quorate_base::random::Random;
 use std::str::FromStr;
 
 /// The Zipfian exponent: rank `r`, counted from 1, has a probability proportional to `r^-THETA`.
@@ -57,7 +58,7 @@ impl KeyChooser {
     }
 
     #[inline]
-    pub(crate) fn draw(&self, rng: &mut XorShiftRng) -> u64 {
+    pub(crate) fn draw(&self, rng: &mut StreamRng) -> u64 {
         match self {
             Self::Uniform(keys) => rng.below(*keys),
             Self::Scrambled(keys, zipf) => scramble(zipf.draw(rng)) % keys,
@@ -100,7 +101,7 @@ impl Zipf {
     }
 
     #[inline(never)]
-    fn draw(&self, rng: &mut XorShiftRng) -> u64 {
+    fn draw(&self, rng: &mut StreamRng) -> u64 {
         let fraction = rng.fraction();
         let rank = match fraction * self.zeta {
             sum if sum < 1.0 => 0,
@@ -132,30 +133,20 @@ fn scramble(rank: u64) -> u64 {
     (rank.to_le_bytes().into_iter().fold(0xCBF2_9CE4_8422_2325, step) as i64).unsigned_abs()
 }
 
-/// The xorshift64* random number generator. It costs one multiplication per number, which is
-/// negligible next to a request, and gives the same sequence for a seed on every machine.
-#[derive(Debug)]
-pub struct XorShiftRng(u64);
+/// The random numbers of one request stream.
+#[derive(Clone, Debug)]
+pub struct StreamRng(Random);
 
-impl XorShiftRng {
+impl StreamRng {
     /// Creates the generator for one request stream. Streams with the same seed produce different
     /// sequences.
     pub fn new(seed: u64, stream: u64) -> Self {
-        // Apply splitmix64's finaliser, so that adjacent seeds do not start with similar numbers.
-        let mut mixed = seed ^ stream.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        // Avoid the state 0, which xorshift never leaves.
-        Self((mixed ^ (mixed >> 31)).max(1))
+        Self(Random::new(seed ^ Random::new(stream).bits()))
     }
 
-    /// Returns a random number below `bound`. Uses the high bits of a product to avoid a division.
+    /// Returns a random number below `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        let drawn = self.0.wrapping_mul(0x2545_F491_4F6C_DD1D);
-        ((u128::from(drawn) * u128::from(bound)) >> 64) as u64
+        self.0.below(bound)
     }
 
     /// Returns a random number that is at least 0 and below 1.
@@ -173,7 +164,7 @@ mod tests {
 
     /// Returns the share of the draws that each key got.
     fn shares(chooser: &KeyChooser, keys: usize) -> Vec<f64> {
-        let (mut rng, mut shares) = (XorShiftRng::new(1, 0), vec![0.0; keys]);
+        let (mut rng, mut shares) = (StreamRng::new(1, 0), vec![0.0; keys]);
         (0..DRAWS).for_each(|_| shares[chooser.draw(&mut rng) as usize] += 1.0 / f64::from(DRAWS));
         shares
     }
@@ -195,7 +186,7 @@ mod tests {
     #[test]
     fn latest_follows_the_newest_key() {
         let mut chooser = KeyChooser::new(Distribution::Latest, 1);
-        assert_eq!(chooser.draw(&mut XorShiftRng::new(1, 0)), 0);
+        assert_eq!(chooser.draw(&mut StreamRng::new(1, 0)), 0);
         (1..5000).for_each(|_| chooser.grow());
         let shares = shares(&chooser, 5000);
         for newest in [1, 2, 100, 2500] {

@@ -42,7 +42,15 @@
 // The generator runs outside the nodes and measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_types)]
 
+use keys::StreamRng;
+use operations::{Audit, Operations};
+use quorate_resp::{ReplyError, encode_request};
+use quorate_transport::dial::{Channel, Dialler};
 use quorate_transport::socket::blocking::TcpStream;
+use replies::Replies;
+use requests::{Requests, Workload};
+use schedule::{Rate, Schedule};
+use stats::LoadStats;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::ops::{ControlFlow, Range};
@@ -50,15 +58,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
-
-use keys::XorShiftRng;
-use operations::{Audit, Operations};
-use quorate_resp::encode_request;
-use quorate_transport::dial::{Channel, Dialler};
-use replies::{NotResp, Replies};
-use requests::{Requests, Workload};
-use schedule::{Rate, Schedule};
-use stats::LoadStats;
 use worker::{Connection, Plan, Report, Supply, Worker};
 
 mod exchange;
@@ -140,7 +139,7 @@ pub enum LoadError {
     /// No target replied for this long.
     Outage(Duration),
     /// The target sent data that is not valid RESP.
-    NotResp(String, NotResp),
+    NotResp(String, ReplyError),
     /// The target sent more replies than there were requests.
     UnexpectedReply(String),
     /// The prefill failed. Holds the number of errors and the first error message.
@@ -210,7 +209,7 @@ impl Load {
     ) -> Result<Outcome, LoadError> {
         let threads = self.threads as u64;
         let supply = (0..threads).map(|thread| {
-            let rng = XorShiftRng::new(self.seed, thread);
+            let rng = StreamRng::new(self.seed, thread);
             match self.workload.preset {
                 Some(preset) => Supply::Operations(Operations::new(
                     preset,

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 
-use super::keys::{Distribution, KeyChooser, XorShiftRng};
+use super::keys::{Distribution, KeyChooser, StreamRng};
 use super::requests::{Kind, Workload};
 
 /// The balance of each bank account after the prefill.
@@ -119,7 +119,7 @@ impl Operation {
 #[derive(Debug)]
 pub(crate) struct Operations {
     preset: Preset,
-    rng: XorShiftRng,
+    rng: StreamRng,
     /// The source of positions in this thread's keys: the prefilled ones, then its inserts.
     positions: KeyChooser,
     prefilled: u64,
@@ -136,7 +136,7 @@ impl Operations {
     pub(crate) fn new(
         preset: Preset,
         workload: &Workload,
-        rng: XorShiftRng,
+        rng: StreamRng,
         stream: u64,
         streams: u64,
     ) -> Self {
@@ -259,7 +259,7 @@ mod tests {
 
     fn operations(preset: Preset, keys: u64, stream: u64, streams: u64) -> Operations {
         let workload = crate::tests::preset(preset, keys);
-        Operations::new(preset, &workload, XorShiftRng::new(1, stream), stream, streams)
+        Operations::new(preset, &workload, StreamRng::new(1, stream), stream, streams)
     }
 
     #[test]

@@ -1,13 +1,6 @@
-//! An incremental scanner that counts RESP replies without parsing them.
-//!
-//! The generator needs only the number of replies and of errors, so the scanner tracks just the
-//! number of *values remaining* in the current reply. An array of n elements consumes one value and
-//! adds n, at any nesting depth, and the reply is complete when none remain. No stack is needed,
-//! and the input may be split at any byte.
+//! Counts the replies and errors on a connection, without decoding the replies.
 
-use std::fmt;
-
-use memchr::memchr;
+use quorate_resp::{ReplyElement, ReplyError, ReplyReader};
 
 /// The maximum number of bytes of an error reply that are kept for reporting.
 const ERROR_TEXT_BYTES_MAX: usize = 256;
@@ -23,121 +16,32 @@ pub(crate) struct Scanned {
     pub unknown: u32,
 }
 
-/// An error for input that is not valid RESP2. The connection cannot be read any further.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotResp {
-    /// The unexpected byte.
-    pub byte: u8,
-}
-
-impl fmt::Display for NotResp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "unexpected byte '{}' in a RESP2 reply", self.byte.escape_ascii())
-    }
-}
-
-/// The scanner's state between two bytes.
-#[derive(Clone, Copy, Debug)]
-enum State {
-    /// Expecting the type byte of a value.
-    Type,
-    /// Inside a simple string or an integer, which ends with the line.
-    Line,
-    /// Inside an error message.
-    Error,
-    /// Inside the length of a bulk string or an array.
-    Length { of: Sized, negative: bool, length: u64 },
-    /// Inside a bulk string, with this many bytes left to skip, including the CRLF.
-    Skip(u64),
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Sized {
-    Bulk,
-    Array,
-}
-
-/// The reply scanner of one connection.
-#[derive(Debug)]
+/// The reply counter of one connection.
+#[derive(Debug, Default)]
 pub(crate) struct Replies {
-    state: State,
-    /// The number of values remaining in the current reply, or 0 between replies.
-    remaining: u64,
-    /// The error text being read.
-    error: Vec<u8>,
+    reader: ReplyReader,
+    /// The bytes of the reply that is still arriving.
+    pending: Vec<u8>,
     first_error: Option<String>,
-}
-
-impl Default for Replies {
-    fn default() -> Self {
-        Self { state: State::Type, remaining: 0, error: Vec::new(), first_error: None }
-    }
 }
 
 impl Replies {
     /// Scans the next chunk of input, which may have any length.
-    pub(crate) fn scan(&mut self, mut input: &[u8]) -> Result<Scanned, NotResp> {
-        let mut scanned = Scanned::default();
-        while let Some(&byte) = input.first() {
-            match self.state {
-                State::Type => {
-                    // A new reply starts with one remaining value: the one that begins here.
-                    self.remaining = self.remaining.max(1);
-                    self.state = match byte {
-                        b'+' | b':' => State::Line,
-                        b'-' => State::Error,
-                        b'$' => State::Length { of: Sized::Bulk, negative: false, length: 0 },
-                        b'*' => State::Length { of: Sized::Array, negative: false, length: 0 },
-                        _ => return Err(NotResp { byte }),
-                    };
-                    input = &input[1..];
-                }
-                State::Line => match memchr(b'\n', input) {
-                    Some(end) => {
-                        input = &input[end + 1..];
-                        self.finish_value(0, &mut scanned);
-                    }
-                    None => break,
-                },
-                State::Error => {
-                    let end = memchr(b'\n', input);
-                    self.keep_error_text(&input[..end.unwrap_or(input.len())]);
-                    let Some(end) = end else { break };
-                    input = &input[end + 1..];
-                    self.finish_error(&mut scanned);
-                }
-                State::Length { of, negative, length } => {
-                    input = &input[1..];
-                    match byte {
-                        b'0'..=b'9' => {
-                            let length = length
-                                .checked_mul(10)
-                                .and_then(|tens| tens.checked_add(u64::from(byte - b'0')))
-                                .ok_or(NotResp { byte })?;
-                            self.state = State::Length { of, negative, length };
-                        }
-                        b'-' => self.state = State::Length { of, negative: true, length },
-                        b'\r' => {}
-                        b'\n' => match of {
-                            _ if negative => self.finish_value(0, &mut scanned),
-                            Sized::Bulk => self.state = State::Skip(length.saturating_add(2)),
-                            Sized::Array => self.finish_value(length, &mut scanned),
-                        },
-                        _ => return Err(NotResp { byte }),
-                    }
-                }
-                State::Skip(left) => {
-                    // The minimum fits in both `u64` and `usize` on every platform.
-                    let skipped = left.min(input.len() as u64);
-                    input = &input[skipped as usize..];
-                    if skipped == left {
-                        self.finish_value(0, &mut scanned);
-                    } else {
-                        self.state = State::Skip(left - skipped);
-                    }
-                }
-            }
+    pub(crate) fn scan(&mut self, input: &[u8]) -> Result<Scanned, ReplyError> {
+        let (mut scanned, mut at) = (Scanned::default(), 0);
+        self.pending.extend_from_slice(input);
+        let mut count_error = |element: ReplyElement<'_>| {
+            let ReplyElement::Error(text) = element else { return };
+            scanned.errors += 1;
+            scanned.unknown += u32::from(text.starts_with(b"UNKNOWN"));
+            let kept = &text[..text.len().min(ERROR_TEXT_BYTES_MAX)];
+            self.first_error.get_or_insert_with(|| String::from_utf8_lossy(kept).into_owned());
+        };
+        while let Some(length) = self.reader.scan(&self.pending[at..], &mut count_error)? {
+            at += length;
+            scanned.replies += 1;
         }
+        self.pending.drain(..at);
         Ok(scanned)
     }
 
@@ -145,50 +49,17 @@ impl Replies {
     pub(crate) fn take_first_error(&mut self) -> Option<String> {
         self.first_error.take()
     }
-
-    fn finish_value(&mut self, elements: u64, scanned: &mut Scanned) {
-        self.state = State::Type;
-        self.remaining = (self.remaining - 1).saturating_add(elements);
-        if self.remaining == 0 {
-            scanned.replies += 1;
-        }
-    }
-
-    fn keep_error_text(&mut self, piece: &[u8]) {
-        let remaining = ERROR_TEXT_BYTES_MAX - self.error.len();
-        self.error.extend_from_slice(&piece[..piece.len().min(remaining)]);
-    }
-
-    fn finish_error(&mut self, scanned: &mut Scanned) {
-        scanned.errors += 1;
-        scanned.unknown += u32::from(self.error.starts_with(b"UNKNOWN"));
-        if self.first_error.is_none() {
-            self.first_error = Some(String::from_utf8_lossy(&self.error).trim_end().to_owned());
-        }
-        self.error.clear();
-        self.finish_value(0, scanned);
-    }
 }
 
 /// Returns the bulk strings in complete replies, at any depth. A nil string or array is `None`.
 pub(crate) fn strings(mut input: &[u8]) -> Vec<Option<&[u8]>> {
     let mut strings = Vec::new();
-    while let Some(end) = memchr(b'\n', input) {
-        let line = input[..end].trim_ascii_end();
-        input = &input[end + 1..];
-        match line {
-            [b'$' | b'*', b'-', ..] => strings.push(None),
-            [b'$', digits @ ..] => {
-                let length = str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
-                let Some((string, rest)) = length.and_then(|at| input.split_at_checked(at)) else {
-                    break;
-                };
-                strings.push(Some(string));
-                // The next iteration skips the string's CRLF as an empty line.
-                input = rest;
-            }
-            _ => {}
-        }
+    while let Ok(Some(length)) = ReplyReader::new().scan(input, |element| match element {
+        ReplyElement::String(range) => strings.push(input.get(range)),
+        ReplyElement::Nil => strings.push(None),
+        ReplyElement::Error(_) => {}
+    }) {
+        input = &input[length..];
     }
     strings
 }
@@ -245,8 +116,8 @@ mod tests {
 
     #[test]
     fn rejects_invalid_resp() {
-        assert_eq!(Replies::default().scan(b"HTTP/1.1"), Err(NotResp { byte: b'H' }));
-        assert_eq!(Replies::default().scan(b"$1x"), Err(NotResp { byte: b'x' }));
+        assert_eq!(Replies::default().scan(b"HTTP/1.1\r\n"), Err(ReplyError::Type(b'H')));
+        assert_eq!(Replies::default().scan(b"$1x\r\n"), Err(ReplyError::Number));
         assert!(Replies::default().scan(b"$99999999999999999999\r\n").is_err());
     }
 

@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-use super::keys::{Distribution, KeyChooser, XorShiftRng};
+use super::keys::{Distribution, KeyChooser, StreamRng};
 use super::operations::{OPENING_BALANCE, Preset};
 
 /// The number of digits in a key.
@@ -282,7 +282,7 @@ enum Keys {
 }
 
 impl Keys {
-    fn draw(&mut self, rng: &mut XorShiftRng) -> u64 {
+    fn draw(&mut self, rng: &mut StreamRng) -> u64 {
         match self {
             Self::Random(keys) => keys.draw(rng),
             Self::Ascending(range) => {
@@ -357,7 +357,7 @@ pub struct Requests {
     templates: Vec<Template>,
     weights: u64,
     keys: Keys,
-    rng: XorShiftRng,
+    rng: StreamRng,
     /// The value of the `{}` placeholder: the number of requests generated so far.
     nth: u64,
     /// The number of commands per request, which exceeds 1 only for a custom pattern with `;`.
@@ -375,7 +375,7 @@ pub struct Requests {
 
 impl Requests {
     /// Creates a generator of random requests from the workload's mix and keys.
-    pub fn drawn(workload: &Workload, rng: XorShiftRng) -> Self {
+    pub fn drawn(workload: &Workload, rng: StreamRng) -> Self {
         let keys = KeyChooser::new(workload.distribution, workload.keys);
         Self::new(workload, Keys::Random(keys), rng)
     }
@@ -383,10 +383,10 @@ impl Requests {
     /// Creates a generator of one SET for each of `keys`, in order.
     pub(crate) fn filling(workload: &Workload, keys: Range<u64>) -> Self {
         let sets = Workload { mix: Mix::only(Kind::Set), command: None, ..workload.clone() };
-        Self::new(&sets, Keys::Ascending(keys), XorShiftRng::new(0, 0))
+        Self::new(&sets, Keys::Ascending(keys), StreamRng::new(0, 0))
     }
 
-    fn new(workload: &Workload, keys: Keys, rng: XorShiftRng) -> Self {
+    fn new(workload: &Workload, keys: Keys, rng: StreamRng) -> Self {
         assert!((1..=KEYS_MAX).contains(&workload.keys), "a key has {KEY_DIGITS} digits");
         assert!(workload.key_size >= KEY_SIZE_MIN, "keys must be at least {KEY_SIZE_MIN} bytes");
         let mut weights = 0;
@@ -467,7 +467,7 @@ fn patch(
     request: &mut [u8],
     template: &Template,
     keys: &mut Keys,
-    rng: &mut XorShiftRng,
+    rng: &mut StreamRng,
     digits: usize,
 ) {
     for &begin in &template.digits {
@@ -477,7 +477,7 @@ fn patch(
 }
 
 /// Fills in the placeholders of an encoded custom command.
-fn number(request: &mut [u8], template: &Template, nth: &mut u64, rng: &mut XorShiftRng) {
+fn number(request: &mut [u8], template: &Template, nth: &mut u64, rng: &mut StreamRng) {
     for &(begin, number) in &template.numbers {
         let drawn = match number {
             Number::Below(bound) => rng.below(bound),
@@ -536,7 +536,7 @@ mod tests {
     fn encodes_each_kind() {
         let one_key = |mix| {
             let workload = workload(mix, 1, 1);
-            text(&mut Requests::drawn(&workload, XorShiftRng::new(1, 0)), 1)
+            text(&mut Requests::drawn(&workload, StreamRng::new(1, 0)), 1)
         };
         let key = "$16 key:000000000000";
         assert_eq!(one_key("get"), Some(format!("*2 $3 GET {key} ")));
@@ -549,7 +549,7 @@ mod tests {
     #[test]
     fn encodes_long_keys_and_trailing_wait() {
         let workload = Workload { key_size: 21, wait: 10, ..workload("set", 1, 2) };
-        let mut requests = Requests::drawn(&workload, XorShiftRng::new(1, 0));
+        let mut requests = Requests::drawn(&workload, StreamRng::new(1, 0));
         let set = "*3 $3 SET $21 key:key:k000000000000 $3 vvv ";
         let wait = "*3 $4 WAIT $2 10 $1 0 ";
         assert_eq!(text(&mut requests, 1), Some(format!("{set}{wait}")));
@@ -564,7 +564,7 @@ mod tests {
     fn custom_command_gets_new_numbers_each_time() {
         let command = "ZADD board:{1} {} m{}x".parse().ok();
         let workload = Workload { command, ..workload("get", 1, 2) };
-        let mut requests = Requests::drawn(&workload, XorShiftRng::new(1, 0));
+        let mut requests = Requests::drawn(&workload, StreamRng::new(1, 0));
         let one = |nth| format!("*4 $4 ZADD $18 board:000000000000 $12 {nth:012} $14 m{nth:012}x ");
         assert_eq!(text(&mut requests, 9), Some(one(0) + &one(1)));
         assert_eq!(text(&mut requests, 1), Some(one(2)));
@@ -577,7 +577,7 @@ mod tests {
     fn multi_command_pattern_counts_as_one_request() {
         let command = "MULTI ; GET {1} ; EXEC".parse().ok();
         let workload = Workload { command, ..workload("get", 1, 2) };
-        let mut requests = Requests::drawn(&workload, XorShiftRng::new(0, 0));
+        let mut requests = Requests::drawn(&workload, StreamRng::new(0, 0));
         let batch = requests.next_batch(2).unwrap();
         let one = "*1 $5 MULTI *2 $3 GET $12 000000000000 *1 $4 EXEC ".replace(' ', "\r\n");
         assert_eq!(batch.bytes, one.repeat(2).as_bytes());
@@ -599,7 +599,7 @@ mod tests {
     #[test]
     fn a_limit_cuts_a_batch_short() {
         for mix in ["set", "get,set"] {
-            let mut requests = Requests::drawn(&workload(mix, 10, 8), XorShiftRng::new(1, 0));
+            let mut requests = Requests::drawn(&workload(mix, 10, 8), StreamRng::new(1, 0));
             let mut next_batch =
                 |limit| requests.next_batch(limit).map(|batch| batch.kinds.iter().sum::<u32>());
             assert_eq!(next_batch(100), Some(8));
@@ -613,7 +613,7 @@ mod tests {
     fn a_seed_repeats_and_streams_differ() {
         let workload = workload("get:2,set:1,multiput:1", KEYS_MAX, 4);
         let run = |seed, stream| {
-            let mut requests = Requests::drawn(&workload, XorShiftRng::new(seed, stream));
+            let mut requests = Requests::drawn(&workload, StreamRng::new(seed, stream));
             (0..50).filter_map(|_| text(&mut requests, 9)).collect::<String>()
         };
         assert_eq!(run(7, 0), run(7, 0));
@@ -624,7 +624,7 @@ mod tests {
     #[test]
     fn keys_and_kinds_follow_their_distributions() {
         let workload = workload("get:3,set:1", 10, 16);
-        let mut requests = Requests::drawn(&workload, XorShiftRng::new(42, 0));
+        let mut requests = Requests::drawn(&workload, StreamRng::new(42, 0));
         let mut kinds = ByKind::<u32>::default();
         let mut keys = [0u32; 10];
         for _ in 0..1000 {

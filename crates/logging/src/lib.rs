@@ -19,6 +19,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod time;
+
 use log::LevelFilter;
 use quorate_base::ids::{Millis, NodeId};
 use std::cell::Cell;
@@ -278,7 +280,7 @@ fn line(
     part: &str,
     message: &fmt::Arguments<'_>,
 ) -> String {
-    let (time, mut message) = (timestamp(millis), message.to_string());
+    let (time, mut message) = (time::format(Millis(millis)), message.to_string());
     if message.len() > MESSAGE_BYTES_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         message += "…";
@@ -300,29 +302,6 @@ fn line(
     let node = node.map(|node| format!(r#""node":{node},"#)).unwrap_or_default();
     let origin = format!(r#""level":"{level}",{node}"component":"{part}""#);
     format!(r#"{{"time":"{time}",{origin},"message":"{escaped}"}}"#)
-}
-
-/// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
-fn timestamp(millis: u64) -> String {
-    let (seconds, millis) = (millis / 1000, millis % 1000);
-    let (days, seconds) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil(days);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
-}
-
-/// Converts days since the Unix epoch to a year, month and day, using Hinnant's `civil_from_days`.
-/// The algorithm starts years in March, so that the leap day comes last.
-fn civil(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
 #[cfg(test)]
@@ -413,12 +392,12 @@ mod tests {
 
     #[test]
     fn timestamps_are_utc() {
-        assert_eq!(timestamp(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(timestamp(951_782_399_999), "2000-02-28T23:59:59.999Z");
-        assert_eq!(timestamp(951_782_400_007), "2000-02-29T00:00:00.007Z");
-        assert_eq!(timestamp(951_868_800_000), "2000-03-01T00:00:00.000Z");
-        assert_eq!(timestamp(1_735_689_599_999), "2024-12-31T23:59:59.999Z");
-        assert_eq!(timestamp(4_107_542_400_000), "2100-03-01T00:00:00.000Z");
+        assert_eq!(time::format(Millis(0)), "1970-01-01T00:00:00.000Z");
+        assert_eq!(time::format(Millis(951_782_399_999)), "2000-02-28T23:59:59.999Z");
+        assert_eq!(time::format(Millis(951_782_400_007)), "2000-02-29T00:00:00.007Z");
+        assert_eq!(time::format(Millis(951_868_800_000)), "2000-03-01T00:00:00.000Z");
+        assert_eq!(time::format(Millis(1_735_689_599_999)), "2024-12-31T23:59:59.999Z");
+        assert_eq!(time::format(Millis(4_107_542_400_000)), "2100-03-01T00:00:00.000Z");
     }
 
     #[test]

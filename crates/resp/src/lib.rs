@@ -31,4 +31,4 @@ pub mod request;
 mod value;
 
 pub use request::{Limits, ProtocolError, RequestParser};
-pub use value::{ReplyError, ReplyReader, Value, backup_images, encode_request};
+pub use value::{ReplyElement, ReplyError, ReplyReader, Value, backup_images, encode_request};

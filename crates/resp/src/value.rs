@@ -93,6 +93,17 @@ pub struct ReplyReader {
     remaining: usize,
 }
 
+/// An element that [`ReplyReader::scan`] has passed.
+#[derive(Debug)]
+pub enum ReplyElement<'a> {
+    /// An error, starting with its code.
+    Error(&'a [u8]),
+    /// The position of a bulk string, whose bytes may not have arrived yet.
+    String(std::ops::Range<usize>),
+    /// A nil string or array.
+    Nil,
+}
+
 impl Default for ReplyReader {
     fn default() -> ReplyReader {
         ReplyReader { at: 0, remaining: 1 }
@@ -111,13 +122,27 @@ impl ReplyReader {
     /// After `None`, the next call's `buf` must start with the same bytes. After a length is
     /// returned, it must start with the bytes that follow that reply.
     pub fn next(&mut self, buf: &[u8]) -> Result<Option<usize>, ReplyError> {
+        self.scan(buf, |_| {})
+    }
+
+    /// Like [`ReplyReader::next`], and reports the errors, strings and nils at any depth, each once.
+    pub fn scan(
+        &mut self,
+        buf: &[u8],
+        mut visit: impl FnMut(ReplyElement<'_>),
+    ) -> Result<Option<usize>, ReplyError> {
         while self.remaining > 0 {
             let Some((head, after)) = read_head(buf, self.at)? else { return Ok(None) };
             self.at = after;
             self.remaining -= 1;
             match head {
-                Head::Line(..) | Head::Nil => {}
-                Head::Str(_, length) => self.at += length + 2,
+                Head::Line(b'-', text) => visit(ReplyElement::Error(text)),
+                Head::Line(b'_', _) | Head::Nil => visit(ReplyElement::Nil),
+                Head::Line(..) => {}
+                Head::Str(_, length) => {
+                    visit(ReplyElement::String(after..after + length));
+                    self.at += length + 2;
+                }
                 Head::Elements(b'%', pairs) => self.remaining += pairs * 2,
                 Head::Elements(_, count) => self.remaining += count,
                 Head::Attribute(pairs) => self.remaining += pairs * 2 + 1,

@@ -184,7 +184,12 @@ mod tests {
     #[test]
     fn only_a_request_sent_after_a_revocation_grants_a_lease() {
         let (mut cache, now) = (CatalogCache::default(), Now::default());
-        let reply = |flushes| CatalogReply { flushes, version: NO_LIBRARIES, content: None };
+        let reply = |flushes| CatalogReply {
+            flushes,
+            version: NO_LIBRARIES,
+            stamp: Default::default(),
+            content: None,
+        };
         let tickets = [(); 3].map(|()| cache.begin_request(now));
         cache.on_response(tickets[0], &reply(0));
         let (sha, flags) = (Sha::of(b""), ScriptFlags::default());

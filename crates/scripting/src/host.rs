@@ -17,7 +17,9 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::session;
-use quorate_commands::spec::{self, ADMIN, CLUSTER_MODE, FAST, NOSCRIPT, Run, Spec, WRITE};
+use quorate_commands::spec::{
+    self, ADMIN, CLUSTER_MODE, FAST, IN_SCRIPT, NOSCRIPT, Run, Spec, WRITE,
+};
 use quorate_commands::stats::NodeStats;
 use quorate_commands::workspace::{AbortReason, Workspace};
 use quorate_lua::{Host, ScriptFlags, Stop};
@@ -195,7 +197,7 @@ impl<'a> ScriptHost<'a> {
         if self.call.kind == CallKind::Command {
             return Ok(spec);
         }
-        if spec.flags & NOSCRIPT != 0 || spec.flags & ADMIN != 0 && spec.name != "pfdebug" {
+        if spec.flags & NOSCRIPT != 0 || spec.flags & ADMIN != 0 && !spec.has(IN_SCRIPT) {
             return Err("ERR This Redis command is not allowed from script".into());
         }
         if let Err(denial) = self.check(spec, argv) {
@@ -270,7 +272,7 @@ impl<'a> ScriptHost<'a> {
             }
             // `SELECT` and `TIME` use the script's own table and time, not the connection's. `WAIT`
             // and `WAITAOF` report no copies, because the script's writes are not committed yet.
-            Run::Session(run) if matches!(spec.name, "select" | "time" | "wait" | "waitaof") => {
+            Run::Session(run) if spec.has(IN_SCRIPT) => {
                 let mut client = Client::new(0, String::new(), String::new(), Millis(0));
                 (client.table, client.micros) = (self.place.table, self.call.micros);
                 session::run(

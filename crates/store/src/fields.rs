@@ -31,6 +31,7 @@ mod tree;
 use crate::key::KeyHasher;
 use block::StoredField;
 use quorate_base::ids::Millis;
+use quorate_base::random::Random;
 use smallvec::SmallVec;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -341,12 +342,7 @@ pub(crate) fn pick_from<T: Deref<Target = [u8]>>(
 /// Maps `random` to a uniformly distributed rank below `len`. Consecutive inputs are acceptable,
 /// because the value is mixed first.
 fn rank(len: usize, random: u64) -> usize {
-    // The SplitMix64 finaliser, which is a bijection.
-    let mixed = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    let mixed = mixed ^ mixed >> 31;
-    ((u128::from(mixed) * len as u128) >> 64) as usize
+    Random::new(random).below(len as u64) as usize
 }
 
 /// Returns the index of the element with the given `rank` when ordered by hash and then by name.

@@ -35,8 +35,6 @@ mod users;
 mod verify;
 mod writer;
 
-pub use show::assess_statuses;
-
 use super::client::link::Link;
 use super::login::{Login, client_port};
 use super::output;
@@ -45,8 +43,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_base::ids::TABLES;
+use quorate_config::duration::parse_duration;
 use quorate_config::{Config, Secret};
 use quorate_console::health::numbered;
+use quorate_console::status::ReplicaStatus;
+use quorate_console::status_page::StatusPage;
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
 use quorate_transport::socket::blocking;
@@ -157,9 +158,9 @@ enum AdminCommand {
         /// Leave out these tables; their partitions may then be unavailable
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
         skip_tables: Vec<u8>,
-        /// Give up after this many seconds without progress
-        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-        timeout: u16,
+        /// Give up after this long without progress
+        #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+        timeout: Duration,
     },
     /// Write one moment of the whole cluster as an RDB file for Redis or Valkey
     Export(export::ExportArgs),
@@ -291,7 +292,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         | AdminCommand::Demote(_) => Cluster::find_or_standalone(admin)?,
         _ => Cluster::find(admin)?,
     };
-    let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
+
     match &admin.verb {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
         AdminCommand::Status { json, partitions, .. } => show::status(cluster, *json, *partitions),
@@ -323,7 +324,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         | AdminCommand::Copy(_)
         | AdminCommand::Compare(_) => Ok(()),
         AdminCommand::Backup { location, skip_tables, timeout } => {
-            backup::take(&cluster, location, skip_tables, seconds(timeout))
+            backup::take(&cluster, location, skip_tables, *timeout)
         }
     }
 }
@@ -343,7 +344,7 @@ struct Node {
     authorization: String,
     /// Requests that must succeed on each new connection of a retrying client before it is used.
     greeting: Vec<retry::Request>,
-    status: Option<Json>,
+    status: Option<StatusPage>,
     /// The error message, if the node is reachable but rejected the status request.
     refusal: Option<String>,
     /// The address and the cause, if the node could not be reached.
@@ -383,6 +384,10 @@ impl Node {
                 (None, None)
             }
         };
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
+        self.status.iter().flat_map(|status| &status.own.replicas)
     }
 
     fn link(&self) -> Result<Link, String> {
@@ -465,12 +470,12 @@ impl Cluster {
             format!("node {id} of cluster '{name}' with {}", numbered("node", members))
         };
         let expected = describe(node.id, &self.name, self.nodes.iter().map(|one| one.id).collect());
-        let id = |id: &Json| id.as_u64().unwrap_or_default() as u16;
-        let members = status["nodes"].as_array().into_iter().flatten().map(|one| id(&one["id"]));
-        let name = status["cluster"].as_str().unwrap_or_default();
-        let found = describe(id(&status["node"]), name, members.collect());
-        let may_differ = is_applying || status["map"]["revision"].as_u64() > Some(1);
-        if found == expected || may_differ && (id(&status["node"]), name) == (node.id, &self.name) {
+        let found =
+            describe(status.node, &status.cluster, status.nodes.iter().map(|one| one.id).collect());
+        let may_differ = is_applying || status.map.as_ref().is_some_and(|map| map.revision > 1);
+        if found == expected
+            || may_differ && (status.node, &status.cluster) == (node.id, &self.name)
+        {
             return Ok(());
         }
         let Node { host, http, .. } = node;
@@ -498,6 +503,10 @@ impl Cluster {
         let unqueried = nodes.iter_mut().filter_map(|(node, is_new)| is_new.then_some(node));
         blocking::for_each_at_once(unqueried, Node::refresh_status);
         self.nodes = nodes.into_iter().map(|(node, _)| node).collect();
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = &StatusPage> {
+        self.nodes.iter().filter_map(|node| node.status.as_ref())
     }
 
     /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
@@ -582,8 +591,7 @@ impl Cluster {
                 ),
             });
         };
-        let map =
-            membership::map_of(&status).ok_or("the node reports no cluster map: upgrade it")?;
+        let map = status.map.ok_or("the node reports no cluster map: upgrade it")?;
         let any = any.clone();
         let node = move |node: &quorate_config::Node| Node {
             id: node.id.0,
@@ -592,7 +600,7 @@ impl Cluster {
             http: node.http,
             ..any.clone()
         };
-        let name = status["cluster"].as_str().unwrap_or_default().to_owned();
+        let name = status.cluster;
         let nodes = map.members.values().map(|member| node(&member.node)).collect();
         Ok(Cluster { name, nodes, connect: Some(Box::new(node)) })
     }
@@ -613,9 +621,7 @@ impl Cluster {
     /// Returns the leader of a partition: the node that claims leadership in the highest term.
     fn leader(&self, partition: u32) -> Option<u16> {
         let replicas = self.nodes.iter().filter_map(|node| {
-            let replicas = node.status.as_ref()?["replicas"].as_array()?;
-            let of = |one: &&Json| one["id"] == partition && one["role"] == "leader";
-            Some((replicas.iter().find(of)?["term"].as_u64()?, node.id))
+            Some((node.replicas().find(|one| one.id == partition && one.leads())?.term, node.id))
         });
         replicas.max().map(|(_, node)| node)
     }
@@ -677,9 +683,7 @@ fn check_transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), St
 
 /// Returns the partitions of which `node` has a replica, according to its status.
 fn held(node: &Node) -> impl Iterator<Item = u64> {
-    let status = node.status.as_ref();
-    let replicas = status.and_then(|status| status["replicas"].as_array());
-    replicas.into_iter().flatten().filter_map(|one| one["id"].as_u64())
+    node.replicas().map(|one| one.id.into())
 }
 
 fn transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> {
@@ -716,7 +720,7 @@ fn snapshot(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// Fetches a node's `/status`.
-fn fetch_status(node: &Node) -> std::io::Result<Json> {
+fn fetch_status(node: &Node) -> std::io::Result<StatusPage> {
     let Node { host, authorization, .. } = node;
     let mut stream = node.http_dialler.connect(host, node.http, HTTP_TIMEOUT)?;
     let request =
@@ -726,10 +730,11 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
     let mut response = String::new();
     stream.take(STATUS_BYTES_MAX).read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::InvalidData)?;
-    let body: Json = serde_json::from_str(body)?;
+
     match head.split(' ').nth(1) {
-        Some("200") => Ok(body),
+        Some("200") => Ok(StatusPage::parse(body)?),
         Some("400" | "401" | "403") => {
+            let body: Json = serde_json::from_str(body)?;
             Err(std::io::Error::other(body["error"].as_str().unwrap_or("refused")))
         }
         _ => Err(std::io::ErrorKind::InvalidData.into()),
@@ -739,7 +744,12 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use quorate_console::status_page::MemberStatus;
+
+    fn status(node: u16, cluster: &str, members: u16) -> Option<StatusPage> {
+        let nodes = (1..=members).map(|id| MemberStatus { id, ..Default::default() }).collect();
+        Some(StatusPage { node, cluster: cluster.into(), nodes, ..Default::default() })
+    }
 
     #[test]
     fn url_is_not_taken_for_a_path() {
@@ -752,9 +762,9 @@ mod tests {
     #[test]
     fn minority_of_foreign_nodes_counts_as_down() {
         let ports = |names: [&str; 3]| {
-            let members = json!([{ "id": 1 }, { "id": 2 }, { "id": 3 }]);
+            let members = 3;
             let node = |(id, name): (u16, &str)| {
-                let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
+                let status = status(id, name, members);
                 Node { id, client: 7000 + id, status, ..Node::default() }
             };
             let nodes = (1..).zip(names).map(node).collect();
@@ -768,15 +778,15 @@ mod tests {
 
     #[test]
     fn node_of_another_cluster_is_rejected() {
-        let check = |id: u16, name: &str, members: Json| {
-            let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
+        let check = |id: u16, name: &str, members: u16| {
+            let status = status(id, name, members);
             let node = Node { id: 1, status, ..Node::default() };
             Cluster { name: "shop".into(), nodes: vec![node.clone()], connect: None }
                 .check_identity(&node, false)
         };
-        assert_eq!(check(1, "shop", json!([{ "id": 1 }])), Ok(()));
-        assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());
-        assert!(check(1, "test", json!([{ "id": 1 }])).is_err());
-        assert!(check(1, "shop", json!([{ "id": 1 }, { "id": 2 }])).is_err());
+        assert_eq!(check(1, "shop", 1), Ok(()));
+        assert!(check(2, "shop", 1).is_err());
+        assert!(check(1, "test", 1).is_err());
+        assert!(check(1, "shop", 2).is_err());
     }
 }

@@ -3,6 +3,7 @@
 //! A CSV row is written at the end of each second, so a run can be watched live and an interrupted
 //! run keeps its data. The summary covers the whole run.
 
+use quorate_config::duration::{parse_duration, parse_timeout};
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -491,26 +492,6 @@ impl CsvWriter {
     }
 }
 
-/// Parses a duration such as `10s`, `500ms` or `2m`. A bare number means seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let millis = match unit {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        _ => return Err("the units are ms, s and m".to_owned()),
-    };
-    let number: u32 = number.parse().map_err(|_| "expected a duration such as 10s".to_owned())?;
-    Ok(Duration::from_millis(u64::from(number) * millis))
-}
-
-fn parse_timeout(text: &str) -> Result<Duration, String> {
-    Some(parse_duration(text)?)
-        .filter(|timeout| !timeout.is_zero())
-        .ok_or_else(|| "the time must be above 0".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -518,16 +499,6 @@ mod tests {
     #[test]
     fn options_are_valid() {
         command().debug_assert();
-    }
-
-    #[test]
-    fn durations_have_units() {
-        assert_eq!(parse_duration("10"), Ok(Duration::from_secs(10)));
-        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
-        assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
-        assert!(parse_duration("1h").is_err());
-        assert!(parse_duration("s").is_err());
-        assert!(parse_duration("-1s").is_err());
     }
 
     #[test]

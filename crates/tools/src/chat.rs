@@ -3,13 +3,13 @@
 //! This module only defines the options. The service is a separate crate (`chat/`) that does not
 //! depend on this one and uses the cluster like any other application.
 
-use crate::bench::parse_duration;
 use crate::login::{Login, client_port};
 use crate::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_chat::{Access, Load, Settings, TerminalOptions};
+use quorate_config::duration::parse_duration;
 use quorate_config::{Config, host_and_port};
 use quorate_sys::clock::wall_clock;
 use std::io::{self, IsTerminal};

@@ -2,7 +2,7 @@
 //!
 //! Any node may have to continue a duty, so each step can be repeated. The role in the map changes last.
 
-use crate::actors::catalog::query_catalog;
+use crate::actors::catalog::CatalogClient;
 use crate::actors::env::NodeEnv;
 use crate::actors::messages::coordinator::{
     BeginInteractive, BeginWithin, Proceed, Start, TxnEvent,
@@ -34,15 +34,15 @@ use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_commands::archive::{READ_LOG, cut};
-use quorate_commands::catalog::{CatalogQuery, NO_LIBRARIES};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord};
 use quorate_config::ArchiveConfig;
-use quorate_lua::Sha;
 use quorate_partition::tail::LogEnd;
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::NextStep;
 use quorate_txn::protocol::{TxnPart, TxnRequest, TxnResult};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -80,7 +80,7 @@ const FENCED: &str = "another cluster has been promoted: save any newer writes w
 
 /// One node's work for one epoch of the cluster's role.
 pub(super) struct Duty<'a> {
-    pub router: &'a Router,
+    pub router: &'a Arc<Router>,
     pub env: &'a NodeEnv,
     pub config: &'a ArchiveConfig,
     pub key: &'a Option<ArchiveKey>,
@@ -383,7 +383,8 @@ impl LocalCluster for Duty<'_> {
 
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let map = query_catalog(self.router, CatalogQuery::Map(0), ClusterMap::parse)
+            let map = CatalogClient::once(self.router)
+                .newer(CatalogRecord::Map, 0, ClusterMap::parse)
                 .await
                 .map_err(no_catalog)?;
             let is_current =
@@ -399,19 +400,19 @@ impl LocalCluster for Duty<'_> {
         [users, libraries]: &'a CatalogCopy,
     ) -> LocalBoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let version =
-                query_catalog(self.router, CatalogQuery::Libraries(NO_LIBRARIES), |stored| {
-                    Some(Sha::of(stored))
-                })
+            let catalog = CatalogClient::once(self.router);
+            let stored = catalog
+                .query(CatalogQuery::Get(CatalogRecord::Libraries, 0))
                 .await
                 .map_err(no_catalog)?;
             self.confirm_role().await?;
-            if version.unwrap_or(Sha::of(&[])) != Sha::of(libraries) {
-                let swap = CatalogQuery::Swap(version.unwrap_or(NO_LIBRARIES), libraries);
-                query_catalog(self.router, swap, |_| Some(()))
-                    .await
-                    .map_err(no_catalog)?
-                    .ok_or(no_catalog(()))?;
+            if stored.content.unwrap_or_default() != *libraries {
+                let swap = catalog.swap(
+                    CatalogRecord::Libraries,
+                    stored.stamp.revision.saturating_add(1),
+                    libraries,
+                );
+                swap.await.map_err(no_catalog)?.then_some(()).ok_or(no_catalog(()))?;
             }
             let (reply, stored) = oneshot::channel();
             self.router.users.do_send(Change(
@@ -469,9 +470,11 @@ impl Source for Duty<'_> {
             self.confirm_role().await?;
             // A catalog without a log forgets its tokens.
             let previous = self.catalog().map_or(0, |_| previous);
-            query_catalog(self.router, CatalogQuery::AddToken(previous, &token), |_| Some(()))
+            CatalogClient::once(self.router)
+                .query(CatalogQuery::AddToken(previous, &token))
                 .await
                 .map_err(no_catalog)?
+                .content
                 .ok_or_else(|| ArchiveError::Usage(UNKNOWN_TOKEN.into()))?;
             let class = self.catalog().and_then(|id| self.router.map().schema.class_of(id));
             if class.is_some_and(|class| class.durability == Durability::Interval) {

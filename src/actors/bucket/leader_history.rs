@@ -1,9 +1,9 @@
 //! The leader changes that a Bucket has observed. They are summarised in the log and listed in
 //! `/status`.
 
-use crate::actors::messages::report::LeaderChange;
 use quorate_base::ids::{Millis, NodeId, PartitionId, Term};
 use quorate_commands::stats;
+use quorate_console::status_page::LeaderChange;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of recent leader changes that each Bucket retains for `/status`.

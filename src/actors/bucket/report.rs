@@ -2,13 +2,14 @@
 
 use super::{Bucket, core};
 use crate::actors::messages::bucket::Observe;
-use crate::actors::messages::report::{FollowerReport, PartitionReport, PeerReplicaReport, Report};
+use crate::actors::messages::report::Report;
 use crate::metrics::TtlEstimate;
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_base::schema::Stage;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::Role;
+use quorate_console::status::{FollowerStatus, PeerReplicaStatus, ReplicaRole, ReplicaStatus};
 use quorate_partition::Partition;
 use quorate_partition::bucket::replication::ReplicationStatus;
 use quorate_store::tables::{ContentDigest, Tables};
@@ -28,8 +29,8 @@ impl Bucket {
         core::BucketCounts { expired, evicted, hits, misses, conflicts, ..self.core.counts() }
     }
 
-    fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaReport> {
-        let report = |one: ReplicationStatus| PeerReplicaReport {
+    fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaStatus> {
+        let report = |one: ReplicationStatus| PeerReplicaStatus {
             partition: one.copy.0,
             node: self.core.leaders.preferred(one.copy).map(|node| node.0),
             queued_keys: one.queued_keys,
@@ -66,88 +67,76 @@ impl Bucket {
     }
 }
 
-impl PartitionReport {
-    /// Builds the report for one partition.
-    pub fn of<M: StateMachine>(
-        partition: &Partition<M>,
-        preferred: Option<u16>,
-    ) -> PartitionReport {
-        let replica = partition.replica();
-        let tables = replica.tables();
-        let mut report = PartitionReport {
-            id: partition.id().0,
-            role: "leader",
-            serving: partition.is_led_here(),
-            leader: Some(partition.node().0),
-            rebuilding: false,
-            is_behind: false,
-            is_spare: false,
-            retiring: false,
-            preferred,
-            term: partition.term().0,
-            voters: vec![partition.node().0],
-            learners: Vec::new(),
-            last: 0,
-            commit: 0,
-            applied: 0,
-            log_bytes: 0,
-            since_snapshot: 0,
-            followers: Vec::new(),
-            items: TableIndex::all().map(|table| tables.keyspace.len(table)).sum(),
-            table_items: [0; TABLES],
-            operations: partition.operations(),
-            bytes: tables.bytes(),
-            unresolved: replica.intents().len() + replica.outcomes().len(),
-            idle: partition.is_idle(),
-            quiescent: false,
-            holds: tables.removable_holds().map(str::to_owned).collect(),
-            peer_replicas: Vec::new(),
-            verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
-                [token, digest].map(|number| format!("{number:016x}"))
-            }),
-        };
-        for table in TableIndex::all() {
-            report.table_items[table.index()] = tables.keyspace.len(table) as u64;
-        }
-        let Some(pipeline) = partition.pipeline() else { return report };
-        let group = pipeline.group();
-        report.role = match group.role() {
-            Role::Leader => "leader",
-            Role::Follower => "follower",
-            Role::Candidate => "candidate",
-        };
-        report.leader = group.leader().map(|leader| leader.node().0);
-        let (members, own) = (group.members(), group.id());
-        // The predecessor votes until the group has left the joint configuration.
-        let is_replacing = members.voters.is_empty()
-            || group.has_diverged()
-            || members.of_node(own.node()).into_iter().any(|id| id != own && members.votes(id));
-        report.rebuilding = is_replacing || !members.votes(own);
-        report.is_spare = !is_replacing && !members.votes(own);
-        report.is_behind = group.is_behind();
-        report.quiescent = group.is_quiescent();
-        report.term = group.term();
-        let nodes = |list: &[quorate_consensus::ReplicaId]| {
-            list.iter().map(|id| id.node().0).collect::<Vec<u16>>()
-        };
-        report.voters = nodes(&group.members().voters);
-        report.learners = nodes(&group.members().learners);
-        report.last = group.last_index();
-        report.commit = group.commit_index();
-        report.applied = group.applied_index();
-        report.log_bytes = group.log_bytes();
-        report.since_snapshot = partition.log_since_snapshot();
-        let others = group.progress().into_iter().filter(|one| one.id != group.id());
-        let follower = |one: quorate_consensus::Progress| FollowerReport {
-            node: one.id.node().0,
-            lag: report.last.saturating_sub(one.matched),
-            active: one.is_active,
-            awaits_snapshot: one.awaits_snapshot,
-            is_unmatched: one.matched == 0,
-        };
-        report.followers = others.map(follower).collect();
-        report
-    }
+/// Builds the report for one partition.
+fn replica_status<M: StateMachine>(
+    partition: &Partition<M>,
+    preferred: Option<u16>,
+) -> ReplicaStatus {
+    let replica = partition.replica();
+    let tables = replica.tables();
+    let counts = TableIndex::all().map(|table| (table.into(), tables.keyspace.len(table) as u64));
+    let counts: Vec<_> = counts.filter(|(_, count)| *count > 0).collect();
+    let mut report = ReplicaStatus {
+        id: partition.id().0,
+        role: ReplicaRole::Leader,
+        serving: partition.is_led_here(),
+        leader: Some(partition.node().0),
+
+        preferred,
+        term: partition.term().0,
+        voters: vec![partition.node().0],
+        items: counts.iter().map(|(_, count)| count).sum(),
+        table_items: counts,
+        operations: partition.operations(),
+        bytes: tables.bytes() as u64,
+        unresolved: replica.intents().len() + replica.outcomes().len(),
+        idle: partition.is_idle(),
+
+        holds: tables.removable_holds().map(str::to_owned).collect(),
+
+        verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
+            [token, digest].map(|number| format!("{number:016x}"))
+        }),
+        ..ReplicaStatus::default()
+    };
+    let Some(pipeline) = partition.pipeline() else { return report };
+    let group = pipeline.group();
+    report.role = match group.role() {
+        Role::Leader => ReplicaRole::Leader,
+        Role::Follower => ReplicaRole::Follower,
+        Role::Candidate => ReplicaRole::Candidate,
+    };
+    report.leader = group.leader().map(|leader| leader.node().0);
+    let (members, own) = (group.members(), group.id());
+    // The predecessor votes until the group has left the joint configuration.
+    let is_replacing = members.voters.is_empty()
+        || group.has_diverged()
+        || members.of_node(own.node()).into_iter().any(|id| id != own && members.votes(id));
+    report.rebuilding = is_replacing || !members.votes(own);
+    report.is_spare = !is_replacing && !members.votes(own);
+    report.is_behind = group.is_behind();
+    report.quiescent = group.is_quiescent();
+    report.term = group.term();
+    let nodes = |list: &[quorate_consensus::ReplicaId]| {
+        list.iter().map(|id| id.node().0).collect::<Vec<u16>>()
+    };
+    report.voters = nodes(&group.members().voters);
+    report.learners = nodes(&group.members().learners);
+    report.last = group.last_index();
+    report.commit = group.commit_index();
+    report.applied = group.applied_index();
+    report.log_bytes = group.log_bytes();
+    report.since_snapshot = partition.log_since_snapshot();
+    let others = group.progress().into_iter().filter(|one| one.id != group.id());
+    let follower = |one: quorate_consensus::Progress| FollowerStatus {
+        node: one.id.node().0,
+        lag: report.last.saturating_sub(one.matched),
+        active: one.is_active,
+        awaits_snapshot: one.awaits_snapshot,
+        is_unmatched: one.matched == 0,
+    };
+    report.followers = others.map(follower).collect();
+    report
 }
 
 impl Handler<Observe> for Bucket {
@@ -184,7 +173,7 @@ impl Handler<Observe> for Bucket {
             report.watched += replica.tables().observers.watches.len();
             report.unresolved += replica.intents().len() + replica.outcomes().len();
             let preferred = self.core.leaders.preferred(partition.id()).map(|node| node.0);
-            let mut own = PartitionReport::of(partition, preferred);
+            let mut own = replica_status(partition, preferred);
             own.rebuilding |=
                 self.core.eventual.awaits_refill(&self.core.partitions, partition.id());
             own.peer_replicas = self.peer_replicas_of(partition.id());

@@ -4,6 +4,7 @@
 use super::PeerLink;
 use crate::actors::messages::console::ConsoleReceived;
 use crate::actors::messages::coordinator::ForStartup;
+use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::messages::{bucket, map_store, snapshot_store, users};
 use crate::net::connection::Closed;
 use actix::Context;
@@ -84,7 +85,7 @@ impl PeerLink {
                 }
             }
             Packet::Verified(partitions) => {
-                router.first_coordinator().do_send(ForStartup::Verified(self.other, partitions));
+                router.replicas.do_send(ReplicaEvent::Verified(self.other, partitions));
             }
             Packet::Transfer(transfer) => {
                 if let Some(snapshot_store) = &router.snapshot_store {

@@ -3,6 +3,7 @@
 use super::PeerLink;
 use crate::actors::messages::console::LinkChanged;
 use crate::actors::messages::peer::{Disconnect, LinkEvent, NewLink, PeerAddress};
+use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::messages::{bucket, coordinator, map_store, users};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -45,6 +46,8 @@ impl PeerLink {
         router.map_store.do_send(map_store::Reachable(other, true));
         router.console.do_send(LinkChanged(other, LinkChange::Connected(hello.incarnation.0)));
         router.notify_sentinel(AvailabilityEvent::Linked(other));
+        // The barrier may now decide to rejoin, which needs the generation that the peer has seen.
+        router.replicas.do_send(ReplicaEvent::NodeUp(hello.clone()));
         router.coordinators().for_each(|one| one.do_send(coordinator::NodeUp(hello.clone())));
         self.connect_peers(hello.workers, router, ctx);
         self.wake();
@@ -100,6 +103,7 @@ pub(super) fn suspected(router: &Router, node: NodeId, suspected: bool) {
 
 fn down(router: &Router, node: NodeId, ended: Option<Incarnation>, dead: bool) {
     router.buckets.iter().for_each(|one| one.do_send(bucket::NodeDown { node, ended, dead }));
+    router.replicas.do_send(ReplicaEvent::NodeDown(node));
     router.coordinators().for_each(|one| one.do_send(coordinator::NodeDown(node)));
     router.notify_sentinel(AvailabilityEvent::Unlinked(node));
     router.map_store.do_send(map_store::Reachable(node, false));

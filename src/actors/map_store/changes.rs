@@ -4,7 +4,7 @@
 //! edit again to the revision that won.
 
 use super::MapStore;
-use crate::actors::catalog::query_catalog;
+use crate::actors::catalog::{CatalogClient, CatalogError};
 use crate::actors::maps;
 use crate::actors::messages::map_store::{Edit, EditError};
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -13,7 +13,7 @@ use quorate_base::ids::Term;
 use quorate_cluster::map::controller::ControllerAction;
 use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
-use quorate_commands::catalog::CatalogQuery;
+use quorate_commands::catalog::CatalogRecord;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +33,6 @@ const WAITING_MAX: usize = 64;
 
 const NOT_FORMED: &str = "LOADING the cluster is not formed yet";
 const BUSY: &str = "TRYAGAIN too many changes of the cluster map are waiting";
-const NOT_CHANGED: &str =
-    "CLUSTERDOWN the partition that stores the cluster map is unavailable: nothing was changed";
-const IN_DOUBT: &str = "UNKNOWN a node was lost during the change: it may have been applied";
 const NO_MAP: &str = "no table is durable, so the cluster stores no map: edit the configuration \
      file, and restart all nodes";
 const ONE_PROCESS: &str = "all nodes of a local cluster share one process, so none can leave: run \
@@ -57,7 +54,8 @@ struct PendingEdit {
     request: Edit,
     not_before: Instant,
     until: Instant,
-    is_in_doubt: bool,
+    /// The error to return if the edit is still not in the map at the deadline.
+    failure: CatalogError,
 }
 
 impl Changes {
@@ -125,11 +123,7 @@ impl MapStore {
                     Ok(next) if next.revision == map.revision => Ok(self.known.clone()),
                     Ok(next) if pending.request.is_dry_run => Ok(Arc::new(next)),
                     Ok(_) if now >= pending.until => {
-                        Err(EditError::Unavailable(if pending.is_in_doubt {
-                            IN_DOUBT
-                        } else {
-                            NOT_CHANGED
-                        }))
+                        Err(EditError::Unavailable(pending.failure.text()))
                     }
                     Ok(next) => {
                         self.write(next, Some(pending), ctx);
@@ -145,7 +139,8 @@ impl MapStore {
     fn read(&mut self, ctx: &mut Context<Self>) {
         let Some(router) = &self.router else { return };
         (self.changes.is_busy, self.changes.may_be_behind) = (true, false);
-        let read = query_catalog(router, CatalogQuery::Map(self.known.revision), ClusterMap::parse);
+        let (catalog, known) = (CatalogClient::once(router), self.known.revision);
+        let read = async move { catalog.newer(CatalogRecord::Map, known, ClusterMap::parse).await };
         ctx.spawn(read.into_actor(self).map(|read, store, ctx| {
             store.changes.is_busy = false;
             store.changes.may_be_behind |= read.is_err();
@@ -166,14 +161,21 @@ impl MapStore {
     fn write(&mut self, map: ClusterMap, pending: Option<PendingEdit>, ctx: &mut Context<Self>) {
         let Some(router) = &self.router else { return };
         self.changes.is_busy = true;
-        let text = map.text();
-        let query = CatalogQuery::PutMap(map.revision, text.as_bytes());
-        let written = query_catalog(router, query, ClusterMap::parse);
+        // There are no retries, because each attempt must judge the edit by the nodes that are up then.
+        let (catalog, known, text) = (CatalogClient::once(router), self.known.revision, map.text());
+        let written = async move {
+            match catalog.swap(CatalogRecord::Map, map.revision, text.as_bytes()).await? {
+                true => ClusterMap::parse(text.as_bytes()).map(Some).ok_or(CatalogError::InDoubt),
+                false => catalog.newer(CatalogRecord::Map, known, ClusterMap::parse).await,
+            }
+        };
         ctx.spawn(written.into_actor(self).map(|written, store, ctx| {
             store.changes.is_busy = false;
-            let is_in_doubt = written.as_ref().is_err_and(|failure| failure.may_have_written);
+
             if let Some(mut pending) = pending {
-                pending.is_in_doubt |= is_in_doubt;
+                if let Err(failure @ CatalogError::InDoubt) = written {
+                    pending.failure = failure;
+                }
                 store.changes.waiting.push_front(pending);
             }
             store.schedule(if written.is_ok() { Duration::ZERO } else { BUSY_ROUND }, ctx);
@@ -214,7 +216,7 @@ impl Handler<Edit> for MapStore {
             request,
             not_before,
             until,
-            is_in_doubt: false,
+            failure: CatalogError::Unavailable,
         });
         self.control(ctx);
     }

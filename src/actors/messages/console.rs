@@ -6,8 +6,9 @@ use actix::Message;
 use quorate_base::ids::NodeId;
 use quorate_console::collector::LinkChange;
 use quorate_console::events::NodeEvent;
-use quorate_console::report::{ConsoleMessage, NodeStatus};
+use quorate_console::report::ConsoleMessage;
 use quorate_console::series::LoadSample;
+use quorate_console::status::NodeStatus;
 use quorate_console::workload::CommandTotals;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 
 use super::bucket::{BumpIncarnation, SetMap};
 use actix::Message;
-use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, Term, TxnId};
+use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, Term, TxnId};
 use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::cluster_id::DialProbe;
@@ -83,8 +83,7 @@ pub struct NodeSuspected {
 #[rtype(result = "()")]
 pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
 
-/// A notification for the first worker's Coordinator, which runs the startup barrier and tracks the
-/// identities of the node's replicas.
+/// A notification for the first worker's Coordinator, which runs the startup barrier.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum ForStartup {
@@ -95,17 +94,10 @@ pub enum ForStartup {
     NodeReady(NodeId, Incarnation),
     /// A connected node is part of a formed cluster.
     NodeFormed(NodeId),
-    /// Another node's replicas of these partitions are known to hold their acknowledged writes. This
-    /// can settle the decision on this node's own unverified replicas.
-    Verified(NodeId, Vec<PartitionId>),
-    /// This node's replicas of these partitions have become voters and are therefore verified.
-    LocalVerified(Vec<PartitionId>),
-    /// This node's replica has applied writes that its group has lost, and must be rebuilt.
-    Diverged(PartitionId),
-    /// The node's map has every revision that existed when this process started.
-    MapIsCurrent,
-    /// A peer has seen a newer incarnation of this node.
-    StaleIncarnation(NodeId, LastSeen),
+    /// The cluster id that the barrier chose is durable.
+    IdStored,
+    /// This node's readiness is durable.
+    ReadyStored,
 }
 
 /// Requests the Coordinator's state and counters.

@@ -2,15 +2,12 @@
 
 use super::{Metrics, NodeDetails};
 use crate::actors::messages::console::{CommandsCounted, Sampled};
-use crate::actors::messages::report::PartitionReport;
 use crate::metrics::{Counters, Histogram, Snapshot, Timings};
 use quorate_cluster::barrier::Readiness;
-use quorate_console::health::{FollowerObservation, PeerObservation, ReplicaObservation};
-use quorate_console::report::{MemoryStatus, NodePhase, NodeStatus, ReplicaRole, ReplicaStatus};
 use quorate_console::series::{Distribution, LoadSample};
+use quorate_console::status::ReplicaStatus;
 use quorate_console::workload::CommandTotals;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 /// The shortest interval over which rates are computed, in ms. After a stall, the missed samples
 /// are taken in quick succession.
@@ -23,11 +20,25 @@ pub(super) struct IntervalStart {
     at: u64,
     counters: Counters,
     timings: Timings,
-    /// The served operations and the applied index of each partition.
-    partitions: BTreeMap<u32, (u64, u64)>,
+    partitions: BTreeMap<u32, PartitionLoad>,
+}
+
+/// A partition's served operations and applied entries.
+#[derive(Debug)]
+struct PartitionLoad {
+    counts: [u64; 2],
+    /// The growth of the counts per second, in the previous interval.
+    rates: [u64; 2],
 }
 
 impl IntervalStart {
+    /// Returns a replica's status with the rates of the previous interval.
+    pub(super) fn with_rates(&self, replica: &ReplicaStatus) -> ReplicaStatus {
+        let [ops_per_s, entries_per_s] =
+            self.partitions.get(&replica.id).map_or([0; 2], |load| load.rates);
+        ReplicaStatus { ops_per_s, entries_per_s, ..replica.clone() }
+    }
+
     pub(super) fn at(mono: u64) -> IntervalStart {
         IntervalStart { at: mono, ..IntervalStart::default() }
     }
@@ -46,87 +57,27 @@ impl Metrics {
         if ms < INTERVAL_MIN_MS {
             return;
         }
-        let status = NodeStatus {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            phase: match readiness {
-                _ if self.is_stopping => NodePhase::Stopping,
-                Readiness::Formed => NodePhase::Serving,
-                Readiness::Waiting(_) => NodePhase::Starting,
-            },
-            clients: snapshot.connected,
-            memory: MemoryStatus {
-                used: snapshot.table_bytes,
-                limit: snapshot.memory_limit,
-                resident: (self.env.usage)().map_or(0, |usage| usage.resident),
-                available: self.config.process_memory,
-                uses: snapshot.memory,
-            },
-            has_memory_alarm: self.router.memory.is_alarmed(),
-            is_full: details.is_full,
-            disk_free: self.disk_usage().map(|disk| disk.available),
-            is_disk_low: self.is_disk_low(),
-            archive: self.archive_status().filter(|archive| archive.is_active),
-            is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
-            has_expired_certificate: self.health(details, readiness).has_expired_certificate,
-            replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),
-            ..NodeStatus::default()
-        };
+
         let load = load(start, &snapshot.counters, &details.timings, ms);
-        self.router.console.do_send(Sampled(status, load));
+
         let totals = details.calls.iter().map(|(name, stats)| {
             let (calls, nanos, errors) = (stats.calls, stats.nanos, stats.failed + stats.rejected);
             (name.clone(), CommandTotals { calls, nanos, errors })
         });
         self.router.console.do_send(CommandsCounted(totals.collect()));
-        let partitions = details.partitions.iter();
+        let partitions = details.partitions.iter().map(|one| {
+            let counts = [one.operations, one.applied];
+            let before = start.partitions.get(&one.id).map_or(counts, |earlier| earlier.counts);
+            let rates = [0, 1].map(|at| per_second(before[at], counts[at], ms).into());
+            (one.id, PartitionLoad { counts, rates })
+        });
         self.interval = IntervalStart {
             at: now,
             counters: snapshot.counters,
             timings: details.timings.clone(),
-            partitions: partitions.map(|one| (one.id, (one.operations, one.applied))).collect(),
+            partitions: partitions.collect(),
         };
-    }
-
-    fn replica(&self, report: &PartitionReport, ms: u64) -> ReplicaStatus {
-        let counts = (report.operations, report.applied);
-        let (operations, applied) = *self.interval.partitions.get(&report.id).unwrap_or(&counts);
-        ReplicaStatus {
-            state: observation(report),
-            role: match report.role {
-                "leader" => ReplicaRole::Leader,
-                "candidate" => ReplicaRole::Candidate,
-                _ if report.voters.contains(&self.own.id.0) => ReplicaRole::Follower,
-                _ => ReplicaRole::Learner,
-            },
-            keys: (0..).zip(report.table_items).filter(|(_, keys)| *keys > 0).collect(),
-            bytes: report.bytes as u64,
-            ops_per_s: per_second(operations, report.operations, ms).into(),
-            entries_per_s: per_second(applied, report.applied, ms).into(),
-        }
-    }
-}
-
-/// Returns the part of a replica's report by which its health is judged.
-pub(super) fn observation(report: &PartitionReport) -> ReplicaObservation {
-    let followers = report.followers.iter().map(|one| FollowerObservation {
-        node: one.node,
-        lag: one.lag,
-        active: one.active,
-        awaits_snapshot: one.awaits_snapshot,
-        is_unmatched: one.is_unmatched,
-    });
-    let peers = report.peer_replicas.iter();
-    let peers = peers.map(|one| PeerObservation { node: one.node, lag_ms: one.lag_ms });
-    ReplicaObservation {
-        id: report.id,
-        serving: report.serving,
-        leader: report.leader,
-        rebuilding: report.rebuilding,
-        term: report.term,
-        voters: report.voters.clone(),
-        learners: report.learners.clone(),
-        followers: followers.collect(),
-        peer_replicas: peers.collect(),
+        self.router.console.do_send(Sampled(self.status(snapshot, details, readiness), load));
     }
 }
 

@@ -8,13 +8,16 @@ use crate::actors::archiver::{self, Archiver};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
-use crate::actors::coordinator::{self, Connector, Coordinator, LoggedReplica, Replicas, Startup};
+use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::governor::NodeMemory;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
 use crate::actors::recovery::{self, RecoveredState};
+use crate::actors::replica_manager::{
+    Connector, Identity, LoggedReplica, ReplicaManager, Replicas,
+};
 use crate::actors::router::{LocalActors, Router, WorkerActors, bucket_index};
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::{self, Sentinel};
@@ -26,7 +29,7 @@ use crate::actors::worker::WorkerSetup;
 use crate::actors::{link, maps, watchdog};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
-use actix::{Actor, Addr};
+use actix::{Actor, Addr, AsyncContext, Context};
 use quorate_base::error::{Error, Result};
 use quorate_base::governor::Memory;
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId};
@@ -71,8 +74,6 @@ struct StartupContext {
     setup: WorkerSetup,
     /// The slot map of each worker thread.
     slot_maps: Vec<SlotMap>,
-    /// The random id that this node proposes if the cluster has none.
-    candidate_id: ClusterId,
 }
 
 /// The state that the node has persisted in earlier runs, and its new incarnation.
@@ -170,8 +171,7 @@ pub async fn start(
         shutdown: setup.shutdown.clone(),
     };
     let slot_maps = layout.workers.iter().map(|_| setup.slot_map.detach()).collect();
-    let plan =
-        StartupContext { setup, slot_maps, candidate_id, file, config, own, id, layout, env };
+    let plan = StartupContext { setup, slot_maps, file, config, own, id, layout, env };
 
     let topology =
         Arc::new(Topology::with_capacity(PartitionId::INDEXES, Arc::new(map.placement.clone())));
@@ -183,7 +183,14 @@ pub async fn start(
     let log_counts = Arc::new(LogCounts::default());
     let (formed_sender, formed) = oneshot::channel();
     let incarnation = persisted.incarnation;
-    let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
+    let barrier = Barrier::new(
+        hello.clone(),
+        map.members.keys().copied(),
+        persisted.was_ready(),
+        candidate_id,
+    );
+    let (actors, managed) = plan.start(persisted, cores, hello, &topology, log_counts.clone());
+    let replica_manager = Context::<ReplicaManager>::new();
 
     let (connected, clients_max) = (plan.setup.connected.clone(), plan.setup.clients_max.clone());
     let sentinel = Sentinel::new(&plan.config, &map, id, connected, clients_max);
@@ -197,6 +204,7 @@ pub async fn start(
         disk: actors.disk.clone().map(|(log, snapshot_store)| (log, snapshot_store.into())),
         sentinel: sentinel.map(Actor::start),
         console: console.clone().into(),
+        replicas: replica_manager.address().into(),
     };
     let router =
         Router::new(id, topology, (map, plan.config.clone()), plan.setup.memory.clone(), local);
@@ -216,7 +224,8 @@ pub async fn start(
         refused.clone(),
     );
     map_store.do_send(map_store::Wire(router.clone()));
-    plan.wire(&actors, &users, &console, &router);
+    plan.wire(&actors, &users, &console, barrier, &router);
+    replica_manager.run(ReplicaManager::new(router.clone(), env, managed, formed_sender));
     let metrics = metrics.start();
 
     let Ports { clients, peers, http: web } = ports;
@@ -516,7 +525,8 @@ impl StartupContext {
         }
     }
 
-    /// Starts the actors. They receive each other's addresses later.
+    /// Starts the actors. They receive each other's addresses later. Also returns the parts of the
+    /// ReplicaManager, which starts last.
     fn start(
         &self,
         persisted: PersistedState,
@@ -524,9 +534,7 @@ impl StartupContext {
         hello: Hello,
         topology: &Topology,
         log_counts: Arc<LogCounts>,
-        formed_sender: oneshot::Sender<()>,
-    ) -> Actors {
-        let was_ready = persisted.was_ready();
+    ) -> (Actors, (Identity, Replicas, Connector)) {
         let directory = persisted.directory();
         let connector = Connector {
             config: self.file.clone(),
@@ -556,28 +564,18 @@ impl StartupContext {
             recovered.log_summary();
             self.start_disk(recovered, log_counts)
         });
-        let mut startup = Some(Startup::new(
-            Barrier::new(hello, map.members.keys().copied(), was_ready, self.candidate_id),
-            formed_sender,
-            connector,
-            replicas,
-            record,
-            self.env,
-        ));
+
         let workers = (0..self.layout.workers.len())
-            .map(|worker| self.start_worker(worker, incarnation, topology, startup.take()))
+            .map(|worker| self.start_worker(worker, incarnation, topology))
             .collect();
-        Actors { buckets, disk, workers }
+        (
+            Actors { buckets, disk, workers },
+            (Identity::new(hello, record, stop), replicas, connector),
+        )
     }
 
     /// Starts the actors that share a worker thread with a Bucket.
-    fn start_worker(
-        &self,
-        worker: usize,
-        incarnation: Incarnation,
-        topology: &Topology,
-        startup: Option<Startup>,
-    ) -> Worker {
+    fn start_worker(&self, worker: usize, incarnation: Incarnation, topology: &Topology) -> Worker {
         let (thread, NodeEnv { clock, failpoint, .. }) = (&self.layout.workers[worker], self.env);
         let (hasher, wait) = (self.setup.hasher, self.lock_wait());
         let mut transactions =
@@ -592,8 +590,7 @@ impl StartupContext {
             &mut Vec::new(),
         );
         Worker {
-            coordinator: thread
-                .start(move || Coordinator::new(transactions, startup, clock, failpoint)),
+            coordinator: thread.start(move || Coordinator::new(transactions, clock, failpoint)),
             locks: thread.start(LockManager::default),
         }
     }
@@ -636,6 +633,7 @@ impl StartupContext {
         actors: &Actors,
         users: &Addr<UserStore>,
         console: &Addr<Console>,
+        barrier: Barrier,
         router: &Arc<Router>,
     ) {
         let Actors { buckets, disk, workers } = actors;
@@ -666,10 +664,9 @@ impl StartupContext {
             let send = move |node, report| links.send_to_link(node, Packet::Available(report));
             actor.do_send(sentinel::Wire(router.buckets.clone(), Box::new(send)));
         }
-        // The first Coordinator connects to the other nodes, and its barrier can let clients in at
-        // once, so it is the last to start.
-        for (router, worker) in routers.into_iter().zip(workers).rev() {
-            worker.coordinator.do_send(coordinator::Wire(router));
+        let mut barrier = Some(barrier);
+        for (router, worker) in routers.into_iter().zip(workers) {
+            worker.coordinator.do_send(coordinator::Wire(router, barrier.take()));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The addresses of the actors that lead to the other nodes. They change with the cluster's members.
 //!
-//! A change replaces the whole table, so readers take no lock. Only the first Coordinator makes
+//! A change replaces the whole table, so readers take no lock. Only the ReplicaManager makes
 //! changes.
 
 use super::Router;

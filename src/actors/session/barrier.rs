@@ -12,7 +12,7 @@ use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
-use quorate_commands::spec::Spec;
+use quorate_commands::spec::{COUNTS_KEYS, Spec};
 use quorate_commands::transaction::{ExecReplyPlan, Queue};
 use quorate_commands::{is_replaced, session, spec};
 use quorate_pubsub::TopicKind;
@@ -98,7 +98,7 @@ impl Session {
             out.truncate(start);
             let (client, place) = (&self.state.client, place(&self.state.client, &self.worker));
             let counts_share =
-                client.is_cluster_mode && client.last.is_some_and(|last| last.name == "dbsize");
+                client.is_cluster_mode && client.last.is_some_and(|last| last.has(COUNTS_KEYS));
             plan = match counts_share
                 .then(|| cluster_mode::share(&self.worker).count_keys(spec, &place))
                 .flatten()

@@ -2,6 +2,7 @@
 //! partition.
 
 use super::retry::execute_on_leader;
+use crate::actors::catalog::{CatalogClient, CatalogError};
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
@@ -9,7 +10,7 @@ use quorate_base::ids::Now;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
 use quorate_commands::argv::Argv;
-use quorate_commands::catalog::{CatalogQuery, CatalogReply};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply};
 use quorate_commands::dump::read_libraries;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, KILL, REVOKE, ScriptCommand};
@@ -19,8 +20,7 @@ use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, Libr
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The maximum number of attempts of a catalog request during a leader change.
@@ -176,12 +176,13 @@ fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, 
     Ok(Program { sha, text: text.into(), function: None, flags })
 }
 
-/// Returns the current libraries and their version.
+/// Returns the current libraries and their revision.
 pub(super) async fn libraries(
     worker: &Rc<WorkerState>,
     budget: &mut RetryBudget,
-) -> Result<(Arc<Libraries>, Sha), Refused> {
-    let current = query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.version;
+) -> Result<(Arc<Libraries>, u64), Refused> {
+    let CatalogReply { version: current, stamp, .. } =
+        query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?;
     let is_outdated = worker.scripts.cache.borrow().libraries().1 != current;
     let _turn = if is_outdated {
         Some(wait_for_turn(worker, &worker.scripts.fetch_turn).await?)
@@ -190,18 +191,18 @@ pub(super) async fn libraries(
     };
     let (known, version) = worker.scripts.cache.borrow().libraries();
     if version == current {
-        return Ok((known, version));
+        return Ok((known, stamp.revision));
     }
-    let answer = query_catalog(worker, budget, CatalogQuery::Libraries(version)).await?;
+    let answer =
+        query_catalog(worker, budget, CatalogQuery::Get(CatalogRecord::Libraries, 0)).await?;
     let texts = match answer.content.as_deref() {
-        None => return Ok((known, version)),
-        Some([]) => Vec::new(),
+        None | Some([]) => Vec::new(),
         Some(payload) => read_libraries(payload, LIBRARIES_BYTES_MAX)?,
     };
     let libraries =
         Arc::new(Libraries::of(compile_all(worker, &texts, Duration::MAX).await?.iter())?);
     worker.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
-    Ok((libraries, answer.version))
+    Ok((libraries, answer.stamp.revision))
 }
 
 async fn wait_for_turn<'a>(
@@ -324,12 +325,12 @@ async fn swap(
     added: &[Library],
 ) -> Result<(), Refused> {
     for _ in 0..SWAPS_MAX {
-        let (before, version) = match change.flushes {
+        let (before, revision) = match change.flushes {
             // Do not load the libraries: the flush may be meant to remove one that no longer
             // compiles.
             true => (
                 Arc::default(),
-                query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.version,
+                query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.stamp.revision,
             ),
             false => libraries(worker, budget).await?,
         };
@@ -340,8 +341,10 @@ async fn swap(
         if !added.is_empty() && after.bytes() > bytes_max {
             return Err(format!("ERR the libraries exceed this node's limit of {bytes_max} bytes: delete some, or add memory").into());
         }
-        let swapped = query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?;
-        if swapped.content.is_some() {
+        let catalog =
+            CatalogClient::until(&worker.router, Instant::now() + worker.node.limits().lock_wait);
+        let swap = catalog.swap(CatalogRecord::Libraries, revision.saturating_add(1), &payload);
+        if swap.await.map_err(CatalogError::text)? {
             return Ok(());
         }
     }

@@ -10,7 +10,7 @@ use quorate_commands::argv::Argv;
 use quorate_commands::cluster_mode::{NodeShare, Reach, beyond_cut, moved};
 use quorate_commands::plan::{Plan, RoutingContext};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::Spec;
+use quorate_commands::spec::{COUNTS_KEYS, SHOWS_SLOTS, Spec};
 use quorate_commands::transaction::Queue;
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -40,10 +40,10 @@ pub(super) fn intercept(
     let error = if !state.redirects.admit(spec, reach, foreign.is_some(), is_in_transaction) {
         // All clients follow a redirect, even to the same node, but some do not retry `-TRYAGAIN`.
         foreign.or_else(|| redirect(reach.slot()?, own, worker)).unwrap_or_else(|| OVERTAKES.into())
-    } else if matches!(spec.name, "slots" | "shards") && is_cut_off(worker) {
+    } else if spec.has(SHOWS_SLOTS) && is_cut_off(worker) {
         "CLUSTERDOWN this node is cut off, and its slot map may be outdated: ask another node"
             .into()
-    } else if spec.name == "dbsize"
+    } else if spec.has(COUNTS_KEYS)
         && state.queue.is_none()
         && let Some((batches, layout)) = share(worker).count_keys(spec, &place)
     {

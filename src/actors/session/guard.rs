@@ -7,13 +7,11 @@ use crate::actors::worker::{ClientEntry, WorkerState};
 use crate::net::listen::{TcpStream, reject};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::TableIndex;
-use quorate_batch::machine::Scope;
-use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::gate;
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{ADMIN, CLUSTER_MODE, NO_AUTH, Run, Spec};
+use quorate_commands::spec::{CLUSTER_MODE, NO_AUTH, RESETS, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_config::Encryption;
 use quorate_resp::Limits;
@@ -244,7 +242,7 @@ pub(super) fn authorise(
         return Err(Denied::Deferred(Deferral::PauseEnded));
     }
     let is_subscribed = state.client.topics.any();
-    if is_subscribed && spec.name == "reset" {
+    if is_subscribed && spec.has(RESETS) {
         return Err(Denied::Deferred(Deferral::Unsubscribed));
     }
     state.client.last = Some(spec);
@@ -366,19 +364,7 @@ fn check_rules(
 /// the users are unconfirmed: stale rules could allow it, and it would run once the node
 /// reconnects.
 pub(super) fn needs_majority(spec: &Spec, table: TableIndex, worker: &WorkerState) -> bool {
-    let reaches_other_tables = match spec.run {
-        Run::Data(_) => {
-            spec.scope() == Scope::Partition
-                || spec.flags & ADMIN != 0
-                || matches!(spec.name, "copy" | "move")
-        }
-        Run::Script(_) => true,
-        Run::Acl(command) => {
-            matches!(command, AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
-        }
-        _ => spec.is_exec() || matches!(spec.name, "migrate" | "sync"),
-    };
     worker.node.serves()
         && (spec.data().is_some() && worker.needs_quorum(table)
-            || reaches_other_tables && worker.router.is_replicated(worker.setup.catalog))
+            || spec.reaches_other_tables() && worker.router.is_replicated(worker.setup.catalog))
 }

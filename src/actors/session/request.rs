@@ -22,7 +22,9 @@ use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::ScriptCommand;
-use quorate_commands::spec::{self, BLOCKING, Control, Run, STREAM_BLOCKS, SessionFn, Spec, WRITE};
+use quorate_commands::spec::{
+    self, BLOCKING, Control, PROBES, Run, STREAM_BLOCKS, SessionFn, Spec, WRITE,
+};
 use quorate_commands::transaction::Queue;
 use quorate_commands::{fence, session};
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -480,7 +482,7 @@ fn apply_modes(
         cluster_mode::intercept(spec, argv, state, worker, reply)?;
     }
     if state.client.tracking.is_on {
-        if spec.name == "ping" && state.reads.may_write && state.queue.is_none() {
+        if spec.has(PROBES) && state.reads.may_write && state.queue.is_none() {
             worker.statistics.count_call(spec);
             return Break(Some(Next::Run(Barrier::Ping(spec, argv.from(0).collect()))));
         }

@@ -155,8 +155,8 @@ fn plan_again(
     is_partial: bool,
     worker: &WorkerState,
 ) -> Option<(&'static Spec, ArgvBuf, Plan)> {
-    let (spec, _) = spec::by_code(op.head.code)
-        .filter(|(spec, _)| !is_partial && !spec.name.starts_with('('))?;
+    let (spec, _) =
+        spec::by_code(op.head.code).filter(|(spec, _)| !is_partial && !spec.is_internal())?;
     let args: ArgvBuf = std::iter::once(spec.name.as_bytes()).chain(op.args.iter()).collect();
     let plan =
         plan::plan(spec, args.argv(), &worker.setup.routing_context(op.head.table, op.head.resp3));

@@ -3,33 +3,27 @@
 //! once the change is in force on all nodes.
 
 use super::{BACK_DOOR, UserStore, has_back_door, is_open};
-use crate::actors::catalog::query_catalog;
+use crate::actors::catalog::{CatalogClient, CatalogError};
 use crate::actors::messages::users::{Change, Outcome, Reload, Save};
-use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_acl::edit::{Declarations, UsersEdit};
 use quorate_acl::lease::Rollout;
 use quorate_acl::users::Users;
 use quorate_base::error::Error;
-use quorate_commands::catalog::CatalogQuery;
+use quorate_base::ids::NodeId;
+use quorate_commands::catalog::CatalogRecord;
 use quorate_config::Config;
 use quorate_wal::{NodeDisk, private};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// The timeout for writing a change to the catalog, and again for its rollout to the nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The delay before a catalog request is retried.
-const RETRY_DELAY: Duration = Duration::from_millis(25);
-
-const NOT_CHANGED: &str =
-    "CLUSTERDOWN the partition that stores users and settings is unavailable: nothing was changed";
-const IN_DOUBT: &str = "UNKNOWN a node was lost during the change: it may have been applied";
 const NOT_CONFIRMED: &str =
     "UNKNOWN the change is stored, but a majority of the nodes has not confirmed it";
 const UNPROTECTED: &str = "ERR this change would allow administration without a password beyond \
@@ -56,65 +50,43 @@ struct PendingRollout {
 
 /// One change that is being written to the catalog.
 struct Attempt {
-    router: Arc<Router>,
-    until: Instant,
+    catalog: CatalogClient,
+    node: NodeId,
     config: Arc<Config>,
     /// Whether the node is exposed and its users protect it.
     is_protected: bool,
-    /// Whether an unanswered attempt of the last request may have been applied.
-    is_in_doubt: bool,
 }
 
 impl Attempt {
     async fn commit(
-        mut self,
+        self,
         edit: UsersEdit,
         known: Arc<Users>,
         declared: Option<Arc<Declarations>>,
     ) -> Result<(Users, usize), String> {
-        let later = self.query(CatalogQuery::Users(known.revision().number)).await?;
-        let mut before = later.unwrap_or_else(|| Users::clone(&known));
-        loop {
-            let (after, deleted) = edit.apply(&before, self.router.node, declared.as_deref())?;
+        let mut before = Users::clone(&known);
+        while !self.catalog.is_late() {
+            let later =
+                self.catalog.newer(CatalogRecord::Users, before.revision().number, Users::parse);
+            before = later.await.map_err(CatalogError::text)?.unwrap_or(before);
+            let (after, deleted) = edit.apply(&before, self.node, declared.as_deref())?;
             let revision = after.revision();
             if revision == before.revision() {
                 return Ok((after, deleted));
             }
-            if self.is_protected && is_open(&self.config, self.router.node, &after) {
+            if self.is_protected && is_open(&self.config, self.node, &after) {
                 return Err(UNPROTECTED.into());
             }
-            if has_back_door(&self.config, self.router.node, &after) {
+            if has_back_door(&self.config, self.node, &after) {
                 return Err(format!("ERR clients would need a password, {BACK_DOOR}"));
             }
-            before = self
-                .query(CatalogQuery::PutUsers(revision.number, &after.text().0))
-                .await?
-                .ok_or(IN_DOUBT)?;
-            if before.revision() == revision {
+            let text = after.text();
+            let swap = self.catalog.swap(CatalogRecord::Users, revision.number, &text.0);
+            if swap.await.map_err(CatalogError::text)? {
                 return Ok((after, deleted));
             }
-            // A later revision may be built on this one, and an edit must not be applied twice.
-            if self.is_in_doubt && before.revision().number > revision.number {
-                return Err(IN_DOUBT.into());
-            }
         }
-    }
-
-    /// Retries a request until it succeeds or the deadline passes. Writing the same revision twice
-    /// is harmless.
-    async fn query(&mut self, query: CatalogQuery<'_>) -> Result<Option<Users>, &'static str> {
-        self.is_in_doubt = false;
-        while Instant::now() < self.until {
-            match query_catalog(&self.router, query, Users::parse).await {
-                Ok(users) => return Ok(users),
-                Err(unanswered) => {
-                    self.is_in_doubt |=
-                        unanswered.may_have_written && matches!(query, CatalogQuery::PutUsers(..));
-                }
-            }
-            sleep(RETRY_DELAY).await;
-        }
-        Err(if self.is_in_doubt { IN_DOUBT } else { NOT_CHANGED })
+        Err(CatalogError::Unavailable.text().into())
     }
 }
 
@@ -134,7 +106,12 @@ impl UserStore {
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
         let config = self.config.clone();
-        let attempt = Attempt { router, until, config, is_protected, is_in_doubt: false };
+        let attempt = Attempt {
+            catalog: CatalogClient::until(&router, until),
+            node: self.node,
+            config,
+            is_protected,
+        };
         let committed = attempt.commit(edit, self.known.clone(), self.declared.clone());
         ctx.spawn(committed.into_actor(self).map(|committed, store, ctx| {
             store.changes.is_busy = false;
@@ -151,7 +128,7 @@ impl UserStore {
                     store.acknowledge();
                 }
                 Err(error) => {
-                    store.changes.is_in_doubt |= error == IN_DOUBT;
+                    store.changes.is_in_doubt |= error == CatalogError::InDoubt.text();
                     // Here and below, the client may have disconnected.
                     let _ = client.send(Err(error));
                 }

@@ -38,7 +38,7 @@ fn archived(cluster: &Cluster) -> String {
             Some(status(cluster).newest).filter(|time| *time > newest)
         });
     }
-    format!("--at {}", quorate_archive::time::format(newest.unwrap()))
+    format!("--at {}", quorate_logging::time::format(newest.unwrap()))
 }
 
 /// Restores table 0 into table 9, and returns the reply of a command there.
@@ -170,7 +170,7 @@ fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
         let first = cluster.wait_for("the archive catches up", TIMEOUT, || {
             status(cluster).newest.filter(|time| time.0 > recent)
         });
-        let moment = format!("--at {}", quorate_archive::time::format(first));
+        let moment = format!("--at {}", quorate_logging::time::format(first));
         assert_eq!(query_at(cluster, &moment, "DBSIZE"), "200");
     });
 }

@@ -88,7 +88,7 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
         cluster.advance(FAILOVER);
         let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().display();
-        let error = cluster.admin_fails(&format!("backup {path} --timeout 2"), "retrying");
+        let error = cluster.admin_fails(&format!("backup {path} --timeout 2s"), "retrying");
         for words in ["partitions 20-23 of table 1", "node 3", "--skip-tables 1,2 "] {
             assert!(error.contains(words), "{words}: {error}");
         }

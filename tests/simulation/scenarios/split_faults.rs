@@ -11,7 +11,7 @@ use quorate_base::ids::{Millis, NodeId};
 use quorate_base::slots::slot_of;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::version::NEWEST;
-use quorate_tools::admin::assess_statuses;
+use quorate_console::status_page::StatusPage;
 use quorate_wal::faulty::mounted::MountedDisk;
 
 /// The steps that only a split or merge takes.
@@ -370,9 +370,10 @@ fn status_counts_the_replicas_of_a_sealed_catalog() {
         split(cluster);
         cluster.kill(3);
         cluster.advance(seconds(2));
-        let statuses: Vec<_> = (1..=3).map(|id| cluster.status(id)).collect();
+        let statuses: Vec<_> =
+            (1..=3).map(|id| StatusPage::parse(&cluster.status(id)?.to_string()).ok()).collect();
         let members: Vec<_> = (1..).zip(statuses.iter().map(Option::as_ref)).collect();
-        let (_, health) = assess_statuses(&members).unwrap();
+        let health = StatusPage::assess(&members).unwrap();
         assert!(health.under_replicated.contains(&cluster.map(1).catalog.0), "{health:?}");
     });
 }

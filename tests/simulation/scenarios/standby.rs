@@ -427,7 +427,7 @@ fn old_primary_stops_accepting_writes_and_keeps_its_data() {
                 with_store(|store| store.is_down = false);
             }
             if fate == "forced" {
-                standby.tool().admin_fails("promote --timeout 6", "the store is down");
+                standby.tool().admin_fails("promote --timeout 6s", "the store is down");
             }
             let begun = cluster.now();
             assert!(
@@ -636,14 +636,14 @@ fn small_standby_stops_before_copies_fill_it() {
 
 #[test]
 fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
-    for cancel in ["promote --timeout 3", "promote --force"] {
+    for cancel in ["promote --timeout 3s", "promote --force"] {
         Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
             let (old, new) =
                 (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
             new.catch_up(&old);
             with_store(|store| store.is_down = true);
             old.call("SET unarchived 1");
-            old.tool().admin_fails("demote --timeout 3", "keeps trying");
+            old.tool().admin_fails("demote --timeout 3s", "keeps trying");
             assert_eq!(old.tool().try_admin(cancel).is_ok(), cancel.ends_with("force"));
             cluster.kill(1);
             with_store(|store| store.is_down = false);
@@ -708,7 +708,7 @@ fn switchover_waits_for_each_eventual_replica_and_cuts_off_a_stalled_tool() {
             .connect_to_table(1, 2)
             .pipeline(&Vec::from_iter((0..30).map(|n| format!("SET {n} 1"))));
         cluster.kill(3);
-        old.tool().admin_fails("demote --timeout 8", "on node 3");
+        old.tool().admin_fails("demote --timeout 8s", "on node 3");
         old.restart();
         old.tool().admin("demote");
         new.tool().admin_fails("promote", "cannot restore the eventual tables");

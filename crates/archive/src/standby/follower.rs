@@ -11,10 +11,10 @@ use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
 use quorate_batch::Batch;
 
-use crate::time;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_base::ids::{Millis, PartitionId, TableSet};
 use quorate_commands::standby::{RangeAction, RangeChange, pieces};
+use quorate_logging::time;
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::snapshot::Restorer;
 use quorate_partition::tail::LogRun;

@@ -14,7 +14,7 @@ use quorate_base::ids::{PartitionId, TableSet};
 use quorate_base::slots::{SLOTS, SlotRange};
 use quorate_batch::{Batch, Op};
 use quorate_commands::Redis;
-use quorate_commands::catalog::{CatalogQuery, NO_LIBRARIES};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord};
 use quorate_commands::standby::{RangeAction, RangeChange, visit_keys};
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::snapshot::Restorer;
@@ -251,8 +251,11 @@ impl Shadows {
     pub(super) fn catalog(&mut self, id: PartitionId) -> Option<CatalogCopy> {
         let replica = &mut self.0.get_mut(&id)?.replica;
         Some(
-            [CatalogQuery::Users(0), CatalogQuery::Libraries(NO_LIBRARIES)]
-                .map(|read| query(replica, read).unwrap_or_default()),
+            [
+                CatalogQuery::Get(CatalogRecord::Users, 0),
+                CatalogQuery::Get(CatalogRecord::Libraries, 0),
+            ]
+            .map(|read| query(replica, read).unwrap_or_default()),
         )
     }
 

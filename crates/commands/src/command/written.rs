@@ -6,7 +6,7 @@
 //! A script counts as a write to the table that was selected when it was called, and to every other
 //! table that its transaction changed.
 
-use super::{Run, ScriptCommand, Spec, WRITE};
+use super::{Run, ScriptCommand, Spec, TableScope, WRITE};
 use crate::argv::{Argv, table_index};
 use crate::stats::{NodeStats, WriteGuarantee};
 use quorate_base::ids::{TableIndex, TableSet};
@@ -33,11 +33,12 @@ impl WrittenTables {
             return;
         }
         self.insert(selected);
-        let first_table_argument = match spec.name {
-            "flushall" => return TableIndex::all().for_each(|table| self.insert(table)),
-            "swapdb" => 1,
-            "move" => 2,
-            "copy" => 3,
+        let first_table_argument = match spec.table_scope() {
+            Some(TableScope::AllTables) => {
+                return TableIndex::all().for_each(|table| self.insert(table));
+            }
+            Some(TableScope::Two) => 1,
+            _ if spec.other_table.is_some() => spec.keys.count(argv.len()) + 1,
             _ => return,
         };
         let named = argv.from(first_table_argument).filter_map(|arg| table_index(arg).ok());

@@ -8,6 +8,7 @@ use super::{held, write};
 use crate::call::Call;
 use crate::command::{Data, Spec};
 use crate::error::CommandResult;
+use crate::properties::EventualUse;
 use crate::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_store::eventual::crdt::{ExpiringValue, MergeIntent, MergedValue, PIECES_MAX};
@@ -17,43 +18,18 @@ use quorate_store::tables::{Access, Expires, KeyRef, Tables};
 use quorate_store::value::ValueType;
 use std::collections::BTreeSet;
 
-/// The single-key commands that CRDT tables support in addition to the ordinary ones.
-pub(super) const MERGING: &[&str] = &[
-    "incr",
-    "decr",
-    "incrby",
-    "decrby",
-    "sadd",
-    "srem",
-    "smembers",
-    "sismember",
-    "smismember",
-    "scard",
-    "hset",
-    "hmset",
-    "hget",
-    "hmget",
-    "hdel",
-    "hgetall",
-    "hkeys",
-    "hvals",
-    "hlen",
-    "hexists",
-    "hstrlen",
-    "hincrby",
-];
-
 fn intent(spec: &Spec, call: &Call<'_>) -> MergeIntent {
-    let from = |first: usize, step: usize| {
-        (first..call.args.len()).step_by(step).map(|at| call.args.get(at).to_vec()).collect()
-    };
-    let names: BTreeSet<Vec<u8>> = match spec.name {
-        "sadd" => from(1, 1),
-        "hset" | "hmset" => from(1, 2),
+    let names = match spec.eventual {
+        EventualUse::CrdtAdd { step } => {
+            call.args.iter().skip(1).step_by(step).map(<[u8]>::to_vec).collect()
+        }
         _ => BTreeSet::new(),
     };
-    let counts = matches!(spec.name, "incr" | "decr" | "incrby" | "decrby" | "hincrby");
-    MergeIntent { counts, writes: super::ALWAYS_WRITES.contains(&spec.name), names }
+    MergeIntent {
+        counts: spec.eventual == EventualUse::CrdtCounter,
+        writes: spec.eventual.overwrites(),
+        names,
+    }
 }
 
 /// Runs a command on a CRDT table. `keys` holds the argument indices of its keys.

@@ -4,19 +4,22 @@
 use super::{PopOptions, ScoreEnd};
 use crate::call::Call;
 use crate::command::{
-    CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data,
+    CommandGroup, DENYOOM, Doc, PLAIN, Spec, Split, Steps, WRITE, counted_keys, data,
 };
 use crate::error::{CommandResult, MALFORMED_REPLY};
+use crate::key_spec::KEY;
 use crate::lists::steps::{element, indexes_by_key};
 use crate::{codes, double};
 use quorate_batch::machine::Answered;
+use quorate_store::events::event;
 use quorate_store::number::parse_int;
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::FILL, fill, Split::Single),
-        doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" } },
+        doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" },
+        event: Some(event("zrangestore")), ..PLAIN },
 ];
 
 fn fill(call: &mut Call<'_>) -> CommandResult {

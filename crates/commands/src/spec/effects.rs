@@ -16,8 +16,9 @@
 
 use super::{Redis, by_code};
 use crate::call::Call;
-use crate::command::{DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, data_with_keys};
+use crate::command::{DENYOOM, PLAIN, SCRIPTING, Spec, Split, WRITE, data_with_keys};
 use crate::error::CommandResult;
+use crate::key_spec::NO_KEYS;
 use crate::{codes, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -35,9 +36,9 @@ const POSTPONE: OpCode = OpCode(u16::MAX);
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::EFFECT, apply, Split::Gather, visit_effect_keys),
-        doc: scripts::doc("7.0.0", "Applies a write made by a script.", "") },
+        doc: scripts::doc("7.0.0", "Applies a write made by a script.", ""), ..PLAIN },
     Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::GROWING_EFFECT, apply, Split::Gather, visit_effect_keys),
-        doc: scripts::doc("7.0.0", "Applies a write made by a script, if enough memory is available.", "") },
+        doc: scripts::doc("7.0.0", "Applies a write made by a script, if enough memory is available.", ""), ..PLAIN },
 ];
 
 /// Appends the effect of a command that ran at `timestamp`. `kind` is [`codes::GROWING_EFFECT`]

@@ -7,8 +7,9 @@ use super::Redis;
 use crate::argv::Argv;
 use crate::call::Call;
 use crate::codes;
-use crate::command::{NO_KEYS, Spec, Split, WRITE, data_with_keys};
+use crate::command::{PLAIN, Spec, Split, WRITE, data_with_keys};
 use crate::error::{CommandResult, SYNTAX};
+use crate::key_spec::NO_KEYS;
 use crate::waits::{NOT_EMPTY, available, doc, take};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -20,7 +21,7 @@ use std::ops::Range;
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(guarded)", arity: -2, flags: WRITE, keys: NO_KEYS, run: data_with_keys(codes::GUARDED, guarded, Split::Gather, visit_guarded_keys),
-        doc: doc("Runs a pop unless an earlier key has data for the blocked client.") },
+        doc: doc("Runs a pop unless an earlier key has data for the blocked client."), ..PLAIN },
 ];
 
 /// Appends an operation that runs a pop unless one of the `guards` fails. Its arguments are:

@@ -2,21 +2,16 @@
 
 use super::{CODES, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
-use crate::command::{
-    COPIES_VALUE, CommandGroup, GROWS_VALUES, RETURNS_VALUES, SCANS_VALUES, Spec,
-};
+use crate::command::{COPIES_VALUE, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES};
 use crate::error::refusal_text;
 use crate::events::{self, default_event};
-use crate::keys::expiry_argument;
 use crate::reply::Reply;
-use crate::{bits, codes, dump, eventual, fence, hyperloglog, rename, sort, strings, waits};
+use crate::{codes, eventual, sort, waits};
 use quorate_base::ids::{Millis, TableIndex};
-
 use quorate_batch::machine::{Answered, CommittedWrite, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
+use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
-use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
 
@@ -43,7 +38,7 @@ impl StateMachine for Redis {
     fn destination(op: &Op<'_>) -> TableIndex {
         let Op { head, args } = effects::growing_command(op).unwrap_or(*op);
         by_code(head.code)
-            .and_then(|(spec, _)| rename::destination(spec, head.table, args))
+            .and_then(|(spec, _)| spec.other_table?(head.table, args))
             .unwrap_or(head.table)
     }
 
@@ -74,17 +69,18 @@ impl StateMachine for Redis {
 
     fn eventual_value_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
         let sent = op.args.bytes().len();
-        match by_code(op.head.code).map_or("", |(spec, _)| spec.name) {
-            "mset" => op.args.iter().map(<[u8]>::len).max().unwrap_or(0),
-            name if name == "getset" || eventual::BLIND.contains(&name) => sent,
-            "v.set" => sent + eventual::concurrent_bytes(op, held, tables),
+        let Some((spec, _)) = by_code(op.head.code) else { return held + sent };
+        match op.head.code {
+            _ if spec.keys.step > 1 => op.args.iter().map(<[u8]>::len).max().unwrap_or(0),
+            _ if spec.eventual.is_blind() || spec.eventual.overwrites() => sent,
+            codes::V_SET => sent + eventual::concurrent_bytes(op, held, tables),
             _ if Redis::max_growth(op) == 0 => held + sent,
             _ => Redis::growth(op, &mut || held).saturating_add(held + sent),
         }
     }
 
     fn merges_record(code: OpCode) -> bool {
-        by_code(code).is_some_and(|(spec, _)| spec.name == "v.merge")
+        code == codes::V_MERGE
     }
 
     #[inline]
@@ -110,10 +106,8 @@ impl StateMachine for Redis {
     }
 
     fn uses_clock(op: &Op<'_>) -> bool {
-        by_code(op.head.code).is_some_and(|(spec, _)| {
-            matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")
-                || expiry_argument(spec.name, op).is_some()
-        })
+        by_code(op.head.code)
+            .is_some_and(|(spec, _)| spec.has(READS_CLOCK) || (spec.expiry)(op.args).is_some())
     }
 
     fn swapped_tables(op: &Op<'_>) -> Option<[TableIndex; 2]> {
@@ -178,32 +172,23 @@ impl StateMachine for Redis {
         if traits_of(op.head.code).flags & SCANS_VALUES == 0 {
             return 0;
         }
-        by_code(op.head.code).map_or(0, |(spec, _)| scan_cost(spec, op, values))
+        by_code(op.head.code).map_or(0, |(spec, _)| (spec.scan_cost)(op.args, values))
     }
 
     fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
         let op = &effects::growing_command(op).unwrap_or(*op);
-        let reach = match by_code(op.head.code) {
-            Some((spec, _)) if spec.name == "setrange" => strings::required_len(op.args),
-            Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => {
-                bits::required_len(op.args)
-            }
-            Some(_) if op.head.code == codes::FENCED => {
-                fence::setrange_args(op.args).map_or(0, strings::required_len)
-            }
-            Some((spec, _)) if spec.name == "restore" => dump::expanded_len(op.args),
-            Some((spec, _)) if spec.doc.group == CommandGroup::HyperLogLog => {
-                hyperloglog::DENSE_BYTES
-            }
-            _ => 0,
-        };
+        let reach = by_code(op.head.code)
+            .and_then(|(spec, _)| spec.padded_len)
+            .map_or(0, |len| len(op.args));
         reach.saturating_sub(values())
     }
 
     #[inline]
     fn max_growth(op: &Op<'_>) -> usize {
         match by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & GROWS_VALUES != 0 => max_growth_bytes(spec, op.args),
+            Some((spec, _)) if spec.flags & GROWS_VALUES != 0 => {
+                spec.padded_len.map_or(usize::MAX, |len| len(op.args))
+            }
             _ if op.head.code == codes::GROWING_EFFECT => {
                 effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
             }
@@ -306,46 +291,13 @@ fn outgrows_arguments(op: &Op<'_>) -> bool {
     }
 }
 
-/// Returns an upper bound on the bytes that a command may add to a value, however short its
-/// arguments are, as with a large `SETRANGE` offset. Returns `usize::MAX` if the growth depends on
-/// the stored data.
-fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
-    let offset = || usize::try_from(parse_int(args.get(1))?).ok();
-    let bytes = match spec.name {
-        "setrange" => offset().map(|at| at.saturating_add(args.get(2).len())),
-        "fenced" => fence::setrange_args(args).map(strings::required_len),
-        "setbit" => offset().map(|at| at / 8 + 1),
-        "restore" => Some(dump::expanded_len(args)),
-        "pfadd" | "pfdebug" | "pfmerge" => Some(hyperloglog::DENSE_BYTES),
-        _ => return usize::MAX,
-    };
-    // A command with an invalid offset changes nothing.
-    bytes.unwrap_or(0)
-}
-
-/// Returns the cost of a command that scans its values. It is not inlined, so that the check for
-/// all other commands is.
-#[inline(never)]
-fn scan_cost(spec: &Spec, op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-    match spec.name {
-        // `LCS` compares each byte of one value with each byte of the other.
-        "lcs" => (values() / 2).saturating_pow(2),
-        "restore" => dump::expanded_len(op.args),
-        "hscan" | "sscan" | "zscan" => {
-            let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
-            patterns.max().unwrap_or(0).saturating_mul(values())
-        }
-        _ => values(),
-    }
-}
-
 /// The default event of each operation, indexed by opcode.
 static OF_CODE: [EventCode; CODES] = {
     let mut events = [CHANGED; CODES];
     let mut code = 0;
     while code < CODES {
         if let Some(spec) = spec_of(code) {
-            events[code] = default_event(spec.name);
+            events[code] = default_event(spec);
         }
         code += 1;
     }

@@ -15,9 +15,10 @@
 use super::{Redis, by_code, effects, lookup, traits_of};
 use crate::archive::WHOLE;
 use crate::call::Call;
-use crate::command::{COPIES_VALUE, NO_KEYS, SCANS_VALUES, SCRIPTING, Spec, Split, WRITE, data};
+use crate::command::{COPIES_VALUE, PLAIN, SCANS_VALUES, SCRIPTING, Spec, Split, WRITE, data};
 use crate::dump::backup::{Commands, commands};
 use crate::error::{CommandResult, SYNTAX};
+use crate::key_spec::NO_KEYS;
 use crate::{codes, fence, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRange;
@@ -32,9 +33,9 @@ use std::collections::BTreeSet;
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(replay)", arity: -3, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::REPLAY, replay, WHOLE),
-        doc: scripts::doc("7.0.0", "Applies changes to a standby, and sets its clients' access.", "") },
+        doc: scripts::doc("7.0.0", "Applies changes to a standby, and sets its clients' access.", ""), ..PLAIN },
     Spec { name: "(count)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::COUNT_KEYS, count, WHOLE),
-        doc: scripts::doc("7.0.0", "Counts the keys of a table, even while a standby loads.", "") },
+        doc: scripts::doc("7.0.0", "Counts the keys of a table, even while a standby loads.", ""), ..PLAIN },
 ];
 
 /// The pseudo-opcodes of the changes that are no commands.

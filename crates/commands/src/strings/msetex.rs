@@ -3,12 +3,13 @@
 //! Across partitions it runs in two steps, so that the old values stay where they are: an `EXISTS`
 //! for each key, and then a `SET` for each key.
 
-use super::{SetOptions, Unit, When, options};
+use super::{SetOptions, When, options};
 use crate::argv::integer;
 use crate::call::Call;
 use crate::codes;
 use crate::command::{EmitFollowUp, EmitQuery, Steps};
 use crate::error::{CommandResult, MALFORMED_REPLY, SYNTAX};
+use crate::properties::Unit;
 use crate::reply::{Reply, integer_reply};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;

@@ -38,13 +38,13 @@ impl Workspace {
     ) -> Result<(), AbortReason> {
         let Some(code) = spec.data().map(|data| data.code) else { return Ok(()) };
         let (mut reply, all) = (Reply::new(out, place.resp3), place.partitions().iter());
-        match spec.name {
-            "flushdb" | "flushall" if !flushes(argv) => reply.error(&SYNTAX),
-            "flushdb" | "flushall" => {
-                self.flush(code, spec.name == "flushall", place, source)?;
+        match code {
+            codes::FLUSHDB | codes::FLUSHALL if !flushes(argv) => reply.error(&SYNTAX),
+            codes::FLUSHDB | codes::FLUSHALL => {
+                self.flush(code, code == codes::FLUSHALL, place, source)?;
                 reply.ok();
             }
-            "dbsize" => {
+            codes::DBSIZE => {
                 let replies = read_partitions(all, code, &[], place, source)?;
                 let TableChanges { is_emptied, keys } = self.changes(place.table, source);
                 let counted: i64 = replies.iter().filter_map(|count| integer_reply(count)).sum();
@@ -52,7 +52,7 @@ impl Workspace {
                 let are = keys.values().filter(|key| key.holds.is_some()).count() as i64;
                 reply.int(are + if is_emptied { 0 } else { counted - were });
             }
-            "keys" => {
+            codes::KEYS => {
                 let replies = read_partitions(all, code, &[argv.get(1)], place, source)?;
                 if let Some(error) = replies.iter().find(|replies| Redis::has_failed(replies)) {
                     reply.raw(error);
@@ -63,7 +63,7 @@ impl Workspace {
                 let found = replies.iter().flat_map(|replies| names(replies));
                 list(&corrected(found, &changes, true, wanted), &mut reply);
             }
-            "randomkey" => {
+            codes::RANDOMKEY => {
                 self.rng_state = place.hasher.digest(&self.rng_state.to_le_bytes());
                 let random = self.rng_state.cast_signed().to_string();
                 let changes = self.changes(place.table, source);
@@ -82,7 +82,7 @@ impl Workspace {
                 }
                 reply.bulk_or_nil(picked.as_deref());
             }
-            "scan" => self.scan(code, argv, place, source, &mut reply)?,
+            codes::SCAN => self.scan(code, argv, place, source, &mut reply)?,
             _ => reply.error("ERR This Redis command is not allowed in a script or in a transaction with a script"),
         }
         Ok(())

@@ -160,7 +160,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("limits: { lock_wait: soon }"),
-            "c.yaml:5:22: limits.lock_wait: expected a time such as 5000 (milliseconds), 500ms, 5s or 2m, found \"soon\"",
+            "c.yaml:5:22: limits.lock_wait: expected a time with a unit, such as 500ms, 5s, 2m or 7d, found \"soon\"",
         ),
         (
             with("log: { level: loud }"),
@@ -317,7 +317,7 @@ fn errors_give_location_and_remedy() {
             "c.yaml:5:16: replication.hearbeat: unknown field; did you mean \"heartbeat\"?",
         ),
         (
-            with("replication: { heartbeat: 5 }"),
+            with("replication: { heartbeat: 5ms }"),
             "c.yaml:5:27: replication.heartbeat: 5 ms is out of range; expected 10 to 10000 ms",
         ),
         (
@@ -453,7 +453,7 @@ bind: 0.0.0.0
 log: { level: off }
 tables:
   - { index: 5, name: carts, mode: strong, replicas: 1, durability: none }
-replication: { election_timeout: 2s, heartbeat: 500, segment: 1MiB, snapshot_after: 3MiB, retain: 0 }
+replication: { election_timeout: 2s, heartbeat: 500ms, segment: 1MiB, snapshot_after: 3MiB, retain: 0 }
 limits:
   key: 1KiB
   value: 2 MiB
@@ -466,7 +466,7 @@ limits:
   connections: 8
   backup: 32MiB
   idle: 1m
-  output_timeout: 1500
+  output_timeout: 1500ms
   lock_wait: 2m
   failover_wait: 0
 ",

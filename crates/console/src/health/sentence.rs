@@ -1,8 +1,9 @@
 //! The wording of the health sentence: the problems, the risk to data, and the margin.
 
-use super::{
-    DataRisk, Findings, HealthLevel, NodeCondition, Observations, ReplicationKind, TableLayout,
-};
+use super::HealthLevel;
+use super::findings::{DataRisk, Findings, Observations};
+use crate::layout::{ReplicationKind, TableLayout};
+use crate::status::NodeCondition;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the sentence.

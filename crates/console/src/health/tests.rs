@@ -1,7 +1,9 @@
 //! Tests of the health sentence, one situation at a time.
 
-use super::ReplicationKind::{Eventual, Failover, Strong};
 use super::*;
+use crate::layout::ReplicationKind::{Eventual, Failover, Strong};
+use crate::layout::{ReplicaPlace, ReplicationKind};
+use crate::status::{FollowerStatus, PeerReplicaStatus, ReplicaStatus};
 
 /// A cluster in which each table has one range per node.
 #[derive(Clone)]
@@ -30,7 +32,7 @@ impl Fixture {
                     let voters = range.iter().filter(|one| one.partition == place.partition);
                     let voters = voters.map(|one| one.node).collect();
                     let replica =
-                        ReplicaObservation { id: place.partition, voters, ..Default::default() };
+                        ReplicaStatus { id: place.partition, voters, ..Default::default() };
                     fixture.node(place.node).replicas.push(replica);
                 }
             }
@@ -43,7 +45,7 @@ impl Fixture {
         &mut self.nodes[usize::from(id) - 1]
     }
 
-    fn replicas(&mut self) -> impl Iterator<Item = &mut ReplicaObservation> {
+    fn replicas(&mut self) -> impl Iterator<Item = &mut ReplicaStatus> {
         self.nodes.iter_mut().flat_map(|node| &mut node.replicas)
     }
 
@@ -57,11 +59,8 @@ impl Fixture {
                 replica.serving = replica.leader == Some(node.id);
                 let others =
                     replica.voters.iter().filter(|one| replica.serving && **one != node.id);
-                let follower = |node: &u16| FollowerObservation {
-                    node: *node,
-                    active: true,
-                    ..Default::default()
-                };
+                let follower =
+                    |node: &u16| FollowerStatus { node: *node, active: true, ..Default::default() };
                 replica.followers = others.map(follower).collect();
             }
         }
@@ -85,7 +84,7 @@ impl Fixture {
         self
     }
 
-    fn follower(mut self, id: u16, change: fn(&mut FollowerObservation)) -> Fixture {
+    fn follower(mut self, id: u16, change: fn(&mut FollowerStatus)) -> Fixture {
         let followers = self.replicas().flat_map(|replica| &mut replica.followers);
         followers.filter(|one| one.node == id).for_each(change);
         self
@@ -226,7 +225,11 @@ fn eventual_table_depends_on_its_quorums() {
         .says("Degraded: node 3 is down; no data is at risk; no more nodes may fail.");
     let lagging = |nodes: &[u16]| {
         let mut cluster = any.clone();
-        let peers = nodes.iter().map(|node| PeerObservation { node: Some(*node), lag_ms: 9_000 });
+        let peers = nodes.iter().map(|node| PeerReplicaStatus {
+            node: Some(*node),
+            lag_ms: 9_000,
+            ..Default::default()
+        });
         cluster.node(1).replicas[0].peer_replicas = peers.collect();
         cluster
     };
@@ -319,7 +322,7 @@ fn only_replica_is_unavailable_while_its_handover_has_no_leader() {
     let source = &mut fixture.node(1).replicas[0];
     (source.voters, source.serving) = (vec![2], false);
     assert_eq!(fixture.health().unavailable, [0]);
-    let destination = ReplicaObservation { serving: true, ..fixture.node(1).replicas[0].clone() };
+    let destination = ReplicaStatus { serving: true, ..fixture.node(1).replicas[0].clone() };
     fixture.node(2).replicas.push(destination);
     assert_eq!(fixture.health().level, HealthLevel::Healthy);
 }

@@ -3,7 +3,7 @@
 //! The tables change first, together with their eviction policies and budgets. The nodes and the replica
 //! counts follow. A [`Claim`] keeps two runs from mixing their steps.
 
-use super::membership::{map_of, remaining_moves};
+use super::membership::remaining_moves;
 use super::{Cluster, call, partitions, settings, show, unexpected_reply};
 use crate::client::link::Link;
 use indicatif::HumanBytes;
@@ -197,8 +197,9 @@ fn await_earlier_change(cluster: &mut Cluster) -> Result<(), String> {
 /// so this prefers a node whose tables differ from `config`.
 fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, String> {
     let latest = cluster.required_map()?;
-    let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-    let mut maps = statuses.filter(|status| status["formed"] == true).filter_map(map_of);
+    let statuses = cluster.statuses();
+    let mut maps =
+        statuses.filter(|status| status.own.formed).filter_map(|status| status.map.clone());
     let differs = |map: &ClusterMap| {
         let mut tables = config.tables().iter();
         tables.any(|table| map.schema.definition(table.index).1 != table.definition().1)
@@ -247,13 +248,12 @@ fn check_fixed_settings(
     config: &Config,
     map: &ClusterMap,
 ) -> Result<(), String> {
-    let status = cluster.nodes.iter().find_map(|node| node.status.as_ref());
-    let running = status.and_then(|status| status["shared_settings"].as_array());
+    let running = cluster.statuses().next().map_or(&[][..], |status| &status.shared_settings);
     // A cluster without a durable table stores no map, so its tables cannot change either.
     let has_log = map.schema.classes().any(|(_, class)| class.is_logged());
     for (field, value) in config.shared_settings() {
-        let pair = running.into_iter().flatten().find(|pair| pair[0] == field);
-        let Some(old) = pair.and_then(|pair| pair[1].as_str()).filter(|old| *old != value) else {
+        let Some((_, old)) = running.iter().find(|(name, old)| *name == field && *old != value)
+        else {
             continue;
         };
         if !has_log || FIXED_SETTINGS.contains(&field.as_str()) {

@@ -10,15 +10,16 @@ use super::progress::human_bytes;
 use super::retry::RetryingClient;
 use super::settings::Overrides;
 use super::{Cluster, unexpected_reply};
+use quorate_base::class::Durability;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use quorate_base::size::{MEMORY_PER_RECORD, Size};
 use quorate_base::slots::{SLOTS, slot_of};
 use quorate_cluster::map::ClusterMap;
+use quorate_console::status_page::ClassMode;
 use quorate_resp::Value;
 use quorate_store::item::Item;
 use quorate_store::pages::PagedItem;
 use quorate_store::value::Encoding;
-use serde_json::Value as Json;
 
 /// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are in use.
 const CELL_BYTES_MAX: usize = 20;
@@ -123,33 +124,31 @@ impl SpaceNeeded {
         let mut settings = memory_settings(client)?;
         settings.extend(restored.clone());
         let setting = |name: &str| settings.get(name).map(String::as_str);
-        let statuses = || cluster.nodes.iter().map(|node| node.status.as_ref());
-        let available =
-            statuses().flatten().filter_map(|one| one["memory"]["available"].as_u64()).min();
+        let available = cluster.statuses().map(|one| one.own.memory.available).min();
         let total = limit(setting("maxmemory"), available.unwrap_or(0));
-        let classes = statuses().flatten().find_map(|status| status["tables"].as_array());
         let mut tables = Vec::new();
-        for class in classes.into_iter().flatten() {
-            let numbers = class["tables"].as_array().into_iter().flatten().filter_map(Json::as_u64);
-            let numbers: Vec<u64> = numbers.collect();
-            for table in TableIndex::all().filter(|one| numbers.contains(&(one.index() as u64))) {
-                if let Some(replicas @ 2..) = class["replicas"].as_u64()
+        for class in cluster.statuses().take(1).flat_map(|status| &status.tables) {
+            let is_eventual = class.mode == ClassMode::Eventual;
+            for table in TableIndex::all().filter(|one| class.tables.contains(&(*one).into())) {
+                if is_eventual
+                    && class.replicas > 1
                     && let Some(available @ 1..) = available
-                    && class["mode"] == "eventual"
                 {
-                    self.tables[table.index()].check_records(replicas as usize, available)?;
+                    self.tables[table.index()].check_records(class.replicas, available)?;
                 }
-                tables.push((table, class["mode"] == "eventual", class["durability"] != "none"));
+                tables.push((table, is_eventual, class.durability != Some(Durability::None)));
             }
         }
         let (map, nodes) = (cluster.map(), cluster.nodes.len() as u64);
         for node in &cluster.nodes {
-            let status = node.status.as_ref().unwrap_or(&Json::Null);
-            let memory = match status["memory"]["limit"].as_u64() {
+            // A server without an HTTP port has reported only its tables.
+            let status =
+                node.status.as_ref().filter(|page| page.map.is_some()).map(|page| &page.own);
+            let memory = match status.map(|status| status.memory.limit) {
                 Some(own) if !restored.contains_key("maxmemory") => (own > 0).then_some(own),
                 _ => total,
             };
-            let kept = status["memory"]["used"].as_u64().filter(|_| keeps_data).unwrap_or(0);
+            let kept = status.filter(|_| keeps_data).map_or(0, |status| status.memory.used);
             let (mut in_memory, mut on_disk) = (kept, 0);
             for &(table, is_eventual, is_durable) in &tables {
                 let space = &self.tables[table.index()];
@@ -170,7 +169,11 @@ impl SpaceNeeded {
                 on_disk += if is_durable { bytes } else { 0 };
             }
             check_fits(in_memory, "maxmemory", memory)?;
-            check_fits(on_disk, "the disk space", status["disk"]["table_capacity"].as_u64())?;
+            check_fits(
+                on_disk,
+                "the disk space",
+                status.and_then(|status| Some(status.disk?.table_capacity)),
+            )?;
         }
         Ok(())
     }

@@ -23,6 +23,7 @@ use crate::output;
 use clap::Args;
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::slot_of;
+use quorate_config::duration::parse_duration;
 use quorate_transport::socket::blocking;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::ExitCode;
@@ -58,17 +59,17 @@ pub(super) struct CompareOptions {
     #[command(flatten)]
     selection: Selection,
     /// Recheck the differing keys for this long, in case a follower lags
-    #[arg(long, default_value_t = 5, value_name = "SECONDS")]
-    recheck: u16,
-    /// Accept expiry times that differ by this much; by default 0, or 1000 before Redis 7
-    #[arg(long, value_name = "MILLISECONDS")]
-    expiry_tolerance: Option<u64>,
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
+    recheck: Duration,
+    /// Accept expiry times that differ by this much; by default 0, or 1s before Redis 7
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    expiry_tolerance: Option<Duration>,
     /// Do not compare how often the pending entries of streams were delivered
     #[arg(long)]
     ignore_delivery_counts: bool,
-    /// Give up after this many seconds without progress
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up after this long without progress
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 /// Runs the comparison, prints the differences, and returns the exit code.
@@ -76,7 +77,7 @@ pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<ExitCod
     let source = options.source.source()?;
     let (server, shards) = (source.server()?, source.settled_shards()?);
     let primaries: Vec<Cluster> = shards.iter().map(|shard| shard.primary.as_cluster()).collect();
-    let timeout = Duration::from_secs(options.timeout.into());
+    let timeout = options.timeout;
     let mut comparison = Comparison {
         options,
         shards: &shards,
@@ -149,7 +150,10 @@ impl Comparison<'_> {
                 has_expiry_times,
                 has_field_expiry: [source.has_command("HPEXPIRETIME")?, true],
                 is_eventual: false,
-                tolerance: self.options.expiry_tolerance.unwrap_or(tolerance),
+                tolerance: self
+                    .options
+                    .expiry_tolerance
+                    .map_or(tolerance, |time| time.as_millis() as u64),
                 ignores_delivery_counts: self.options.ignore_delivery_counts,
             });
         }
@@ -351,7 +355,7 @@ impl Comparison<'_> {
     /// Keys that become equal must not extend the time: keys that the cluster lacks would otherwise
     /// go unreported for as long as they keep expiring at the source.
     fn report_suspects(&mut self) -> Result<(), String> {
-        let period = Duration::from_secs(self.options.recheck.into());
+        let period = self.options.recheck;
         let (start, mut delay) = (Instant::now(), RECHECK_DELAY_MIN);
         let total = self.suspect_count();
         if total > 0 && !period.is_zero() {

@@ -16,6 +16,7 @@ use crate::client::link::Link;
 use crate::output;
 use clap::Args;
 use quorate_base::ids::Millis;
+use quorate_config::duration::parse_timeout;
 use quorate_resp::Value;
 use std::time::Duration;
 
@@ -34,15 +35,15 @@ pub(super) struct CopyArgs {
     /// Copy into tables that are not empty, and overwrite keys of the same name; other keys stay
     #[arg(long)]
     replace: bool,
-    /// Give up after this many seconds without progress
-    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..))]
-    timeout: u16,
+    /// Give up after this long without progress
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_timeout)]
+    timeout: Duration,
 }
 
 /// Copies the source's functions and keys to the cluster.
 pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
     let (source, selection) = (args.source.source()?, &args.selection);
-    let timeout = Duration::from_secs(args.timeout.into());
+    let timeout = args.timeout;
     let has_version_7 = source.server()?.version >= [7, 0, 0];
     let shards = source.settled_shards()?;
     let mut client = RetryingClient::new(cluster, timeout);

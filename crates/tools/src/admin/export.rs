@@ -14,6 +14,7 @@ use quorate_base::ids::TABLES;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::RdbTarget;
 use quorate_commands::dump::export::{Export, ExportSource, ExportStep, ImageHandle, Loss};
+use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
 use quorate_store::number::parse_int;
 use quorate_sys::clock::{clocks, wall_clock};
@@ -50,9 +51,9 @@ pub(super) struct ExportArgs {
     /// Leave out these tables; their partitions may then be unavailable
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
     skip_tables: Vec<u8>,
-    /// Give up after this many seconds without progress
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up after this long without progress
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
@@ -114,7 +115,7 @@ fn convert_cluster(
     cluster: &Cluster,
     args: &ExportArgs,
 ) -> Result<(Export, NamedTempFile), String> {
-    let mut client = RetryingClient::new(cluster, Duration::from_secs(args.timeout.into()));
+    let mut client = RetryingClient::new(cluster, args.timeout);
     read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
         convert(moment, args, |request| {
             match client.call(&request.argv().from(0).collect::<Vec<_>>())? {

@@ -39,8 +39,10 @@ use crate::output;
 use checkpoint::{Checkpoint, Phase};
 use clap::Args;
 use lag::Lag;
+use quorate_base::class::Durability;
 use quorate_base::ids::TABLES;
 use quorate_commands::settings::READ_ONLY;
+use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
 use shard::ShardFollower;
 use std::hash::{BuildHasher, RandomState};
@@ -83,9 +85,9 @@ pub(super) struct FollowOptions {
     /// Stop reading from the source while this many MiB are spooled
     #[arg(long, default_value_t = 16_384, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     spool_limit: u32,
-    /// Give up after this many seconds without the source or the cluster
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up after this long without the source or the cluster
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 /// The reason that a shard's follower cannot continue on its connection.
@@ -136,14 +138,15 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
     let writable = ["CLUSTER", "WRITABLE"].map(Vec::from).to_vec();
     cluster.nodes.iter_mut().for_each(|node| node.greeting.push(writable.clone()));
     let topology = Topology::discover(&options.source)?;
-    let timeout = Duration::from_secs(options.timeout.into());
+    let timeout = options.timeout;
     let (shards, spool_dir) = (topology.shards.len(), options.spool_dir.clone());
     let spool_dir = spool_dir.unwrap_or_else(std::env::temp_dir);
     spool::spool(spool_dir.clone(), 1).0.write(b"probe")?;
-    for class in strong_classes(&cluster).filter(|class| class["durability"] == "none") {
+    for class in strong_classes(&cluster).filter(|class| class.durability == Some(Durability::None))
+    {
         output::eprint_line(&format!(
-            "warning: tables {} lose keys when a node restarts, and the follower cannot notice",
-            class["tables"]
+            "warning: tables {:?} lose keys when a node restarts, and the follower cannot notice",
+            class.tables
         ));
     }
     if options.force {

@@ -12,6 +12,7 @@ use super::writer::KEY_EXISTS;
 use super::{Cluster, show};
 use crate::output;
 use clap::Args;
+use quorate_config::duration::parse_duration;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
 use std::path::PathBuf;
@@ -42,9 +43,9 @@ pub(super) struct Import {
     from: Option<u64>,
     #[command(flatten)]
     selection: Selection,
-    /// Give up after this many seconds without progress
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up after this long without progress
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 impl Import {
@@ -81,7 +82,7 @@ impl Import {
             cluster.name
         ))?;
         let tables = report.tables().map(|table| table.index());
-        report_remaining(&cluster, tables, report.keys(), self.timeout())
+        report_remaining(&cluster, tables, report.keys(), self.timeout)
     }
 
     fn dry_run(
@@ -129,11 +130,7 @@ impl Import {
         cluster: Option<&'a Cluster>,
         purpose: Purpose,
     ) -> Result<Loader<'a>, String> {
-        Loader::with_purpose(cluster, &self.selection, purpose, self.timeout())
-    }
-
-    fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout.into())
+        Loader::with_purpose(cluster, &self.selection, purpose, self.timeout)
     }
 
     /// Passes all files to `loader`, from their start.
@@ -156,7 +153,7 @@ impl Import {
     /// Checks the keys in the cluster against the options, after `loader` has read the files.
     fn check_start(&self, cluster: &Cluster, loader: &Loader<'_>) -> Result<(), String> {
         let report = loader.report();
-        let mut client = RetryingClient::new(cluster, self.timeout());
+        let mut client = RetryingClient::new(cluster, self.timeout);
         let mut occupied = None;
         for table in report.tables() {
             let keys = count_keys(&mut client, [table.index()])?;

@@ -12,10 +12,11 @@ use quorate_base::size::Size;
 use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::repartition::unreached_counts;
 use quorate_cluster::map::{ClusterMap, MemberState, planner};
+use quorate_cluster::node_health::HealthSummary;
 use quorate_console::health::numbered;
+use quorate_console::status_page::StatusPage;
 use quorate_resp::Value;
 use quorate_transport::socket::blocking;
-use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -77,18 +78,10 @@ fn parse_rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Returns the cluster map in a node's status.
-pub(super) fn map_of(status: &Json) -> Option<ClusterMap> {
-    ClusterMap::parse(status["map"].to_string().as_bytes())
-}
-
 impl Cluster {
     /// Returns the latest map that any node has reported.
     pub(super) fn map(&self) -> Option<ClusterMap> {
-        let statuses = self.nodes.iter().filter_map(|node| node.status.as_ref());
-        // A node that is not formed reports only the map that its own file implies.
-        let rank = |status: &&Json| (status["formed"] == true, status["map"]["revision"].as_u64());
-        map_of(statuses.max_by_key(rank)?)
+        StatusPage::latest(self.statuses())?.map.clone()
     }
 
     pub(super) fn required_map(&self) -> Result<ClusterMap, String> {
@@ -115,9 +108,7 @@ impl Cluster {
         let running = self.running();
         self.nodes.iter().find_map(|node| {
             let status = node.status.as_ref()?;
-            let lists = ["unreachable", "never_connected"].map(|field| status[field].as_array());
-            let mut ids =
-                lists.into_iter().flatten().flatten().filter_map(|id| Some(id.as_u64()? as u16));
+            let mut ids = status.own.unreachable.iter().chain(&status.own.never_connected).copied();
             Some((node.id, ids.find(|id| running.contains(&NodeId(*id)))?))
         })
     }
@@ -126,10 +117,8 @@ impl Cluster {
     fn rebuilding(&self) -> BTreeSet<(PartitionId, NodeId)> {
         let mut all = BTreeSet::new();
         for node in &self.nodes {
-            let replicas = node.status.iter().filter_map(|status| status["replicas"].as_array());
-            let rebuilding = replicas.flatten().filter(|one| one["rebuilding"] == true);
-            let ids = rebuilding.filter_map(|one| one["id"].as_u64());
-            all.extend(ids.map(|id| (PartitionId(id as u32), NodeId(node.id))));
+            let rebuilding = node.replicas().filter(|one| one.rebuilding);
+            all.extend(rebuilding.map(|one| (PartitionId(one.id), NodeId(node.id))));
         }
         all
     }
@@ -137,7 +126,7 @@ impl Cluster {
     /// Connects to the first node that is ready.
     pub(super) fn any_link(&self) -> Result<Link, String> {
         let nodes = self.nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?)));
-        let best = nodes.min_by_key(|(_, status)| status["health"] != "ready");
+        let best = nodes.min_by_key(|(_, status)| status.own.health != HealthSummary::Ready);
         best.ok_or("no node is reachable")?.0.link()
     }
 
@@ -150,7 +139,7 @@ impl Cluster {
             self.nodes.iter().filter(|node| node.status.is_some()).collect();
         // A node that is cut off would judge the quorums wrongly.
         nodes.sort_by_key(|node| {
-            node.status.as_ref().is_none_or(|status| status["health"] != "ready")
+            node.status.as_ref().is_none_or(|status| status.own.health != HealthSummary::Ready)
         });
         let (mut problem, mut doubt) = ("no node is reachable".to_owned(), "");
         for node in nodes {

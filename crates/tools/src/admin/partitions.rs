@@ -114,14 +114,7 @@ fn list(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
 
 /// Returns the memory of a partition's largest replica.
 fn bytes(cluster: &Cluster, id: PartitionId) -> u64 {
-    let replicas =
-        cluster.nodes.iter().filter_map(|node| node.status.as_ref()?["replicas"].as_array());
-    replicas
-        .flatten()
-        .filter(|one| one["id"] == id.0)
-        .filter_map(|one| one["bytes"].as_u64())
-        .max()
-        .unwrap_or(0)
+    cluster.statuses().filter_map(|status| Some(status.own.replica(id.0)?.bytes)).max().unwrap_or(0)
 }
 
 /// Describes the splits and merges that have not finished.

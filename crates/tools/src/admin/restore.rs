@@ -19,11 +19,11 @@ use quorate_base::ids::{Millis, TABLES, TableIndex, TableSet};
 use quorate_base::slots::slot_of;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::backup::{Commands, commands};
+use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
 use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value as StoredValue};
 use std::collections::BTreeMap;
-
 use std::time::Duration;
 
 /// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
@@ -66,9 +66,9 @@ pub(super) struct RestoreArgs {
     /// Resume an interrupted restore, skipping this many keys
     #[arg(long, value_name = "KEYS", conflicts_with = "force")]
     from: Option<u64>,
-    /// Give up after this many seconds without progress
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up after this long without progress
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 /// A moment whose keys have all been decoded. The restore reads them a second time.
@@ -104,7 +104,11 @@ pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), S
 
 impl RestoreArgs {
     /// Returns the options for adding the newest state of some tables to the cluster.
-    pub(super) fn of_tables(location: Location, tables: TableSet, timeout: u16) -> RestoreArgs {
+    pub(super) fn of_tables(
+        location: Location,
+        tables: TableSet,
+        timeout: Duration,
+    ) -> RestoreArgs {
         let (choice, drop_ttls, force, settings, users) = Default::default();
         RestoreArgs {
             location,
@@ -175,8 +179,7 @@ impl Verified {
 
     /// Writes the selected keys to the cluster. A restore of all keys also writes the functions.
     pub(super) fn restore(&self, cluster: &Cluster, args: &RestoreArgs) -> Result<(), String> {
-        let (Verified { backup, selected, .. }, timeout) =
-            (self, Duration::from_secs(args.timeout.into()));
+        let (Verified { backup, selected, .. }, timeout) = (self, args.timeout);
         let (keys, done, tables) =
             (backup.keys(), args.from.unwrap_or(0), ClusterTables::of(cluster));
         if done > keys {
@@ -601,7 +604,7 @@ mod tests {
             Some((reply + "\r\n").into_bytes())
         };
         fake::cluster(&mut answer, |cluster| {
-            let line = format!("restore {} --timeout {} {held}", dir.display(), timeout.as_secs());
+            let line = format!("restore {} --timeout {}s {held}", dir.display(), timeout.as_secs());
             let matches = RestoreArgs::augment_args(clap::Command::new("restore"))
                 .get_matches_from(line.split_whitespace());
             let args = RestoreArgs::from_arg_matches(&matches).unwrap();

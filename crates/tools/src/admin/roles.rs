@@ -11,11 +11,12 @@ use super::{Cluster, Node, call, show};
 use crate::output;
 use clap::Args;
 use quorate_archive::source::scope;
-use quorate_archive::time;
 use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_base::ids::TableIndex;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_config::Config;
+use quorate_config::duration::parse_duration;
+use quorate_logging::time;
 use quorate_resp::Value;
 use quorate_transport::socket::blocking;
 use std::path::{Path, PathBuf};
@@ -42,9 +43,9 @@ pub(super) struct PromoteArgs {
     /// File with its encryption key
     #[arg(long, value_name = "FILE", requires = "archive")]
     key_file: Option<PathBuf>,
-    /// Stop waiting after this many seconds; the promotion continues
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Stop waiting after this long; the promotion continues
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 #[derive(Debug, Args)]
@@ -55,9 +56,9 @@ pub(super) struct DemoteArgs {
     /// Delete all keys and follow the archive, even if it lacks some writes
     #[arg(long)]
     force: bool,
-    /// Stop waiting after this many seconds; the demotion continues
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Stop waiting after this long; the demotion continues
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 /// Runs `admin promote`. `file` is the configuration file, if there is one.
@@ -223,9 +224,9 @@ fn set_role(cluster: &Cluster, next: RoleState) -> Result<(), String> {
 }
 
 /// Waits for the end of a change of role, and prints the archive's status meanwhile.
-fn wait(cluster: &mut Cluster, timeout: u16, advice: &str) -> Result<RoleState, String> {
+fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleState, String> {
     let (begun, mut printed) = (Instant::now(), Instant::now());
-    while begun.elapsed().as_secs() < timeout.into() {
+    while begun.elapsed() < timeout {
         if let Some(state) = role(cluster).ok().filter(|state| {
             !matches!(
                 state.role,
@@ -245,7 +246,7 @@ fn wait(cluster: &mut Cluster, timeout: u16, advice: &str) -> Result<RoleState, 
         blocking::sleep(POLL_INTERVAL);
     }
     Err(format!(
-        "the cluster has not finished after {timeout} s, and keeps trying: see its log; {advice}"
+        "the cluster has not finished after {timeout:?}, and keeps trying: see its log; {advice}"
     ))
 }
 

@@ -8,11 +8,11 @@ use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_commands::stats::{format_partition_count, runs};
-use quorate_console::health::{
-    ClusterHealth, HealthLevel, NodeCondition, NodeObservation, ReplicaPlace, TableLayout, assess,
-};
+use quorate_console::health::{ClusterHealth, HealthLevel};
+use quorate_console::layout::{ReplicaPlace, TableLayout};
+use quorate_console::status::{FollowerStatus, ReplicaStatus};
+use quorate_console::status_page::{ClassMode, ClassStatus, StatusPage};
 use quorate_transport::socket::blocking;
-use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,19 +31,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Result<(), String> {
     let judge = |nodes: &[Node]| {
         let statuses: Vec<_> = nodes.iter().map(|node| (node.id, node.status.as_ref())).collect();
-        assess_statuses(&statuses).ok_or("no node reports the layout of its tables")
+        StatusPage::assess(&statuses).ok_or("no node is reachable")
     };
-    let (mut layout, mut health) = judge(&cluster.nodes)?;
+    let mut health = judge(&cluster.nodes)?;
     for _ in 0..RETRIES_MAX {
-        if health.level == HealthLevel::Healthy || statuses(&cluster).count() < cluster.nodes.len()
+        if health.level == HealthLevel::Healthy || cluster.statuses().count() < cluster.nodes.len()
         {
             break;
         }
         blocking::sleep(RETRY_DELAY);
         cluster.refresh_statuses();
-        (layout, health) = judge(&cluster.nodes)?;
+        health = judge(&cluster.nodes)?;
     }
-    let role = statuses(&cluster).find_map(|status| status["archive"]["role"].as_str());
+    let role = cluster.statuses().find_map(|status| Some(status.own.archive.as_ref()?.role));
     if as_json {
         let nodes =
             cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
@@ -53,14 +53,14 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
             json!({ "cluster": cluster.name, "health": health, "nodes": nodes })
         ))?;
     } else {
-        if role.is_some_and(|role| role != "primary") {
+        if role.is_some_and(|role| role != ClusterRole::Primary) {
             show("This cluster is not the primary, and rejects writes: see the last line.")?;
         }
-        show(&describe(&cluster, &layout, &health, lists_all))?;
+        show(&describe(&cluster, &health, lists_all))?;
         describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
     }
     match health.level {
-        _ if role == Some("fenced") => {
+        _ if role == Some(ClusterRole::Fenced) => {
             Err("the cluster is fenced, and may have the only copy of its last writes".into())
         }
         HealthLevel::Healthy => Ok(()),
@@ -68,52 +68,13 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
     }
 }
 
-/// Judges a cluster by the `/status` of each member, which is `None` if the member has not responded.
-/// Also returns the layout of the tables, according to the latest cluster map. Returns `None` if no
-/// status has a layout.
-pub fn assess_statuses(
-    members: &[(u16, Option<&Json>)],
-) -> Option<(Vec<TableLayout>, ClusterHealth)> {
-    let statuses = members.iter().filter_map(|(_, status)| *status);
-    let latest =
-        statuses.max_by_key(|one| (one["formed"] == true, one["map"]["revision"].as_u64()))?;
-    let layout = Vec::deserialize(&latest["layout"]).ok()?;
-    let health = assess(&layout, &members.iter().map(observe).collect::<Vec<_>>());
-    Some((layout, health))
-}
-
-/// Extracts the facts that decide the cluster's health from a node's status.
-fn observe(&(id, status): &(u16, Option<&Json>)) -> NodeObservation {
-    let Some(status) = status else { return NodeObservation { id, ..NodeObservation::default() } };
-    let ids = |name| Vec::<u16>::deserialize(&status[name]).unwrap_or_default();
-    NodeObservation {
-        id,
-        condition: match status["health"].as_str() {
-            Some("waiting") => NodeCondition::Starting,
-            Some("stopping") => NodeCondition::Stopping,
-            Some("disk_stalled") => NodeCondition::DiskStalled,
-            Some("certificate_expired") => NodeCondition::CertificateExpired,
-            _ if status["memory"]["alarm"] == true || status["memory"]["full"] == true => {
-                NodeCondition::OutOfMemory
-            }
-            _ if status["disk"]["low"] == true => NodeCondition::DiskLow,
-            _ => NodeCondition::Up,
-        },
-        unreachable: ["unreachable", "suspected", "never_connected"].map(ids).concat(),
-        replicas: Vec::deserialize(&status["replicas"]).unwrap_or_default(),
-    }
-}
-
 /// Returns a line about the archive, if the cluster has one. A lagging archive does not make a restart unsafe, so it does
 /// not affect the health.
 pub(super) fn describe_archive(cluster: &Cluster) -> Option<String> {
-    let reports = cluster
-        .nodes
-        .iter()
-        .filter_map(|node| ArchiveStatus::deserialize(&node.status.as_ref()?["archive"]).ok());
+    let reports = cluster.statuses().filter_map(|status| status.own.archive.clone());
     let ArchiveStatus { is_active, newest, gaps, problem, role, applied } =
         reports.max_by_key(|one| (one.is_active, one.newest))?;
-    let at = |text, time| format!("{text} {}", quorate_archive::time::format(time));
+    let at = |text, time| format!("{text} {}", quorate_logging::time::format(time));
     let mut parts = Vec::new();
     if role == ClusterRole::Primary {
         parts.extend(newest.map(|time| at("restorable up to", time)));
@@ -137,12 +98,8 @@ pub(super) fn describe_archive(cluster: &Cluster) -> Option<String> {
     Some(format!("\nArchive: {}", parts.join("; ")))
 }
 
-fn describe(
-    cluster: &Cluster,
-    layout: &[TableLayout],
-    health: &ClusterHealth,
-    lists_all: bool,
-) -> String {
+fn describe(cluster: &Cluster, health: &ClusterHealth, lists_all: bool) -> String {
+    let layout = StatusPage::latest(cluster.statuses()).map_or(&[][..], |page| &page.layout);
     let leaders = leaders(cluster);
     let places = layout.iter().flat_map(|tables| &tables.ranges).flatten();
     let all: BTreeSet<u32> = places.map(|place| place.partition).collect();
@@ -185,8 +142,8 @@ fn describe(
         }
         sections.push(text);
     }
-    let holds = leaders.values().flat_map(|leader| array(&leader["holds"]));
-    for name in holds.filter_map(Json::as_str).collect::<BTreeSet<_>>() {
+    let holds = leaders.values().flat_map(|leader| &leader.holds);
+    for name in holds.collect::<BTreeSet<_>>() {
         sections.push(format!(
             "hold '{name}' suspends expiry and eviction; if its migration was abandoned, send \
              CLUSTER UNHOLD {name}"
@@ -202,20 +159,18 @@ fn node_table(cluster: &Cluster) -> String {
             cells.push(if node.refusal.is_some() { "refused" } else { "unreachable" }.into());
             return cells;
         };
-        let bytes =
-            |value: &Json| value.as_u64().filter(|n| *n > 0).map_or("-".into(), human_bytes);
-        let replicas = || array(&status["replicas"]);
+        let (own, bytes) = (&status.own, |n: u64| if n > 0 { human_bytes(n) } else { "-".into() });
         cells.extend([
-            text(&status["health"]),
-            text(&status["version"]),
-            uptime(number(&status["uptime_ms"]) / 1000),
-            human_bytes(number(&status["memory"]["used"])),
-            bytes(&status["memory"]["limit"]),
-            bytes(&status["memory"]["resident"]),
-            bytes(&status["log"]["bytes"]),
-            status["disk"]["free"].as_u64().map_or("-".into(), human_bytes),
-            replicas().filter(|one| one["role"] == "leader").count().to_string(),
-            replicas().count().to_string(),
+            own.health.to_string(),
+            own.version.clone(),
+            uptime(own.uptime_ms / 1000),
+            human_bytes(own.memory.used),
+            bytes(own.memory.limit),
+            bytes(own.memory.resident),
+            bytes(status.log.map_or(0, |log| log.bytes)),
+            own.disk.map_or("-".into(), |disk| human_bytes(disk.free)),
+            node.replicas().filter(|one| one.leads()).count().to_string(),
+            own.replicas.len().to_string(),
         ]);
         cells
     };
@@ -227,29 +182,33 @@ fn node_table(cluster: &Cluster) -> String {
 fn class_table(
     cluster: &Cluster,
     layout: &[TableLayout],
-    leaders: &BTreeMap<u32, &Json>,
+    leaders: &BTreeMap<u32, &ReplicaStatus>,
 ) -> String {
-    let row = |class: &Json| {
-        let tables = Vec::<u8>::deserialize(&class["tables"]).unwrap_or_default();
+    let row = |class: &ClassStatus| {
+        let tables = &class.tables;
         let own = layout.iter().find(|one| one.tables.iter().any(|table| tables.contains(table)));
         let ranges = own.map_or(&[][..], |own| &own.ranges);
-        let sum = |name: &str, format: fn(u64) -> String| {
+        let sum = |field: fn(&ReplicaStatus) -> u64, format: fn(u64) -> String| {
             let largest = |range: &Vec<ReplicaPlace>| {
                 let reports = range.iter().filter_map(|place| leaders.get(&place.partition));
-                reports.map(|leader| number(&leader[name])).max()
+                reports.map(|leader| field(leader)).max()
             };
             ranges.iter().map(largest).sum::<Option<u64>>().map_or("?".into(), format)
         };
         vec![
             runs(tables.iter().copied().map(u16::from)),
-            if class["failover"] == true { "failover".into() } else { text(&class["mode"]) },
-            text(&class["durability"]),
-            class["replicas"].to_string(),
-            sum("items", count),
-            sum("bytes", human_bytes),
+            match class.mode {
+                _ if class.failover => "failover".into(),
+                ClassMode::Strong => "strong".into(),
+                ClassMode::Eventual => "eventual".into(),
+            },
+            class.durability.map_or("?", |durability| durability.name()).into(),
+            class.replicas.to_string(),
+            sum(|leader| leader.items, count),
+            sum(|leader| leader.bytes, human_bytes),
         ]
     };
-    let classes = statuses(cluster).take(1).flat_map(|status| array(&status["tables"]));
+    let classes = cluster.statuses().take(1).flat_map(|status| &status.tables);
     align("TABLES MODE DURABILITY >REPLICAS >KEYS >SIZE", classes.map(row))
 }
 
@@ -257,14 +216,11 @@ fn partition_table(
     cluster: &Cluster,
     ids: &[u32],
     health: &ClusterHealth,
-    leaders: &BTreeMap<u32, &Json>,
+    leaders: &BTreeMap<u32, &ReplicaStatus>,
 ) -> String {
-    let unreachable: BTreeMap<u64, Vec<u16>> = cluster
-        .nodes
-        .iter()
-        .map(|node| (node.id.into(), observe(&(node.id, node.status.as_ref())).unreachable))
-        .collect();
-    let is_displaced = |leader: &Json| leader["preferred"] != leader["leader"];
+    let unreachable: BTreeMap<_, _> =
+        cluster.statuses().map(|status| (status.node, status.own.lost_peers())).collect();
+    let is_displaced = |leader: &ReplicaStatus| leader.preferred != leader.leader;
     let row = |id: &u32| {
         let state = match (health.unavailable.contains(id), health.under_replicated.contains(id)) {
             (true, _) => "unavailable",
@@ -276,18 +232,16 @@ fn partition_table(
             cells.push("none".into());
             return cells;
         };
-        let lost = unreachable.get(&number(&leader["leader"])).map_or(&[][..], Vec::as_slice);
+        let node = leader.leader.unwrap_or_default();
+        let lost = unreachable.get(&node).map_or(&[][..], Vec::as_slice);
         cells.extend([
-            format!("{}{}", leader["leader"], if is_displaced(leader) { "*" } else { "" }),
-            leader["term"].to_string(),
-            count(number(&leader["commit"])),
-            count(number(&leader["applied"])),
-            human_bytes(number(&leader["log_bytes"])),
-            count(number(&leader["items"])),
-            array(&leader["followers"])
-                .map(|one| follower(one, lost))
-                .collect::<Vec<_>>()
-                .join(", "),
+            format!("{node}{}", if is_displaced(leader) { "*" } else { "" }),
+            leader.term.to_string(),
+            count(leader.commit),
+            count(leader.applied),
+            human_bytes(leader.log_bytes),
+            count(leader.items),
+            leader.followers.iter().map(|one| follower(one, lost)).collect::<Vec<_>>().join(", "),
         ]);
         cells
     };
@@ -297,7 +251,7 @@ fn partition_table(
     if listed().any(|leader| is_displaced(leader)) {
         text += "\n* not the preferred leader";
     }
-    if listed().any(|leader| leader["peer_replicas"].is_array()) {
+    if listed().any(|leader| !leader.peer_replicas.is_empty()) {
         text += "\nEach replica of an eventual table is a separate partition. LEADER is its node.";
     }
     text
@@ -306,9 +260,9 @@ fn partition_table(
 /// Formats a follower, for example `2`, `3 (12 behind)` or `1 (lost, 5 behind)`. `lost` lists the
 /// nodes that its leader cannot reach. The field `active` would not do, because Raft clears it for
 /// every follower once per election timeout.
-fn follower(one: &Json, lost: &[u16]) -> String {
-    let (node, lag) = (number(&one["node"]) as u16, number(&one["lag"]));
-    match (lost.contains(&node), one["awaits_snapshot"] == true) {
+fn follower(one: &FollowerStatus, lost: &[u16]) -> String {
+    let (node, lag) = (one.node, one.lag);
+    match (lost.contains(&node), one.awaits_snapshot) {
         (true, _) => format!("{node} (lost, {lag} behind)"),
         (_, true) => format!("{node} (receiving a snapshot)"),
         _ if lag > 0 => format!("{node} ({lag} behind)"),
@@ -317,11 +271,11 @@ fn follower(one: &Json, lost: &[u16]) -> String {
 }
 
 /// Returns the report of each partition's leader. Of two leaders, the higher term wins.
-fn leaders(cluster: &Cluster) -> BTreeMap<u32, &Json> {
-    let replicas = statuses(cluster).flat_map(|status| array(&status["replicas"]));
-    let mut leaders: Vec<&Json> = replicas.filter(|one| one["role"] == "leader").collect();
-    leaders.sort_by_key(|one| number(&one["term"]));
-    leaders.into_iter().map(|one| (number(&one["id"]) as u32, one)).collect()
+fn leaders(cluster: &Cluster) -> BTreeMap<u32, &ReplicaStatus> {
+    let replicas = cluster.statuses().flat_map(|status| &status.own.replicas);
+    let mut leaders: Vec<&ReplicaStatus> = replicas.filter(|one| one.leads()).collect();
+    leaders.sort_by_key(|one| one.term);
+    leaders.into_iter().map(|one| (one.id, one)).collect()
 }
 
 /// Formats rows under a header of space-separated names. A `>` aligns its column to the right.
@@ -353,22 +307,6 @@ fn uptime(seconds: u64) -> String {
     }
 }
 
-fn statuses(cluster: &Cluster) -> impl Iterator<Item = &Json> {
-    cluster.nodes.iter().filter_map(|node| node.status.as_ref())
-}
-
-fn array(value: &Json) -> impl Iterator<Item = &Json> {
-    value.as_array().into_iter().flatten()
-}
-
-fn number(value: &Json) -> u64 {
-    value.as_u64().unwrap_or_default()
-}
-
-fn text(value: &Json) -> String {
-    value.as_str().unwrap_or("?").to_owned()
-}
-
 fn count(number: u64) -> String {
     HumanCount(number).to_string()
 }
@@ -393,7 +331,7 @@ mod tests {
 
     #[test]
     fn follower_between_heartbeats_is_not_lost() {
-        let one = json!({ "node": 2, "lag": 0, "active": false, "awaits_snapshot": false });
+        let one = FollowerStatus { node: 2, ..FollowerStatus::default() };
         assert_eq!([follower(&one, &[3]), follower(&one, &[2])], ["2", "2 (lost, 0 behind)"]);
     }
 

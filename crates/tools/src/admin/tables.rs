@@ -7,9 +7,9 @@ use super::{Cluster, call};
 use crate::client::link::Link;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::eventual::VALUES_BYTES_MAX;
+use quorate_console::status_page::{ClassMode, ClassStatus, StatusPage};
 use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value};
-use serde_json::{Value as Json, json};
 
 /// The kind of a table, which determines how it stores a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,19 +85,21 @@ impl TablesNeeded {
 
 /// Returns the `tables` part of a status, for a server without an HTTP port. Each table appears as
 /// a storage class of its own.
-pub(super) fn probe(link: &mut Link) -> Result<Json, String> {
+pub(super) fn probe(link: &mut Link) -> Result<StatusPage, String> {
     let mut classes = Vec::new();
     for table in 0..TABLES {
         if call(link, &["SELECT", &table.to_string()])?.is_error() {
             continue;
         }
         let mode = match call(link, &["CLUSTER", "FENCES"])? {
-            quorate_resp::Value::Error(error) if error.contains("on eventual tables") => "eventual",
-            _ => "strong",
+            quorate_resp::Value::Error(error) if error.contains("on eventual tables") => {
+                ClassMode::Eventual
+            }
+            _ => ClassMode::Strong,
         };
-        classes.push(json!({ "mode": mode, "tables": [table] }));
+        classes.push(ClassStatus { mode, tables: vec![table as u8], ..ClassStatus::default() });
     }
-    Ok(json!({ "tables": classes }))
+    Ok(StatusPage { tables: classes, ..StatusPage::default() })
 }
 
 /// The kind of each table in a cluster, or `None` if no node has reported it.
@@ -112,22 +114,16 @@ impl ClusterTables {
     /// Reads the table kinds from the status of the cluster's nodes.
     pub(super) fn of(cluster: &Cluster) -> ClusterTables {
         let (mut kinds, mut classes) = ([None; TABLES], [None; TABLES]);
-        let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-        for class in statuses.flat_map(|status| status["tables"].as_array()).flatten() {
-            let numbers = |name: &str| -> Vec<u64> {
-                class[name].as_array().into_iter().flatten().filter_map(Json::as_u64).collect()
-            };
-            let merging = numbers("crdt_tables");
-            for table in numbers("tables") {
-                let kind = match class["mode"].as_str() {
-                    Some("strong") => Some(TableKind::Strong),
-                    Some("eventual") if merging.contains(&table) => Some(TableKind::Merging),
-                    Some("eventual") => Some(TableKind::Eventual),
-                    _ => None,
+        for class in cluster.statuses().flat_map(|status| &status.tables) {
+            for &table in &class.tables {
+                let kind = match class.mode {
+                    ClassMode::Strong => TableKind::Strong,
+                    ClassMode::Eventual if class.crdt_tables.contains(&table) => TableKind::Merging,
+                    ClassMode::Eventual => TableKind::Eventual,
                 };
-                if let Some(slot) = kinds.get_mut(table as usize) {
-                    *slot = kind;
-                    classes[table as usize] = class["tables"][0].as_u64();
+                if let Some(slot) = kinds.get_mut(usize::from(table)) {
+                    *slot = Some(kind);
+                    classes[usize::from(table)] = Some(class.tables[0].into());
                 }
             }
         }

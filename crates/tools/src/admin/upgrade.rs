@@ -16,7 +16,7 @@ pub(super) enum UpgradeCommand {
 
 /// Returns the newest version that a node supports, unless it is down.
 fn newest(node: &Node) -> Option<u32> {
-    node.status.as_ref()?["newest_version"].as_u64().map(|version| version as u32)
+    Some(node.status.as_ref()?.newest_version)
 }
 
 /// Returns a line on the upgrade in progress, if any node supports more than the active version.
@@ -40,7 +40,7 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
     if matches!(command, UpgradeCommand::Status) {
         let describe = |node: &Node| match (&node.status, newest(node)) {
             (Some(status), Some(newest)) => {
-                let release = status["version"].as_str().unwrap_or_default();
+                let release = &status.own.version;
                 format!("node {}: release {release}, supports version {newest}", node.id)
             }
             _ => format!("node {}: unreachable", node.id),
@@ -58,8 +58,9 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
     let revision = cluster.edit(&[MapEdit::Finalize(target)], false)?.revision;
     cluster.wait(revision, |cluster, _| {
         check_support(cluster, target)?;
-        let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-        Ok(statuses.all(|status| status["map"]["version"] == target))
+        Ok(cluster
+            .statuses()
+            .all(|status| status.map.as_ref().is_some_and(|map| map.version == target)))
     })?;
     show(&format!("version {target} is active: nodes can no longer return to the previous release"))
 }

@@ -8,7 +8,6 @@ use super::progress::{Progress, Unit};
 use super::{Cluster, Node, availability, call, show, unexpected_reply};
 use quorate_resp::Value;
 use quorate_transport::socket::blocking;
-use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -54,44 +53,35 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     if missing.is_empty() { Ok(()) } else { Err(availability::describe(&missing)) }
 }
 
-fn count(found: &BTreeMap<u64, Digests>) -> usize {
+fn count(found: &BTreeMap<u32, Digests>) -> usize {
     found.values().map(BTreeMap::len).sum()
-}
-
-fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
-    let status = node.status.as_ref();
-    status.and_then(|status| status["replicas"].as_array()).into_iter().flatten()
 }
 
 /// Returns the voters of each partition, as the union of all nodes' reports. A digest is expected
 /// from each of them.
-fn voters(cluster: &Cluster) -> BTreeMap<u64, BTreeSet<u16>> {
-    let mut wanted: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
-    for one in cluster.nodes.iter().flat_map(replicas).filter(|one| one["retiring"] != true) {
-        let voters = one["voters"].as_array().into_iter().flatten();
-        let voters = voters.filter_map(|node| u16::try_from(node.as_u64()?).ok());
-        wanted.entry(one["id"].as_u64().unwrap_or_default()).or_default().extend(voters);
+fn voters(cluster: &Cluster) -> BTreeMap<u32, BTreeSet<u16>> {
+    let mut wanted: BTreeMap<u32, BTreeSet<u16>> = BTreeMap::new();
+    for one in cluster.nodes.iter().flat_map(Node::replicas).filter(|one| !one.retiring) {
+        wanted.entry(one.id).or_default().extend(&one.voters);
     }
     wanted
 }
 
-fn digests(cluster: &Cluster, token: &str) -> BTreeMap<u64, Digests> {
-    let mut found: BTreeMap<u64, Digests> = BTreeMap::new();
+fn digests(cluster: &Cluster, token: &str) -> BTreeMap<u32, Digests> {
+    let mut found: BTreeMap<u32, Digests> = BTreeMap::new();
     for node in &cluster.nodes {
-        for one in replicas(node).filter(|one| one["verified"][0] == token) {
-            let digest = one["verified"][1].as_str().unwrap_or_default().to_owned();
-            found
-                .entry(one["id"].as_u64().unwrap_or_default())
-                .or_default()
-                .insert(node.id, digest);
+        for one in node.replicas() {
+            if let Some([_, digest]) = one.verified.as_ref().filter(|[run, _]| run == token) {
+                found.entry(one.id).or_default().insert(node.id, digest.clone());
+            }
         }
     }
     found
 }
 
 fn report(
-    wanted: &BTreeMap<u64, BTreeSet<u16>>,
-    found: &BTreeMap<u64, Digests>,
+    wanted: &BTreeMap<u32, BTreeSet<u16>>,
+    found: &BTreeMap<u32, Digests>,
 ) -> Result<(), String> {
     let (mut lines, mut equal, none) = (Vec::new(), 0, Digests::new());
     for (partition, nodes) in wanted {
@@ -120,7 +110,7 @@ fn report(
 mod tests {
     use super::*;
 
-    fn digests(of: &[(u16, &str)]) -> BTreeMap<u64, Digests> {
+    fn digests(of: &[(u16, &str)]) -> BTreeMap<u32, Digests> {
         BTreeMap::from([(4, of.iter().map(|(node, digest)| (*node, (*digest).into())).collect())])
     }
 

@@ -64,9 +64,8 @@ impl<'a> Writer<'a> {
     /// Creates a writer that fails after `timeout` without progress. Call [`Writer::select`]
     /// before the first write, and [`Writer::fence`] after the last.
     pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Writer<'a> {
-        let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-        let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
-        let partitions = count.clamp(1, SLOTS.into()) as u16;
+        let count = cluster.statuses().next().map_or(1, |status| status.partitions);
+        let partitions = count.clamp(1, SLOTS);
         let slots = SlotRanges::new(partitions.min(LANES_MAX));
         // The leaders of the first storage class are a good guess for the other classes.
         let first_class = cluster.map().map(|map| map.schema.slots_of(0)).unwrap_or_default();
@@ -538,11 +537,12 @@ fn key_of(request: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::admin::{Node, fake};
+    use quorate_console::status_page::{ClassStatus, StatusPage};
 
     #[test]
     fn bytes_in_flight_do_not_grow_with_the_number_of_partitions() {
         for partitions in [1, 6, 24, 1_000] {
-            let status = Some(serde_json::json!({ "partitions": partitions }));
+            let status = Some(StatusPage { partitions, ..StatusPage::default() });
             let nodes = vec![Node { status, ..Node::default() }];
             let cluster = Cluster { name: "c".into(), nodes, connect: None };
             let writer = Writer::new(&cluster, Duration::ZERO);
@@ -576,7 +576,8 @@ mod tests {
             Some(format!("{reply}\r\n").into_bytes())
         };
         let loaded = fake::cluster(&mut node, |cluster| {
-            let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
+            let tables = vec![ClassStatus { tables: vec![0], ..ClassStatus::default() }];
+            let status = StatusPage { tables, ..StatusPage::default() };
             let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
             let cluster = Cluster { name: "c".into(), nodes, connect: None };
             let mut writer = Writer::new(&cluster, Duration::from_secs(60));

@@ -22,6 +22,7 @@ use crate::admin::source::SourceOptions;
 use crate::admin::{Cluster, call, show, unexpected_reply};
 use crate::client::link::Link;
 use clap::Args;
+use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,9 +40,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(in crate::admin) struct CutoverOptions {
     #[command(flatten)]
     source: SourceOptions,
-    /// Keep writes paused at the source for this many seconds, while the clients switch
-    #[arg(long, default_value_t = 600, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(10..))]
-    pause: u32,
+    /// Keep writes paused at the source for this long, while the clients switch
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = parse_pause)]
+    pause: Duration,
     /// Do not pause the source, because its writers have been stopped; required before Redis 6.2
     #[arg(long, conflicts_with = "pause")]
     no_pause: bool,
@@ -49,9 +50,9 @@ pub(in crate::admin) struct CutoverOptions {
     /// pause
     #[arg(long, conflicts_with = "no_pause")]
     ignore_sentinel: bool,
-    /// Give up if the follower has not caught up after this many seconds
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u16,
+    /// Give up if the follower has not caught up after this long
+    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 struct Cutover<'a> {
@@ -64,7 +65,7 @@ struct Cutover<'a> {
 /// Performs the cut-over, and reports that clients can switch.
 pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Result<(), String> {
     let topology = Topology::discover(&options.source)?;
-    let timeout = Duration::from_secs(options.timeout.into());
+    let timeout = options.timeout;
     let links = topology.shards.iter().map(|shard| shard.primary.link(REQUEST_TIMEOUT));
     let links = links.collect::<Result<_, _>>()?;
     let mut cutover = Cutover { target: Target::new(cluster, timeout), topology, links };
@@ -81,7 +82,7 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
         cutover.finish(timeout)?;
         return show("clients can switch: the cluster has all writes that the source has accepted");
     }
-    let (paused_at, pause) = (Instant::now(), Duration::from_secs(options.pause.into()));
+    let (paused_at, pause) = (Instant::now(), options.pause);
     let clients = match is_repeated {
         true => "clients that switched after an earlier run must stay with the cluster",
         false => "do not switch the clients",
@@ -94,7 +95,7 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
         format!(
             "{reason}; {clients}. The source may stay paused for {} s: run `cutover` again or, if \
              no client has switched, run CLIENT UNPAUSE on each of its primaries",
-            options.pause
+            pause.as_secs()
         )
     })?;
     if paused_at.elapsed() >= pause {
@@ -105,7 +106,7 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
          The source accepts writes again in {} s, and those will not be copied. Move its clients \
          or stop it before then.",
         paused_at.elapsed().as_millis(),
-        options.pause
+        pause.as_secs()
     ))
 }
 
@@ -209,9 +210,15 @@ impl Cutover<'_> {
     }
 }
 
+fn parse_pause(text: &str) -> Result<Duration, String> {
+    Some(parse_duration(text)?)
+        .filter(|pause| pause.as_secs() >= 10)
+        .ok_or_else(|| "the pause must be at least 10s".to_owned())
+}
+
 /// Fails if a Sentinel monitors the server. The pause blocks the Sentinel's `PUBLISH`, and the
 /// `PING`s behind it, so the Sentinel would promote a replica that accepts writes again.
-fn check_no_sentinel(link: &mut Link, pause_seconds: u32) -> Result<(), String> {
+fn check_no_sentinel(link: &mut Link, pause: Duration) -> Result<(), String> {
     let reply = call(link, &["PUBSUB", "NUMSUB", "__sentinel__:hello"])?;
     let source = link.address();
     match &reply {
@@ -220,7 +227,7 @@ fn check_no_sentinel(link: &mut Link, pause_seconds: u32) -> Result<(), String> 
             "Sentinel monitors {source}, and would replace it with a writable replica during the \
              pause: run `SENTINEL SET name down-after-milliseconds {}` on every Sentinel, and pass \
              --ignore-sentinel",
-            u64::from(pause_seconds) * 2_000
+            2 * pause.as_millis()
         )),
         other => Err(format!(
             "cannot check whether Sentinel monitors {source} ({}): grant +pubsub|numsub, or pass \

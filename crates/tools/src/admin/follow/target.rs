@@ -8,8 +8,8 @@ use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::{Cluster, unexpected_reply};
 use quorate_commands::checkpoint::STALE;
 use quorate_commands::settings::READ_ONLY;
+use quorate_console::status_page::{ClassMode, ClassStatus};
 use quorate_resp::{Limits, Value};
-use serde_json::Value as Json;
 use std::time::Duration;
 
 /// The name under which expiry and eviction are suspended.
@@ -209,15 +209,14 @@ impl<'a> Target<'a> {
 }
 
 /// Returns the storage classes of strong tables, as `/status` describes them.
-pub(super) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &Json> {
-    let status = cluster.nodes.iter().find_map(|node| node.status.as_ref());
-    let classes = status.and_then(|status| status["tables"].as_array());
-    classes.into_iter().flatten().filter(|class| class["mode"] == "strong")
+pub(super) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &ClassStatus> {
+    let classes = cluster.statuses().take(1).flat_map(|status| &status.tables);
+    classes.filter(|class| class.mode == ClassMode::Strong)
 }
 
 /// Returns one table of each strong storage class. A hold covers a whole class.
 pub(in crate::admin) fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
-    strong_classes(cluster).filter_map(|class| class["tables"][0].as_u64())
+    strong_classes(cluster).filter_map(|class| class.tables.first().copied().map(u64::from))
 }
 
 fn select(table: u64) -> Request {
