@@ -30,7 +30,7 @@ use quorate_resp::{Limits, ReplyReader, RequestParser, Value};
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
 use quorate_store::packed::intset::{self, IntSet};
 use quorate_store::packed::{self, Element, Packed, PackedMut};
-use quorate_store::pages::{BLOCK_BYTES, BlockKind, Damaged, checksum};
+use quorate_store::pages::{BLOCK_BYTES, BlockKind, DamagedAt, checksum};
 use quorate_store::tables::{Access, KeyHasher, Tables};
 use quorate_txn::protocol::Decision;
 use quorate_wal::disk::File;
@@ -158,7 +158,7 @@ pub static HASHER: LazyLock<KeyHasher> = LazyLock::new(|| KeyHasher::new(5));
 const LATER: Millis = Millis(1 << 41);
 
 /// Decodes every section of an entry, including its operations.
-fn decode_entry(data: &[u8]) -> Result<(), Damaged> {
+fn decode_entry(data: &[u8]) -> Result<(), DamagedAt> {
     let mut entry = Entry::read(data)?;
     let mut layout = Layout::default();
     while let Some(section) = entry.next_section()? {
@@ -325,7 +325,7 @@ pub fn snapshot(replica: &mut Replica<Redis>) -> Vec<u8> {
     stream
 }
 
-fn restore(pieces: &[&[u8]]) -> Result<Replica<Redis>, Damaged> {
+fn restore(pieces: &[&[u8]]) -> Result<Replica<Redis>, DamagedAt> {
     let length = pieces.iter().map(|piece| piece.len() as u64).sum();
     let mut restorer = Restorer::new(PARTITION, *HASHER, length);
     for piece in pieces {

@@ -1,22 +1,17 @@
 //! Checks the sources against the project rules that neither the compiler nor Clippy can check.
 //!
 //! The manifests define which crate may use which. The tables below cover the rest: the layers
-//! inside the top-level crate, import cycles among the actors and inside the other crates, the
+//! inside the top-level crate, import cycles, the
 //! standard library's I/O, and the crates that may contain `unsafe`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::iter::repeat;
 use std::path::{Path, PathBuf};
 
 /// The modules of the top-level crate, lowest first. A module may use only the modules before it.
 const LAYERS: &[&str] = &["metrics", "net", "actors", "cli"];
-
-/// The crates whose top-level modules still import each other in a cycle. Do not add to this list.
-const CRATES_WITH_CYCLES: &[&str] =
-    &["config", "consensus", "console", "loadgen", "lua", "pubsub", "scripting", "tools", "wal"];
 
 /// The crates that make decisions. They have no clock, socket, file, thread or random source.
 const CORES: &[&str] = &[
@@ -122,6 +117,7 @@ const IO_PATHS: &[(&str, &[&str])] = &[
 /// Files and directories that are compiled for tests only, in addition to every `tests.rs`.
 const TEST_SOURCES: &[&str] = &[
     "crates/cluster/src/link/golden",
+    "crates/cluster/src/map/sizing/model",
     "crates/commands/src/dump/round_trip",
     "crates/consensus/src/simulation",
     "crates/partition/src/golden",
@@ -212,34 +208,15 @@ fn type_names_are_unique_across_cores() {
 #[test]
 fn modules_have_no_import_cycles() {
     let mut crates: BTreeMap<String, Vec<Source>> = BTreeMap::new();
-    for source in read_files("crates", ".rs") {
-        if source.path.contains("/src/") && !is_test(&source) {
-            crates.entry(crate_of(&source.path).to_owned()).or_default().push(source);
-        }
+    let sources = product_sources().into_iter().chain(read_files("chat/src", ".rs"));
+    for source in sources.filter(|source| !is_test(source)) {
+        let (directory, _) = source.path.split_once("src/").expect("a source directory");
+        crates.entry(directory.to_owned()).or_default().push(source);
     }
-    let broken = crates.iter().filter_map(|(name, sources)| {
-        match (cyclic_imports(sources), CRATES_WITH_CYCLES.contains(&name.as_str())) {
-            (cycle, true) if cycle.is_empty() => {
-                Some(format!("remove `{name}` from the exceptions"))
-            }
-            (cycle, false) if !cycle.is_empty() => {
-                Some(format!("crates/{name} has an import cycle: {}", cycle.join(", ")))
-            }
-            _ => None,
-        }
+    let cycles = crates.iter().flat_map(|(directory, sources)| {
+        cyclic_imports(sources).into_iter().map(move |import| format!("{directory}src: {import}"))
     });
-    assert_none(broken.collect());
-}
-
-/// Actors know each other only through `actors::messages`, so their modules form no cycle.
-#[test]
-fn actors_have_no_import_cycles() {
-    let as_crate = |Source { path, text }| Source {
-        path: path.replace("src/actors/", "src/"),
-        text: text.replace("crate::", "binary::").replace("binary::actors::", "crate::"),
-    };
-    let sources: Vec<Source> = read_files("src/actors", ".rs").into_iter().map(as_crate).collect();
-    assert_none(cyclic_imports(&sources));
+    assert_none(cycles.collect());
 }
 
 #[test]
@@ -389,49 +366,46 @@ fn check_layers(source: &Source, code: &str) -> Violations {
     let is_here = |layer: &&str| is_under(&source.path, &format!("src/{layer}"));
     let Some(own) = LAYERS.iter().position(is_here) else { return Vec::new() };
     let mut broken = Vec::new();
-    for (line, used) in modules_used(&source.path, code) {
+    let module: ItemPath =
+        source.path.trim_end_matches(".rs").split('/').skip(1).map(String::from).collect();
+    for used in paths_used(&module, code).iter().filter_map(|(path, _)| path.first()) {
         if LAYERS[own + 1..].contains(&used.as_str()) {
-            broken.push(format!("{}:{line}: `{}` must not use `{used}`", source.path, LAYERS[own]));
+            broken.push(format!("{}: `{}` must not use `{used}`", source.path, LAYERS[own]));
         }
     }
     broken
 }
 
-/// Returns the imports between a crate's top-level modules that lie on a cycle, such as `a -> b`.
+/// Returns the imports between sibling modules that lie on a cycle, such as `a -> b` or `a::x -> a::y`.
 ///
-/// A module includes its submodules. An item that the crate's root re-exports belongs to the module
-/// that defines it, and any other item of the root belongs to the module `lib`.
+/// A module includes its submodules, which may therefore use its items. The items of the crate's root
+/// instead count as the module `lib`. A re-exported item belongs to the module that defines it.
 fn cyclic_imports(sources: &[Source]) -> Vec<String> {
-    let mut files = Vec::new();
+    let mut modules = BTreeMap::new();
     for Source { path, text } in sources {
-        let path = &path[path.find("src/").expect("a source directory")..];
-        files.push((identifier(&path["src/".len()..]), path, without_tests(&without_text(text))));
+        let (_, file) = path.split_once("src/").expect("a source directory");
+        let names = file.trim_end_matches(".rs").split('/').filter(|name| *name != "lib");
+        let module: ItemPath = names.map(String::from).collect();
+        let paths = paths_used(&module, &without_tests(&without_text(text)));
+        modules.insert(module, paths);
     }
-    let modules: BTreeSet<&str> = files.iter().map(|(module, ..)| module.as_str()).collect();
-    let root = files.iter().find(|(module, ..)| module == "lib").map_or("", |(.., code)| code);
-    let mut exported = BTreeMap::new();
     let mut imports = BTreeSet::new();
-    for statement in root.split(';') {
-        let is_named = |module: &&&str| !find_offsets(statement, &format!("{module}::")).is_empty();
-        for module in modules.iter().filter(is_named) {
-            match statement.split_once("pub use ") {
-                Some((_, names)) => {
-                    exported.extend(names.split(|c| !is_word(c)).zip(repeat(*module)))
-                }
-                None => drop(imports.insert(("lib", *module))),
+    for (user, paths) in &modules {
+        for (path, _) in paths.iter().filter(|(_, is_export)| !is_export || !user.is_empty()) {
+            let used = defining_module(&modules, path);
+            let shared = user.iter().zip(used).take_while(|(one, other)| one == other).count();
+            let sibling = |module: &[String]| {
+                module.get(..=shared).map_or("lib".into(), |names| names.join("::"))
+            };
+            if shared == 0 || shared < user.len().min(used.len()) {
+                imports.insert((sibling(user), sibling(used)));
             }
         }
     }
-    for (module, path, code) in files.iter().filter(|(module, ..)| module != "lib") {
-        for (_, name) in modules_used(path, code) {
-            let used = modules.get(name.as_str()).or(exported.get(name.as_str()));
-            imports.insert((module, used.copied().unwrap_or("lib")));
-        }
-    }
-    let reaches = |from: &str, to: &str| {
+    let reaches = |from: &String, to: &String| {
         let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
         while let Some(module) = pending.pop() {
-            let used = imports.iter().filter(|(user, _)| *user == module).map(|(_, used)| *used);
+            let used = imports.iter().filter(|(user, _)| user == module).map(|(_, used)| used);
             pending.extend(used.filter(|used| seen.insert(*used)));
         }
         seen.contains(to)
@@ -440,24 +414,63 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     cyclic.map(|(user, used)| format!("{user} -> {used}")).collect()
 }
 
-/// Returns the top-level modules that the code reaches through `crate::` or a chain of `super::`,
-/// each with its line.
-fn modules_used(path: &str, code: &str) -> Vec<(usize, String)> {
-    let depth = path.matches('/').count();
-    let up = "super::".repeat(depth);
-    let mut named = Vec::new();
-    for root in ["crate::", up.as_str()] {
-        for at in find_offsets(code, root) {
-            // Skip a match in the middle of a longer `super::` chain, which was already counted.
-            if root == up && code[..at].ends_with("super::") {
-                continue;
+/// The names in a path, starting below the crate's root.
+type ItemPath = Vec<String>;
+
+/// Returns the module that defines an item, by following imports.
+fn defining_module<'a>(
+    modules: &'a BTreeMap<ItemPath, Vec<(ItemPath, bool)>>,
+    path: &'a [String],
+) -> &'a [String] {
+    let is_module = |names: &[String]| modules.keys().any(|module| module.starts_with(names));
+    let depth = (1..=path.len()).take_while(|depth| is_module(&path[..*depth])).count();
+    let (module, name) = (&path[..depth], path.get(depth));
+    let mut imports = modules.get(module).into_iter().flatten().map(|(import, _)| import);
+    let is_source = |import: &&ItemPath| {
+        import.last() == name && import.len() > depth + 1 && is_module(&import[..import.len() - 1])
+    };
+    imports.find(is_source).map_or(module, |import| defining_module(modules, import))
+}
+
+/// Returns the paths in a module's code, each with whether it is re-exported. A path of another crate
+/// appears as an item of the module itself.
+fn paths_used(module: &[String], code: &str) -> Vec<(ItemPath, bool)> {
+    let (mut paths, mut rest) = (Vec::new(), code);
+    while let Some(at) = rest.find("::") {
+        let before = rest[..at].trim_end_matches(is_word);
+        let is_export = before.ends_with("pub use ") || before.ends_with(") use ");
+        rest = read_paths(&rest[before.len()..], module.to_vec(), &mut |path| {
+            paths.push((path, is_export))
+        });
+    }
+    paths
+}
+
+/// Visits each path of a tree such as `super::a::{b, c::D}`, and returns the text after it.
+fn read_paths<'a>(text: &'a str, mut path: ItemPath, visit: &mut dyn FnMut(ItemPath)) -> &'a str {
+    if let Some(mut rest) = text.strip_prefix('{') {
+        loop {
+            rest = read_paths(rest.trim_start(), path.clone(), visit);
+            let end = rest.find([',', '}']).expect("a closing brace");
+            if rest[end..].starts_with('}') {
+                return &rest[end + 1..];
             }
-            let line = line_of(code, at);
-            let rest = &code[at + root.len()..];
-            named.extend(first_names(rest).into_iter().map(|name| (line, name)));
+            rest = &rest[end + 1..];
         }
     }
-    named
+    let name = identifier(text);
+    match name.as_str() {
+        "" => return text.strip_prefix("::").unwrap_or(text),
+        "crate" => path.clear(),
+        "super" => drop(path.pop()),
+        "self" => {}
+        _ => path.push(name.clone()),
+    }
+    if let Some(rest) = text[name.len()..].strip_prefix("::") {
+        return read_paths(rest, path, visit);
+    }
+    visit(path);
+    &text[name.len()..]
 }
 
 /// Returns the first segment of a path, or of each path in a `{...}` group.
@@ -809,6 +822,9 @@ mod planted {
         assert_eq!(through_root("pub use a::C;\npub struct A;"), "");
         assert_eq!(cycle(&[a, b, ("c", "#[cfg(test)]\nuse crate::a;")]), "");
         assert_eq!(cycle(&[("a", "use inner::I;"), ("a/inner", "use super::A;")]), "");
+        let nested =
+            [("a", "pub use x::X;"), ("a/x", "use crate::{a::{y, A}};"), ("a/y", "use super::X;")];
+        assert_eq!(cycle(&nested), "a::x -> a::y, a::y -> a::x");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use crate::cluster::{ChatTable, Links, Step};
 use crate::protocol::{ChatError, ChatResponse};
+use crate::records::random;
 use crate::{keys, names, rooms};
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
@@ -79,15 +80,6 @@ impl JobLimiter {
     }
 }
 
-/// Returns 128 cryptographically random bits in URL-safe Base64.
-pub(crate) fn random() -> String {
-    let mut bytes = [0; 16];
-    // Tokens cannot be secure without the system's random source, so panic.
-    #[expect(clippy::expect_used, reason = "the server cannot run without random numbers")]
-    getrandom::fill(&mut bytes).expect("the system random number generator works");
-    BASE64_URL_SAFE_NO_PAD.encode(bytes)
-}
-
 /// Returns the hash under which a token is stored.
 fn digest(token: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(token))
@@ -148,7 +140,7 @@ fn start_session(commands: &mut Pipeline, user: &str, seconds: u64) -> String {
     let token = random();
     let digest = digest(&token);
     commands.cmd("SET").arg(keys::session(&digest)).arg(user).arg("EX").arg(seconds).ignore();
-    let at = crate::writer::now();
+    let at = crate::records::now();
     commands.cmd("ZADD").arg(keys::sessions_of(user)).arg(at).arg(digest).ignore();
     token
 }
@@ -191,7 +183,7 @@ impl Links {
                 _ => {}
             }
             let fields = [("password", password.as_str())];
-            let since = crate::writer::now();
+            let since = crate::records::now();
             commands
                 .cmd("HSET")
                 .arg(keys::user(&name))

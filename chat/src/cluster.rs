@@ -5,12 +5,10 @@
 //! transaction that first checks whether it has already committed ([`Links::transact`]).
 
 use crate::protocol::ChatError;
-use crate::service::Settings;
+use crate::settings::Settings;
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, ErrorKind, FromRedisValue,
-    IntoConnectionInfo, Pipeline, RedisConnectionInfo, RedisError, ServerErrorKind,
-    TlsCertificates,
+    AsyncConnectionConfig, Client, ErrorKind, FromRedisValue, Pipeline, RedisError, ServerErrorKind,
 };
 use std::cell::{Cell, RefCell};
 use std::ops::AsyncFnMut;
@@ -40,45 +38,6 @@ pub(crate) enum ChatTable {
     /// The table for presence and typing indicators. It is normally an eventual table, which
     /// accepts writes during failures.
     Presence,
-}
-
-/// The credentials and TLS settings for connecting to a protected cluster.
-#[derive(Clone, Default)]
-pub struct Access {
-    /// The user name and password.
-    pub login: Option<(String, String)>,
-    /// The CA certificate in PEM format. TLS is used if this is set.
-    pub authority: Option<Vec<u8>>,
-    /// The client certificate and its private key.
-    pub identity: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl std::fmt::Debug for Access {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Access").finish_non_exhaustive()
-    }
-}
-
-impl Access {
-    fn client(&self, host: String, port: u16, table: i64) -> Result<Client, RedisError> {
-        let mut settings = RedisConnectionInfo::default().set_db(table).set_skip_set_lib_name();
-        if let Some((user, password)) = &self.login {
-            settings = settings.set_username(user).set_password(password);
-        }
-        if self.authority.is_none() {
-            return Client::open((host, port).into_connection_info()?.set_redis_settings(settings));
-        }
-        let address = ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None };
-        let client_tls = self
-            .identity
-            .clone()
-            .map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
-        let certificates = TlsCertificates { client_tls, root_cert: self.authority.clone() };
-        Client::build_with_tls(
-            address.into_connection_info()?.set_redis_settings(settings),
-            certificates,
-        )
-    }
 }
 
 /// A multiplexed connection to one table, established on first use. All calls of `Links::query` for

@@ -7,9 +7,9 @@
 use crate::cluster::{ChatTable, Links};
 use crate::link::{ChatCallError, Link};
 use crate::protocol::{Call, ClientPosition};
-use crate::service::Settings;
+use crate::settings::Settings;
 use crate::writer::Writers;
-use crate::{accounts, keys};
+use crate::{keys, records};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use hdrhistogram::Histogram;
@@ -122,7 +122,7 @@ pub fn load(load: &Load) -> Result<(), String> {
 }
 
 async fn run(load: &Load) -> Result<(), String> {
-    let run = accounts::random();
+    let run = records::random();
     let counters = Rc::new(RefCell::new(ChatLoadStats::new()));
     if let Some(settings) = &load.direct {
         let begun = send_direct(load, settings, &run, &counters).await?;
@@ -132,7 +132,7 @@ async fn run(load: &Load) -> Result<(), String> {
     let enter = async |number: usize| -> Result<Link, String> {
         let server = &load.servers[number % load.servers.len()];
         let mut link = Link::open(server).await.ok_or(format!("{server} cannot be reached"))?;
-        let (name, password) = (format!("load {run} {number}"), accounts::random());
+        let (name, password) = (format!("load {run} {number}"), records::random());
         call_with_retries(&mut link, Call::Register { name, password }).await?;
         if number.is_multiple_of(load.members) {
             call_with_retries(&mut link, Call::Create { room: room(number) }).await?;
@@ -229,7 +229,7 @@ async fn send_direct(
             let mut times = interval_at(first, each);
             while Instant::now() < end {
                 let due = times.tick().await.saturating_duration_since(begun).as_micros() as u64;
-                let (id, sender) = (accounts::random(), name.as_str().into());
+                let (id, sender) = (records::random(), name.as_str().into());
                 let stored = writers.send(room.clone(), sender, id, load.text(due));
                 counters.borrow_mut().sent += 1;
                 let counters = counters.clone();
@@ -320,7 +320,7 @@ impl SimulatedUser {
                 due = times.tick(), if Instant::now() < end => {
                     let due = due.saturating_duration_since(self.begun).as_micros() as u64;
                     let text = self.load.text(due);
-                    let (room, id) = (self.room.clone(), accounts::random());
+                    let (room, id) = (self.room.clone(), records::random());
                     let sent = link.send(Call::Send { room, id, text }).await;
                     let Ok(request_id) = sent else { break };
                     pending.insert(request_id, due);

@@ -5,7 +5,7 @@ use crate::delivery::{Item, RoomPosition, RoomRead};
 use crate::protocol::{
     Change, ChatError, ChatEvent, ChatResponse, Member, Message, OwnRoom, RoomSummary,
 };
-use crate::writer::{LOG_MAX, now, record_id};
+use crate::records::{LOG_MAX, now, record_id};
 use crate::{keys, names};
 use axum::extract::ws::Utf8Bytes;
 use redis::aio::MultiplexedConnection;
@@ -180,7 +180,7 @@ impl Links {
             return Err(ChatError::invalid("room names cannot begin with @".into()));
         }
         // A random marker lets a retry recognise its own earlier commit.
-        let mark = crate::accounts::random();
+        let mark = crate::records::random();
         let watched = [keys::room(&room), keys::rooms_of(user), keys::user(user)];
         self.transact(&watched, async |connection| {
             let mut reads = pipe();

@@ -2,7 +2,8 @@
 
 use crate::http::{ChatHttpState, ChatRequester, ClientInput, router};
 use crate::protocol::ChatError;
-use crate::service::{ChatServer, Settings};
+use crate::service::ChatServer;
+use crate::settings::Settings;
 use crate::socket::handle_socket;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;

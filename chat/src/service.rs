@@ -5,6 +5,7 @@ use crate::cluster::{ChatTable, Links};
 use crate::delivery::{RoomPosition, SocketId};
 use crate::hub::Hub;
 use crate::protocol::{Call, ChatError, ChatResponse, ClientPosition};
+use crate::settings::Settings;
 use crate::writer::Writers;
 use crate::{keys, names};
 use axum::extract::ws::Utf8Bytes;
@@ -33,27 +34,6 @@ const SERVERS_MAX: u32 = 64;
 /// `SERVER_SECONDS` seconds.
 const REGISTRATION_INTERVAL: Duration = Duration::from_secs(5);
 const SERVER_SECONDS: u64 = 15;
-
-/// The configuration of a chat server.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The URL under which clients reach the server, as `http://host:port`. Defaults to the listen
-    /// address.
-    pub advertise: Option<String>,
-    /// The `host:port` client addresses of the cluster's nodes.
-    pub nodes: Vec<String>,
-    /// The credentials for the cluster.
-    pub access: crate::Access,
-    /// The numbers of the durable table and the presence table.
-    pub tables: [i64; 2],
-    /// The approximate number of requests allowed per user per second. The burst limit is twice
-    /// this.
-    pub calls: NonZeroU32,
-    /// The maximum number of concurrent connections.
-    pub connections: usize,
-    /// The lifetime of a session.
-    pub session: Duration,
-}
 
 /// The state of a chat server.
 pub(crate) struct ChatServer {

@@ -2,7 +2,7 @@
 
 use crate::link::{ChatCallError, Link, response_field};
 use crate::protocol::{Call, ChatEvent, ClientPosition, Member, Message, OwnRoom, RoomSummary};
-use crate::{accounts, names};
+use crate::{names, records};
 use rustyline::ExternalPrinter;
 use serde::Deserialize;
 use serde_json::Value;
@@ -308,7 +308,7 @@ impl Terminal {
     /// Executes an input line, retrying and reconnecting as necessary.
     async fn execute(&mut self, mut link: Link, line: String) -> Result<Link, String> {
         // Use the same ID for all retries, so that the message is stored only once.
-        let id = accounts::random();
+        let id = records::random();
         let mut attempts = 0;
         loop {
             match self.try_execute(&mut link, line.trim(), &id).await {

@@ -7,12 +7,12 @@
 use crate::cluster::{ChatTable, Fault, Links, RETRY_TIMEOUT};
 use crate::keys;
 use crate::protocol::{ChatError, ChatResponse, Message};
+use crate::records::{LOG_MAX, now, record_id};
 use crate::rooms::{Entry, message, number_of};
-use redis::Pipeline;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -22,14 +22,6 @@ const WAITING_MAX: usize = 1_024;
 /// The maximum number of messages per transaction.
 const BATCH_MAX: usize = 64;
 
-/// The approximate number of messages that a room retains.
-pub(crate) const LOG_MAX: usize = 100_000;
-
-/// The number of message IDs retained per member of a room, for up to `IDS_SECONDS` seconds. A
-/// resent message is recognised as a duplicate only within both limits.
-const IDS_MAX: isize = 100;
-const IDS_SECONDS: u64 = 86_400;
-
 /// The maximum number of retries for a message after `WATCH` conflicts, which arise from concurrent
 /// activity by its author in the room.
 const CONFLICTS_MAX: u8 = 50;
@@ -38,13 +30,6 @@ const CONFLICTS_MAX: u8 = 50;
 /// `FIND_PAGES` pages.
 const FIND_PAGE: usize = 100;
 const FIND_PAGES: usize = 10;
-
-/// Returns the time in milliseconds since the Unix epoch. It is meant for display, and correctness
-/// does not depend on it.
-#[expect(clippy::disallowed_methods, reason = "message timestamps use the wall clock")]
-pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
 
 /// A message that is waiting to be stored.
 #[derive(Debug)]
@@ -181,14 +166,6 @@ fn fail_all(pending: &mut Vec<PendingMessage>, problem: &ChatError) {
         // The client may have disconnected.
         let _ = queued.stored.send(Err(problem.clone()));
     }
-}
-
-/// Appends the commands that record a message ID for deduplication. Leaving a room records an empty
-/// ID, so that a concurrent send, which watches the key `sent`, aborts.
-pub(crate) fn record_id(commands: &mut Pipeline, sent: &str, id: &str) {
-    commands.cmd("LPUSH").arg(sent).arg(id).ignore();
-    commands.cmd("LTRIM").arg(sent).arg(0).arg(IDS_MAX - 1).ignore();
-    commands.cmd("EXPIRE").arg(sent).arg(IDS_SECONDS).ignore();
 }
 
 /// Makes one attempt to store `pending`, and replies to duplicates and non-members. Messages that

@@ -554,7 +554,7 @@ impl Handler<ResolveReplicas> for Bucket {
                 partition,
                 setup.as_ref(),
             ) {
-                self.out.fatal = Some(reason);
+                self.out.fatal = Some(reason.0);
             }
         }
     }

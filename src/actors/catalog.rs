@@ -19,6 +19,7 @@ use actix::{Actor, AsyncContext, Context};
 use futures::future::LocalBoxFuture;
 use quorate_base::error::Error;
 use quorate_batch::{OpResult, Replies};
+use quorate_commands::CommandError;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,26 +31,30 @@ const READ_TIMEOUT: Duration = Duration::from_secs(6);
 /// The delay before a request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
+const RETRYABLE: [&[u8]; 3] = [b"CLUSTERDOWN", b"LOADING", b"TRYAGAIN"];
+
+pub(super) const UNAVAILABLE: &str = "CLUSTERDOWN the partition that stores users, settings, \
+    functions and the cluster map is unavailable: nothing was changed";
+pub(super) const IN_DOUBT: &str =
+    "UNKNOWN a node was lost during the change: it may have been applied";
+
 /// The reason why a request to the catalog has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CatalogError {
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum CatalogError {
     /// Nothing was changed, so the client may retry.
     Unavailable,
     /// The change may have been applied, so the client must check before it retries.
     InDoubt,
+    /// The leader has rejected the request with this reply, such as `OOM`. Nothing was changed.
+    Refused(CommandError),
 }
 
-impl CatalogError {
-    /// Returns the error reply.
-    pub fn text(self) -> &'static str {
-        match self {
-            CatalogError::Unavailable => {
-                "CLUSTERDOWN the partition that stores users, settings, functions and the cluster \
-                 map is unavailable: nothing was changed"
-            }
-            CatalogError::InDoubt => {
-                "UNKNOWN a node was lost during the change: it may have been applied"
-            }
+impl From<CatalogError> for CommandError {
+    fn from(error: CatalogError) -> CommandError {
+        match error {
+            CatalogError::Unavailable => UNAVAILABLE.into(),
+            CatalogError::InDoubt => IN_DOUBT.into(),
+            CatalogError::Refused(reply) => reply,
         }
     }
 }
@@ -94,11 +99,13 @@ impl CatalogClient {
         &self,
         record: CatalogRecord,
         revision: u64,
+        after: Option<u64>,
         text: &[u8],
     ) -> Result<bool, CatalogError> {
         let writer = u64::from_le_bytes(random().map_err(|_| CatalogError::Unavailable)?);
         let stamp = RecordStamp { revision, writer };
-        let (reply, is_in_doubt) = self.retry(CatalogQuery::Put(record, stamp, text)).await?;
+        let (reply, is_in_doubt) =
+            self.retry(CatalogQuery::Put(record, stamp, after, text)).await?;
         // Suppose the reply for revision 5 is lost, and the retry finds revision 6. That may be built
         // on this write, so applying the edit again could repeat it.
         if is_in_doubt && reply.stamp.revision > revision {
@@ -121,6 +128,7 @@ impl CatalogClient {
         loop {
             match self.attempt(query).await {
                 Ok(reply) => return Ok((reply, is_in_doubt)),
+                Err(refused @ CatalogError::Refused(_)) if !is_in_doubt => return Err(refused),
                 Err(error) => is_in_doubt |= error == CatalogError::InDoubt,
             }
             if self.is_late() {
@@ -149,6 +157,11 @@ impl CatalogClient {
         match replies.result(0) {
             OpResult::Answered(reply) if reply.starts_with(b"-UNKNOWN") => {
                 Err(CatalogError::InDoubt)
+            }
+            OpResult::Answered([b'-', text @ ..])
+                if !RETRYABLE.iter().any(|code| text.starts_with(code)) =>
+            {
+                Err(CatalogError::Refused(text.trim_ascii_end().to_vec().into()))
             }
             OpResult::Answered(reply) => CatalogReply::read(reply).ok_or(CatalogError::Unavailable),
             _ => Err(CatalogError::Unavailable),

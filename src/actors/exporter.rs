@@ -4,6 +4,7 @@
 //! runs one backup at a time, so a node has at most one busy Exporter.
 
 use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
+use quorate_base::error::Damaged;
 use quorate_commands::dump::RdbTarget;
 use quorate_commands::dump::export::{Export, ExportSource, ExportStep};
 
@@ -19,7 +20,7 @@ pub(super) struct Exporter {
 
 /// A request for the next step. Its fields are the arguments of [`Export::step`].
 #[derive(Message)]
-#[rtype(result = "Result<ExportStep, String>")]
+#[rtype(result = "Result<ExportStep, Damaged>")]
 pub(super) struct Advance {
     pub(super) chunk: Vec<u8>,
     pub(super) mono: u64,
@@ -40,21 +41,21 @@ impl Actor for Exporter {
 }
 
 impl Handler<Advance> for Exporter {
-    type Result = Result<ExportStep, String>;
+    type Result = Result<ExportStep, Damaged>;
 
     fn handle(&mut self, advance: Advance, _: &mut SyncContext<Self>) -> Self::Result {
         let step =
             self.export.step(&advance.chunk, advance.mono).map_err(|error| error.to_string())?;
         // The client has no way to accept a loss.
         if let Some(loss) = self.export.losses().find(|loss| loss.needs_consent()) {
-            return Err(format!("an RDB file {loss}, or run admin export --accept-loss"));
+            return Err(Damaged(format!("an RDB file {loss}, or run admin export --accept-loss")));
         }
         if self.export.held_bytes() > self.held_bytes_max {
-            return Err(format!(
+            return Err(Damaged(format!(
                 "a value or an eventual partition exceeds {} bytes: run admin export, or raise \
                  limits.backup",
                 self.held_bytes_max
-            ));
+            )));
         }
         if matches!(step, ExportStep::Done) {
             for loss in self.export.losses() {

@@ -13,6 +13,7 @@
 //! protocol relies on that ([`UndecidedIsLast`](quorate_base::rules::Rule::UndecidedIsLast)). So the
 //! Peers get their sockets after `NodeUp`, and `NodeDown` waits until all of them have disconnected.
 
+mod first_packet;
 mod handshake;
 mod inbound;
 mod join;

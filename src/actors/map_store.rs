@@ -28,8 +28,9 @@ use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use futures::future::{LocalBoxFuture, join_all};
 use quorate_base::error::Error;
 use quorate_base::ids::{ClusterId, NodeId, PartitionId};
-use quorate_cluster::map::controller::{Controller, PollReport, ReportDetails};
-use quorate_cluster::map::repartition::{Repartition, SplitPhase};
+use quorate_cluster::map::controller::Controller;
+use quorate_cluster::map::pending_split::{Repartition, SplitPhase};
+use quorate_cluster::map::reports::{PollReport, ReportDetails};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Node};
@@ -331,13 +332,14 @@ impl DurableCopy for MapStore {
     fn on_installed(&mut self, map: &Arc<ClusterMap>, ctx: &mut Context<Self>) {
         let Some(router) = self.router.clone() else { return };
         let (earlier, own) = (router.map(), self.own());
+        self.published = map.revision;
         if !map.extends(&earlier) {
             return (self.setup.env.stop)(
                 "the cluster has changed its tables, and this new node has now stored them: restart \
                  this node, or use --join to avoid this step",
             );
         }
-        self.published = map.revision;
+
         changes::log_differences(&earlier, map);
         self.set_map(&router, map);
         let is_drained = |map: &ClusterMap| map.members[&own].state == MemberState::Drained;

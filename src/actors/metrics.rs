@@ -210,6 +210,7 @@ impl Metrics {
         let (latest, details, series) =
             (Snapshot::default(), NodeDetails::default(), Series::default());
         let (baseline, rates) = (CounterBaseline::default(), Rates::default());
+        let now = (env.clock)();
         let grace = PERIOD + config.replication.election_timeout * GRACE_ELECTIONS;
         Metrics {
             map: router.map(),
@@ -231,8 +232,8 @@ impl Metrics {
             series,
             interval: IntervalStart::at((env.clock)().mono),
             history: HealthHistory::new(grace.as_millis() as u64),
-            started: (env.clock)().mono,
-            last_tick: (env.clock)(),
+            started: now.mono.wrapping_sub(now.wall.0.saturating_sub(env.started.0)),
+            last_tick: now,
             outage_samples: 0,
             is_stopping: false,
             is_reported_full: false,
@@ -332,7 +333,9 @@ impl Metrics {
             clients_evicted: snapshot.clients_evicted.saturating_sub(baseline.clients_evicted),
             memory_peak: snapshot.table_bytes.max(self.peak),
             connections_total: counters.connections_opened,
-            connections_rejected: snapshot.clients_rejected - baseline.clients_rejected,
+            connections_rejected: snapshot
+                .clients_rejected
+                .saturating_sub(baseline.clients_rejected),
             commands_total: counters.commands(),
             commands_per_second: rates.commands,
             bytes_per_second: (rates.bytes_in, rates.bytes_out),

@@ -4,7 +4,7 @@
 use crate::actors::maps::{self, new_placement};
 use crate::actors::replica_manager::{LoggedReplica, ReplicaFactory};
 use crate::actors::wal_writer::Stop;
-use quorate_base::error::{Corrupt, Error, Result};
+use quorate_base::error::{Corrupt, Damaged, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
 use quorate_base::schema::Stage;
 use quorate_cluster::map::ClusterMap;
@@ -500,7 +500,7 @@ fn layout(config: &Config, node: NodeId) -> Vec<(&'static str, String)> {
 /// none is stored.
 fn stored_placement(config: &Config, node: NodeId, stored: Option<&str>) -> Result<Placement> {
     let Some(stored) = stored else { return Ok(new_placement(config)) };
-    let wrong = |reason: String| {
+    let wrong = |reason: Damaged| {
         let dir = config.data_dir(node);
         Error::Directory(format!(
             "invalid placement (layout.placement) in {}: {reason}. Restore the directory, or move \
@@ -656,8 +656,9 @@ impl RecoveredState {
         self.items +=
             TableIndex::all().map(|table| replica.tables().keyspace.len(table)).sum::<usize>();
 
-        let invalid =
-            |reason: String| Error::Config(format!("partition {id} cannot be recovered: {reason}"));
+        let invalid = |reason: Damaged| {
+            Error::Config(format!("partition {id} cannot be recovered: {reason}"))
+        };
         let setup = setup(config, &self.map, node, logged, incarnation, hasher);
         let state = self.groups.remove(&id).and_then(|log| log.state).map(Into::into);
         let mut recovered = RecoveredGroup { state, snapshot, ..RecoveredGroup::default() };
@@ -698,7 +699,7 @@ impl RecoveredState {
         bucket: &mut Bucket<Redis>,
         setup: &GroupConfig,
         recovered: &mut RecoveredGroup,
-    ) -> std::result::Result<(), String> {
+    ) -> std::result::Result<(), Damaged> {
         let id = setup.partition;
         let is_proven = self
             .map

@@ -272,21 +272,18 @@ impl ReplicaManager {
     /// Persists an incarnation above the one that node `by` has seen, and switches to it. A serving
     /// node stops instead, because its transactions and locks carry the old one.
     fn raise_incarnation(&mut self, by: NodeId, seen: LastSeen, ctx: &mut Context<Self>) {
-        after(
-            self.identity.store_incarnation(by, seen, &self.router),
-            ctx,
-            move |raised, manager, _| {
-                if raised <= manager.identity.hello().incarnation {
-                    return;
-                }
-                let problem = format!("node {by} has seen a newer incarnation of this node");
-                if manager.stage == Stage::Serving {
-                    return (manager.env.stop)(&format!("{problem}: restart this node"));
-                }
-                log::warn!(target: "barrier", "{problem}: continuing as incarnation {}", raised.0);
-                manager.identity.announce_incarnation(raised, &manager.router);
-            },
-        );
+        let stored = wrap_future(self.identity.store_incarnation(by, seen, &self.router));
+        // Other messages wait, because one of them could make the node serve, and so force it to stop.
+        ctx.wait(stored.map(move |raised, manager: &mut Self, _| {
+            let current = manager.identity.hello().incarnation;
+            let Some(raised) = raised.filter(|raised| *raised > current) else { return };
+            let problem = format!("node {by} has seen a newer incarnation of this node");
+            if manager.stage == Stage::Serving {
+                return (manager.env.stop)(&format!("{problem}: restart this node"));
+            }
+            log::warn!(target: "barrier", "{problem}: continuing as incarnation {}", raised.0);
+            manager.identity.announce_incarnation(raised, &manager.router);
+        }));
     }
 
     /// Decides the local replicas that may have lost acknowledged writes, as far as the peers'

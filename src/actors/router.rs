@@ -29,6 +29,7 @@ use actix::{Addr, Recipient};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_base::archive::{ArchiveStatus, RoleState};
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::schema::{Schema, Stage, VirtualPartition};
@@ -294,7 +295,7 @@ impl Router {
     /// # Errors
     /// A log message that describes the invalid value.
     #[inline]
-    pub fn check(&self, packet: &Packet) -> Result<(), String> {
+    pub fn check(&self, packet: &Packet) -> Result<(), InvalidMessage> {
         packet.check(&PacketBounds { partitions: PartitionId::CLOSED.0 })
     }
 

@@ -11,14 +11,12 @@
 
 mod backlog;
 mod blocked;
-mod client_memory;
 mod clients;
 mod clock;
 mod login;
 mod logins;
 mod monitors;
 mod node_view;
-mod output;
 mod pause;
 mod pubsub;
 mod routes;
@@ -31,21 +29,21 @@ mod waker;
 mod workload;
 
 pub use self::blocked::LeaderTenure;
+pub use self::clients::output::OutputBuffer;
 pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
-pub use self::output::OutputBuffer;
 pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
 
 use self::blocked::BlockedClients;
 use self::clients::Clients;
+use self::clients::output::Outputs;
 use self::clock::WorkerClock;
 use self::logins::Logins;
 use self::monitors::Monitors;
 use self::node_view::NodeView;
-use self::output::Outputs;
 use self::pause::{Pause, Pauses};
 use self::pubsub::PubSub;
 use self::routes::Routes;

@@ -4,6 +4,7 @@
 //! Outgoing frames are appended to one buffer and sent in a single write. Incoming bytes are split
 //! into frames without copying.
 
+use quorate_base::error::InvalidMessage;
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, VecDeque};
 use std::{fmt, io};
@@ -230,7 +231,7 @@ pub enum FrameError {
     TooLong(usize),
     /// A packet cannot be encoded or decoded, or arrived in chunks although its type does not allow
     /// that.
-    Malformed(String),
+    Malformed(InvalidMessage),
 }
 
 impl fmt::Display for FrameError {
@@ -253,7 +254,7 @@ pub fn push(packet: &Packet, out: &mut Vec<u8>) -> Result<(), FrameError> {
     out.extend_from_slice(&[0; LENGTH_BYTES]);
     if let Err(error) = quorate_wire::encode(packet, out) {
         out.truncate(start);
-        return Err(FrameError::Malformed(error));
+        return Err(FrameError::Malformed(InvalidMessage(error.0)));
     }
     let length = out.len() - start - LENGTH_BYTES;
     if length > FRAME_BYTES_MAX {

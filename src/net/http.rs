@@ -11,6 +11,7 @@
 mod admission;
 mod budget;
 mod console;
+mod error;
 mod health;
 mod keys;
 mod percent;

@@ -4,6 +4,7 @@
 use super::user::{DEFAULT, User};
 use super::users::{USERS_BYTES_MAX, UserMap, Users};
 use quorate_base::ids::NodeId;
+use quorate_commands::CommandError;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::settings::SettingsChange;
 
@@ -57,7 +58,7 @@ impl UsersEdit {
         before: &Users,
         node: NodeId,
         declared: Option<&Declarations>,
-    ) -> Result<(Users, usize), String> {
+    ) -> Result<(Users, usize), CommandError> {
         let (mut users, mut deleted) = (before.clone(), 0);
         declared.into_iter().for_each(|declared| declared.apply(node, &mut users));
         match self {
@@ -101,7 +102,7 @@ fn set_user<'a>(
     users: &mut Users,
     name: &[u8],
     rules: impl IntoIterator<Item = &'a [u8]>,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let user = match users.get(name) {
         Some(user) => user.with(rules),
         None => User::new(name).and_then(|user| user.with(rules)),
@@ -111,7 +112,8 @@ fn set_user<'a>(
     if users.acl_file().len() > USERS_BYTES_MAX {
         return Err(format!(
             "ERR the ACL rules of all users exceed the limit of {USERS_BYTES_MAX} bytes"
-        ));
+        )
+        .into());
     }
     Ok(())
 }

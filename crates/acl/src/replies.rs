@@ -7,7 +7,7 @@ use super::users::Users;
 use quorate_commands::acl::AclQuery;
 use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
-use quorate_commands::{spec, wrong_arity_text};
+use quorate_commands::{CommandError, spec, wrong_arity_text};
 
 /// Executes a read-only subcommand and appends its reply.
 ///
@@ -18,7 +18,7 @@ pub fn answer(
     users: &Users,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let shown = |at| String::from_utf8_lossy(argv.get(at));
     match query {
         AclQuery::Categories if argv.len() == 2 => list(CATEGORIES, reply),
@@ -44,7 +44,7 @@ pub fn answer(
             let spec = spec::find(command)
                 .ok_or_else(|| format!("ERR Command '{}' not found", shown(3)))?;
             if !spec.accepts_arity(command.len()) {
-                return Err(wrong_arity_text(&spec::full_name(spec)));
+                return Err(wrong_arity_text(&spec::full_name(spec)).into());
             }
             match user.rights().check(spec, command) {
                 Ok(()) => reply.ok(),

@@ -25,6 +25,7 @@ use super::password::{PasswordHash, fingerprint};
 use super::user::{DEFAULT, User};
 use super::words;
 use quorate_base::ids::NodeId;
+use quorate_commands::CommandError;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -196,10 +197,14 @@ impl Users {
     ///
     /// # Errors
     /// Returns the error reply if the value cannot be serialised.
-    pub(super) fn set_override(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
+    pub(super) fn set_override(
+        &mut self,
+        name: &str,
+        value: Option<&str>,
+    ) -> Result<(), CommandError> {
         match value {
             Some(value) if value.contains('\n') => {
-                return Err(format!("ERR the value of {name} cannot contain a line break"));
+                return Err(format!("ERR the value of {name} cannot contain a line break").into());
             }
             Some(value) => self.overrides.insert(name.into(), value.into()),
             None => self.overrides.remove(name),

@@ -1,5 +1,6 @@
 //! Storage classes: the consistency and durability guarantees of tables.
 
+use crate::error::Declined;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -134,7 +135,7 @@ impl Class {
     }
 
     /// Validates the replica count of a strong table in a cluster of `nodes` nodes.
-    pub fn check_replicas(replicas: i128, nodes: usize) -> Result<u8, String> {
+    pub fn check_replicas(replicas: i128, nodes: usize) -> Result<u8, Declined> {
         let possible = REPLICAS.into_iter().filter(|replicas| usize::from(*replicas) <= nodes);
         if let Some(replicas) = possible.clone().find(|one| i128::from(*one) == replicas) {
             return Ok(replicas);
@@ -146,25 +147,25 @@ impl Class {
             false => format!("{} or {last}", names.join(", ")),
         };
         let plural = if nodes == 1 { "" } else { "s" };
-        Err(format!(
+        Err(Declined(format!(
             "{replicas} is out of range; in a cluster of {nodes} node{plural} it must be {right}"
-        ))
+        )))
     }
 
     /// Rejects a strong class that has several replicas and durability `none`, because replication
     /// needs a log.
-    pub fn check(self) -> Result<Class, String> {
+    pub fn check(self) -> Result<Class, Declined> {
         // Without a log, a follower that loses acknowledged entries could elect a leader that never
         // had them.
         if self.mode == TableMode::Strong
             && self.replicas > 1
             && self.durability == Durability::None
         {
-            return Err(
+            return Err(Declined(
                 "replicated strong tables need a log, which durability none disables; use \
                      sync or interval, or 1 replica"
                     .to_owned(),
-            );
+            ));
         }
         Ok(self)
     }

@@ -1,11 +1,76 @@
-//! Errors that an operator must resolve.
+//! Errors, by the party that must act.
 //!
-//! Client errors are not represented here. The code that detects one writes a Redis error reply
-//! directly.
+//! | Type | Example | Response |
+//! | --- | --- | --- |
+//! | [`Error`] | A port is in use. | The process exits, and the operator corrects its environment. |
+//! | [`Damaged`] | A snapshot ends within a key. | The caller names the file or the partition, and uses none of the data. The operator restores it. |
+//! | [`Declined`] | Removing a node would lose a quorum. | Nothing has changed. The operator corrects the request or the setting. |
+//! | [`InvalidMessage`] | A packet names an unknown partition. | The caller drops the message, and the node continues. |
+//!
+//! A client's error is a `CommandError` of the commands crate, and becomes its reply.
 
 use crate::ids::NodeId;
 use std::path::PathBuf;
 use std::{fmt, io};
+
+/// Declares an error that consists of a description. It converts to a `String` for the command line,
+/// but not to the other errors, so `?` cannot turn a peer's bad message into a reason to stop.
+macro_rules! described_error {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $name(pub String);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        impl std::error::Error for $name {}
+
+        impl std::ops::Deref for $name {
+            type Target = str;
+
+            fn deref(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(text: &str) -> $name {
+                $name(text.into())
+            }
+        }
+
+        impl From<String> for $name {
+            fn from(text: String) -> $name {
+                $name(text)
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(error: $name) -> String {
+                error.0
+            }
+        }
+    };
+}
+
+described_error! {
+    /// Stored data that cannot be decoded, or that contradicts itself.
+    Damaged
+}
+
+described_error! {
+    /// An operator's request or setting that is invalid or unsafe. The text names the remedy.
+    Declined
+}
+
+described_error! {
+    /// A message that breaks the peer protocol.
+    InvalidMessage
+}
 
 /// An error that requires action by the operator.
 #[derive(Debug)]

@@ -8,7 +8,7 @@
 //! argument bytes in place.
 
 use super::{Batch, BatchRef, END_BYTES, HEAD_BYTES, Layout};
-use quorate_store::pages::Damaged;
+use quorate_store::pages::DamagedAt;
 
 /// The size in bytes of the two counts that precede the end offsets.
 pub const OPS_HEADER_BYTES: usize = 8;
@@ -40,9 +40,9 @@ impl<'a> EncodedOps<'a> {
     ///
     /// # Errors
     /// Fails if the encoding is corrupt.
-    pub fn decode(&self, layout: &'a mut Layout) -> Result<BatchRef<'a>, Damaged> {
+    pub fn decode(&self, layout: &'a mut Layout) -> Result<BatchRef<'a>, DamagedAt> {
         let batch = layout.read(self.data, self.ends, self.heads);
-        batch.map_err(|problem| Damaged::new(self.at, problem))
+        batch.map_err(|problem| DamagedAt::new(self.at, problem))
     }
 
     /// Decodes the operations into an owned batch.

@@ -17,6 +17,7 @@
 
 use crate::cluster_id::{DialProbe, IdSurvey};
 use crate::version::VersionRange;
+use quorate_base::error::Declined;
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,36 +90,36 @@ impl Hello {
     /// # Errors
     /// Returns the reason why the two nodes cannot be in one cluster. It is for the local log, and
     /// must not be sent to an unauthenticated peer.
-    pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), String> {
+    pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), Declined> {
         let is_founding = !self.formed && !other.formed;
         self.versions()
             .check(other.versions())
             .map_err(|remedy| format!("node {} {remedy}", other.node))?;
         if is_founding && other.newest_version != self.newest_version {
-            return Err(format!(
+            return Err(Declined(format!(
                 "node {} runs another release: a new cluster needs one",
                 other.node
-            ));
+            )));
         }
         if other.cluster != self.cluster {
-            return Err(format!(
+            return Err(Declined(format!(
                 "node {} belongs to cluster '{}', node {} to cluster '{}'",
                 other.node,
                 printable(&other.cluster),
                 self.node,
                 self.cluster
-            ));
+            )));
         }
         if other.node == self.node {
-            return Err(format!("two processes claim to be node {}", self.node));
+            return Err(Declined(format!("two processes claim to be node {}", self.node)));
         }
         if [self.digest, other.digest].contains(&TABLES_IN_MAP) {
-            return self.first_difference(other, &FIXED_SETTINGS).map_or(Ok(()), Err);
+            return self.first_difference(other, &FIXED_SETTINGS).map(Declined).map_or(Ok(()), Err);
         }
         if other.digest != self.digest
             || is_founding && other.founding_digest != self.founding_digest
         {
-            return Err(self.describe_mismatch(other));
+            return Err(Declined(self.describe_mismatch(other)));
         }
         Ok(())
     }

@@ -25,15 +25,18 @@
 
 pub mod controller;
 pub mod edit;
+pub mod pending_split;
 pub mod planner;
 pub mod repartition;
+pub mod reports;
 pub mod sizing;
+pub mod survey;
 pub mod tables;
 #[cfg(test)]
 mod tests;
 
-use self::controller::PollReport;
-use self::repartition::Repartition;
+use self::pending_split::Repartition;
+use self::reports::PollReport;
 use self::tables::TableChange;
 use crate::placement::{Assignment, Placement};
 use crate::version;

@@ -15,6 +15,7 @@
 //! The switch is one joint configuration, however many replicas change. Growing from one voter to
 //! three therefore never passes through two, where the loss of either would stop the partition.
 
+use quorate_base::error::Damaged;
 use quorate_base::ids::{NodeId, PartitionId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -235,18 +236,24 @@ impl Placement {
         &self,
         expected: &Placement,
         is_node: impl Fn(NodeId) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         if self.len() != expected.len() {
-            return Err(format!("found {} partitions, expected {}", self.len(), expected.len()));
+            return Err(Damaged(format!(
+                "found {} partitions, expected {}",
+                self.len(),
+                expected.len()
+            )));
         }
         for id in self.partitions() {
             let (nodes, replicas) = (self.replicas(id), expected.replicas(id).len());
             if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
-                return Err(format!("node {node} is not in cluster.yaml"));
+                return Err(Damaged(format!("node {node} is not in cluster.yaml")));
             }
             if nodes.len() != replicas {
                 let found = nodes.len();
-                return Err(format!("partition {id} has {found} replicas, expected {replicas}"));
+                return Err(Damaged(format!(
+                    "partition {id} has {found} replicas, expected {replicas}"
+                )));
             }
         }
         Ok(())
@@ -256,14 +263,14 @@ impl Placement {
     ///
     /// # Errors
     /// Returns a short description if the text is malformed.
-    pub fn parse(text: &str) -> Result<Placement, String> {
+    pub fn parse(text: &str) -> Result<Placement, Damaged> {
         let node =
             |word: &str| word.parse().map(NodeId).map_err(|_| format!("invalid node id {word:?}"));
         let mut replicas = Vec::new();
         for (partition, nodes) in text.split_whitespace().enumerate() {
             let nodes: Vec<NodeId> = nodes.split(',').map(node).collect::<Result<_, _>>()?;
             if !is_valid_replica_list(&nodes) {
-                return Err(format!("partition {partition} has two replicas on one node"));
+                return Err(Damaged(format!("partition {partition} has two replicas on one node")));
             }
             replicas.push(nodes);
         }
@@ -311,7 +318,7 @@ mod tests {
             ("1,x", "invalid node id \"x\""),
             ("1 2,2", "partition 1 has two replicas on one node"),
         ] {
-            assert_eq!(Placement::parse(text), Err(reason.to_owned()));
+            assert_eq!(Placement::parse(text), Err(reason.into()));
         }
     }
 
@@ -345,7 +352,7 @@ mod tests {
             ("1,2,3 2,3 3", "partition 1 has 2 replicas, expected 3"),
             ("1,2,3 2,3,1 3,1", "partition 2 has 2 replicas, expected 1"),
         ] {
-            assert_eq!(check(text), Err(reason.to_owned()));
+            assert_eq!(check(text), Err(reason.into()));
         }
     }
 }

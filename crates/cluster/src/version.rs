@@ -14,6 +14,8 @@
 //! A node takes its newest version as an argument instead of reading [`NEWEST`]. The simulator can thus
 //! test an upgrade within one build, with nodes that support `NEWEST + 1`.
 
+use quorate_base::error::Declined;
+
 /// The newest version that this build supports. A new cluster starts with it.
 pub const NEWEST: u32 = 1;
 
@@ -34,27 +36,27 @@ impl VersionRange {
     ///
     /// # Errors
     /// The problem and its remedy, as the predicate of a sentence about the other node.
-    pub fn check(self, other: VersionRange) -> Result<(), String> {
+    pub fn check(self, other: VersionRange) -> Result<(), Declined> {
         let VersionRange { active, newest } = other;
         if active < OLDEST {
-            return Err(format!(
+            return Err(Declined(format!(
                 "uses protocol version {active}, which is older than {OLDEST}: install each \
                  release in turn, and finalize each upgrade"
-            ));
+            )));
         }
         if active > self.newest {
-            return Err(format!(
+            return Err(Declined(format!(
                 "uses protocol version {active}, but this node supports at most {}: run the same \
                  release on both, or upgrade this node's cluster first",
                 self.newest
-            ));
+            )));
         }
         if newest < self.active {
-            return Err(format!(
+            return Err(Declined(format!(
                 "supports at most protocol version {newest}, but the upgrade to {} has been \
                  finalized: run the cluster's release on it",
                 self.active
-            ));
+            )));
         }
         Ok(())
     }

@@ -81,12 +81,6 @@ impl CatalogRecord {
     fn with_key(key: &[u8]) -> Option<CatalogRecord> {
         [Self::Users, Self::Map, Self::Libraries].into_iter().find(|record| record.key() == key)
     }
-
-    /// Returns whether revision `new` may replace `stored`. Nodes keep the users and the map on their
-    /// own disks, so these may skip revisions: that refills a catalog which has lost its data.
-    fn follows(self, stored: u64, new: u64) -> bool {
-        new > stored && (self != CatalogRecord::Libraries || new - stored == 1)
-    }
 }
 
 /// The identity of one write of a record.
@@ -114,7 +108,10 @@ pub enum CatalogQuery<'a> {
     /// Returns a record if its revision is newer than this one.
     Get(CatalogRecord, u64),
     /// Replaces a record, unless it has already reached the stamp's revision. The reply has no content.
-    Put(CatalogRecord, RecordStamp, &'a [u8]),
+    ///
+    /// If a writer is given, it must have made the stored revision. Nodes keep the users and the map on
+    /// their own disks, and give none for these, so that they can refill a catalog that has lost its data.
+    Put(CatalogRecord, RecordStamp, Option<u64>, &'a [u8]),
     /// Returns the source of a script, if it is stored.
     Source(Sha),
     /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
@@ -164,8 +161,9 @@ impl CatalogQuery<'_> {
             CatalogQuery::Get(record, known) => {
                 (read, record.key(), known.to_le_bytes().into(), b"")
             }
-            CatalogQuery::Put(record, stamp, text) => {
-                (change, record.key(), stamp.to_bytes(), text)
+            CatalogQuery::Put(record, stamp, after, text) => {
+                let after = after.into_iter().flat_map(u64::to_le_bytes);
+                (change, record.key(), stamp.to_bytes().into_iter().chain(after).collect(), text)
             }
             CatalogQuery::Source(sha) => (read, b"source", sha.0.into(), b""),
             CatalogQuery::Exists(digests) => (read, b"exists", Vec::new(), digests),
@@ -250,7 +248,7 @@ fn change(call: &mut Call<'_>) -> CommandResult {
         }
         key => {
             if let Some(record) = CatalogRecord::with_key(key) {
-                catalog.put_record(record, RecordStamp::read(digest), content);
+                catalog.put_record(record, digest, content);
             }
             is_done = false;
         }
@@ -342,8 +340,12 @@ impl Catalog<'_> {
         self.put(FLUSHES, &self.number(FLUSHES).wrapping_add(1).to_le_bytes());
     }
 
-    fn put_record(&mut self, record: CatalogRecord, stamp: RecordStamp, content: &[u8]) {
-        if !record.follows(self.stamp(record).revision, stamp.revision) {
+    fn put_record(&mut self, record: CatalogRecord, subject: &[u8], content: &[u8]) {
+        let (stamp, stored) = (RecordStamp::read(subject), self.stamp(record));
+        let after = subject.get(size_of::<RecordStamp>()..).filter(|after| !after.is_empty());
+        if stamp.revision <= stored.revision
+            || after.is_some_and(|after| number(after) != stored.writer)
+        {
             return;
         }
         self.put(record.key(), content);
@@ -423,13 +425,19 @@ mod tests {
         for record in [CatalogRecord::Users, CatalogRecord::Map, CatalogRecord::Libraries] {
             let mut put = |revision, writer: u8| {
                 let stamp = RecordStamp { revision, writer: writer.into() };
-                execute(&mut tables, CatalogQuery::Put(record, stamp, &[writer])).stamp == stamp
+                execute(&mut tables, CatalogQuery::Put(record, stamp, None, &[writer])).stamp
+                    == stamp
             };
             assert_eq!(
                 [put(1, 7), put(1, 8), put(1, 7), put(2, 8), put(1, 7)],
                 [true, false, true, true, false]
             );
-            assert_eq!(put(9, 8), record != CatalogRecord::Libraries);
+            let stamp = RecordStamp { revision: 9, writer: 1 };
+            let mut put_after = |writer| {
+                execute(&mut tables, CatalogQuery::Put(record, stamp, Some(writer), &[8])).stamp
+                    == stamp
+            };
+            assert_eq!([put_after(7), put_after(8)], [false, true]);
             execute(&mut tables, CatalogQuery::Flush);
             let mut get = |known| execute(&mut tables, CatalogQuery::Get(record, known)).content;
             assert_eq!([get(1), get(9)], [Some(vec![8]), None]);

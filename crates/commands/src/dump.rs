@@ -35,8 +35,8 @@ mod native;
 mod opcode;
 mod part;
 mod payload;
+mod rdb_error;
 mod read_file;
-mod read_stream;
 #[cfg(test)]
 mod round_trip;
 mod stream;
@@ -46,6 +46,7 @@ mod target;
 mod tests;
 mod write;
 
+pub use self::rdb_error::{RdbError, RdbProblem};
 use super::argv::integer;
 use super::call::{Call, reserve};
 use super::command::{
@@ -74,7 +75,7 @@ use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
 use quorate_store::tables::{Expires, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
-pub use read_file::{RdbError, RdbKey, RdbProblem, RdbReader, RdbRecord};
+pub use read_file::{RdbKey, RdbReader, RdbRecord};
 use std::borrow::Cow;
 pub use target::RdbTarget;
 use write::dump_value;

@@ -14,7 +14,6 @@ pub mod standby;
 
 pub use super::command::*;
 pub use super::key_spec::{KEY, Keys};
-pub use machine::Redis;
 
 use self::name::{FoldedName, NameRow};
 use super::argv::Argv;
@@ -103,6 +102,11 @@ pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
     }
     spec.subcommands().iter().find(|sub| sub.name.as_bytes().eq_ignore_ascii_case(argv.get(1)))
 }
+
+/// The state machine that runs Redis commands in a partition. Some operations, such as a
+/// script's effect, contain another one, so their handlers call it in turn.
+#[derive(Debug)]
+pub struct Redis;
 
 /// Looks up an operation by opcode.
 #[inline]

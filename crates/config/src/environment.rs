@@ -13,7 +13,7 @@
 //! fields while the file is read, so a new setting needs no code here.
 
 use crate::machine;
-use crate::yaml::Tree;
+use crate::yaml::{Override, Tree, below};
 
 const PREFIX: &str = "QUORATE_";
 
@@ -23,18 +23,6 @@ pub struct Environment {
     pub(crate) overrides: Vec<Override>,
     /// The memory available to the process in bytes, or 0 if it is unknown.
     pub(crate) memory: u64,
-}
-
-/// A value that replaces one setting.
-#[derive(Debug)]
-pub(crate) struct Override {
-    /// The variable or option that supplied the value, for error messages.
-    pub(crate) source: String,
-    /// The setting's path, such as `LIMITS_MEMORY`.
-    pub(crate) key: String,
-    pub(crate) value: Tree,
-    /// The value as it was written.
-    text: String,
 }
 
 impl Environment {
@@ -88,15 +76,6 @@ impl Environment {
             value: Tree::scalar(value),
             text: value.to_owned(),
         });
-    }
-}
-
-/// Returns the part of `key` below the field `name`: `MEMORY` for `LIMITS_MEMORY` and `limits`, or
-/// an empty string for the field itself.
-pub(crate) fn below<'k>(key: &'k str, name: &str) -> Option<&'k str> {
-    match key.strip_prefix(&name.to_ascii_uppercase())? {
-        "" => Some(""),
-        rest => rest.strip_prefix('_'),
     }
 }
 

@@ -49,9 +49,12 @@
 mod archive;
 pub mod duration;
 mod environment;
+mod file;
 mod limits;
+mod load;
 pub mod machine;
 mod placement;
+mod protection;
 mod read;
 mod reload;
 mod replication;
@@ -78,17 +81,13 @@ use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_base::schema::{Schema, SplitPolicy};
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The default data directory.
 pub(crate) const DATA: &str = "./data";
 /// The default master name, which is also the one in Redis's sample `sentinel.conf`.
 pub(crate) const SENTINEL_MASTER: &str = "mymaster";
 
-/// The maximum size of a configuration file. Even the largest cluster needs only a fraction of it.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of worker threads per node.
 pub const WORKER_THREADS_MAX: usize = 256;
 
@@ -172,68 +171,6 @@ impl UnixSocket {
 }
 
 impl Config {
-    /// Reads and validates a configuration file, with the overrides of this process's environment.
-    pub fn load(path: &Path) -> Result<Config> {
-        let bytes = read_bounded(path, "cluster.yaml")?;
-        let text = String::from_utf8(bytes)
-            .map_err(|_| unreadable(path, "the file is not valid UTF-8"))?;
-        let config = Config::parse_in(&path.display().to_string(), &text, &Environment::current())?;
-        // Store the absolute path, because that is the form that Redis reports.
-        let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        Ok(Config { file: Some(file), ..config })
-    }
-
-    /// Parses and validates configuration text. `source` is the file name to use in error messages.
-    pub fn parse(source: &str, text: &str) -> Result<Config> {
-        Config::parse_in(source, text, &Environment::default())
-    }
-
-    /// Like [`Config::parse`], with the overrides and the memory of `environment`.
-    pub fn parse_in(source: &str, text: &str, environment: &Environment) -> Result<Config> {
-        read::config(text, environment, 1).map_err(|fault| Error::Config(fault.render(source)))
-    }
-
-    /// Returns a loopback cluster of nodes 1 to `nodes`, each with one worker thread.
-    ///
-    /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers, `base + 200 + i` for
-    /// HTTP, `base + 300 + i` for Sentinel and `base + 400 + i` for cluster-mode clients. All
-    /// tables have the default class.
-    pub fn local(nodes: u16, base: u16) -> Result<Config> {
-        Config::local_in(nodes, base, &Environment::default())
-    }
-
-    /// Like [`Config::local`], with the overrides of `environment`. The nodes share its memory.
-    pub fn local_in(nodes: u16, base: u16, environment: &Environment) -> Result<Config> {
-        if nodes == 0 || usize::from(nodes) > NODES_MAX {
-            return Err(Error::Arguments(format!(
-                "--nodes {nodes} is out of range; expected 1 to {NODES_MAX}"
-            )));
-        }
-        let highest = u32::from(base) + 400 + u32::from(nodes);
-        if highest > u32::from(u16::MAX) {
-            return Err(Error::Arguments(format!(
-                "--port {base} is too high: {nodes} nodes use ports up to {highest}; the maximum \
-                 is {}",
-                u16::MAX - 400 - nodes
-            )));
-        }
-        let mut text = "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
-        for id in 1..=nodes {
-            text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
-            for (name, offset) in [
-                ("client", 0),
-                ("peer", 100),
-                ("http", 200),
-                ("sentinel", 300),
-                ("cluster_client", 400),
-            ] {
-                text += &format!("    {name}: {}\n", base + offset + id);
-            }
-        }
-        read::config(&text, environment, nodes)
-            .map_err(|fault| Error::Config(fault.render("the local cluster")))
-    }
-
     /// Applies the `--replicas` and `--durability` options to all tables. An omitted option keeps
     /// the value of table 0.
     pub fn with_class(
@@ -254,7 +191,7 @@ impl Config {
             .check()
             .map_err(|problem| Error::Arguments(format!("--durability: {problem}")))?;
         self.tables.iter_mut().for_each(|table| table.class = class);
-        self.schema = placement::schema_of(self.schema.partitions, &self.tables);
+        self.schema = table::schema_of(self.schema.partitions, &self.tables);
         Ok(self)
     }
 
@@ -271,7 +208,7 @@ impl Config {
             (table.name, table.class) = (Some("carts".to_owned()), class);
             self.http_table = table.index;
         }
-        self.schema = placement::schema_of(self.schema.partitions, &self.tables);
+        self.schema = table::schema_of(self.schema.partitions, &self.tables);
         self
     }
 
@@ -466,25 +403,6 @@ impl Config {
             ("tables", words(tables.collect())),
         ]
     }
-}
-
-fn unreadable(path: &Path, reason: impl fmt::Display) -> Error {
-    Error::Config(format!("cannot read {}: {reason}", path.display()))
-}
-
-/// Reads a file of at most `FILE_BYTES_MAX` bytes. `kind` describes the file in error messages.
-fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    // Limit the read itself, because a device file can be endless regardless of its reported
-    // length.
-    let read = File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|cause| unreadable(path, cause))?;
-    if read as u64 > FILE_BYTES_MAX {
-        let kilobytes = FILE_BYTES_MAX >> 10;
-        return Err(unreadable(path, format!("a {kind} cannot be larger than {kilobytes} KiB")));
-    }
-    Ok(bytes)
 }
 
 /// Returns the default settings of all 16 tables: unnamed, and of the given class.

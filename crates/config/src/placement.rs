@@ -11,11 +11,6 @@ use super::{Class, Config, Durability, Table, TableMode};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use quorate_base::schema::{Schema, Stage};
 
-/// Returns the schema of a new cluster with these tables, which must be in index order.
-pub(super) fn schema_of(partitions: Option<u16>, tables: &[Table]) -> Schema {
-    Schema::new(partitions, &tables.iter().map(Table::definition).collect::<Vec<_>>())
-}
-
 impl Config {
     /// Returns the tables and their partitions.
     pub fn schema(&self) -> &Schema {

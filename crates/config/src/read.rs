@@ -1,12 +1,12 @@
 //! Converts the parsed tree of `cluster.yaml` to a [`Config`], validating every setting.
 
-use super::placement::schema_of;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
     HEARTBEATS_PER_ELECTION, Limits, Moves, NODES_MAX, Node, Replication, SENTINEL_MASTER, Service,
     Table, TableMode, WORKER_THREADS_MAX, tables_of,
 };
+use crate::table::schema_of;
 use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;
 use quorate_base::eviction::EvictionPolicy;

@@ -4,7 +4,7 @@ use crate::Size;
 use quorate_base::class::{Class, Conflict};
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::TableIndex;
-use quorate_base::schema::TableOptions;
+use quorate_base::schema::{Schema, TableOptions};
 
 /// The settings of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,4 +53,9 @@ impl Table {
             TableOptions { name, conflict, read, write, eviction, memory, placement, partitions },
         )
     }
+}
+
+/// Returns the schema of a new cluster with these tables, which must be in index order.
+pub(super) fn schema_of(partitions: Option<u16>, tables: &[Table]) -> Schema {
+    Schema::new(partitions, &tables.iter().map(Table::definition).collect::<Vec<_>>())
 }

@@ -1,4 +1,5 @@
 use super::*;
+use std::path::Path;
 
 fn local(nodes: u16) -> Config {
     Config::local(nodes, 7000).expect("valid")
@@ -147,8 +148,7 @@ fn digests_cover_only_shared_settings() {
         assert!(digests(&other)[0] == shared && digests(&other)[1] != founding);
     }
     assert_ne!(
-        digests(&Config { schema: placement::schema_of(Some(13), &local(3).tables), ..local(3) })
-            [0],
+        digests(&Config { schema: table::schema_of(Some(13), &local(3).tables), ..local(3) })[0],
         shared
     );
     let interval = Class { durability: Durability::Interval, ..local(3).classes()[0] };
@@ -164,7 +164,7 @@ fn digests_cover_only_shared_settings() {
 fn with_table(index: usize, class: Class) -> Config {
     let mut config = local(3);
     config.tables[index].class = class;
-    config.schema = placement::schema_of(config.schema.partitions, &config.tables);
+    config.schema = table::schema_of(config.schema.partitions, &config.tables);
     config
 }
 
@@ -187,7 +187,7 @@ fn layout_covers_only_data_placement() {
 
     assert_eq!(local(5).layout(), layout);
     assert_ne!(
-        Config { schema: placement::schema_of(Some(13), &local(3).tables), ..local(3) }.layout(),
+        Config { schema: table::schema_of(Some(13), &local(3).tables), ..local(3) }.layout(),
         layout
     );
     let cache = local(3).with_class(Some(1), Some(Durability::None)).expect("valid");

@@ -10,7 +10,6 @@
 
 use crate::Size;
 use crate::duration::{EXPECTED, parse_duration};
-use crate::environment::{Override, below};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
 use std::fmt;
@@ -499,4 +498,25 @@ fn distance(from: &str, to: &str) -> usize {
         }
     }
     row[to.len()]
+}
+
+/// A value that replaces one setting.
+#[derive(Debug)]
+pub(crate) struct Override {
+    /// The variable or option that supplied the value, for error messages.
+    pub(crate) source: String,
+    /// The setting's path, such as `LIMITS_MEMORY`.
+    pub(crate) key: String,
+    pub(crate) value: Tree,
+    /// The value as it was written.
+    pub(crate) text: String,
+}
+
+/// Returns the part of `key` below the field `name`: `MEMORY` for `LIMITS_MEMORY` and `limits`, or
+/// an empty string for the field itself.
+pub(crate) fn below<'k>(key: &'k str, name: &str) -> Option<&'k str> {
+    match key.strip_prefix(&name.to_ascii_uppercase())? {
+        "" => Some(""),
+        rest => rest.strip_prefix('_'),
+    }
 }

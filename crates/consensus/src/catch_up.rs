@@ -14,11 +14,12 @@
 //! configuration must start from a snapshot. It ignores the first entry, and sets `request_snapshot`
 //! in its responses. The leader then gives up its own first entry.
 
-use super::log::read_entry;
-use super::{Fetch, Group, ReplicaId};
+use super::log::{Log, read_entry};
+use super::{Fetch, ReplicaId};
 use bytes::Bytes;
+use quorate_base::error::Damaged;
 use raft::eraftpb::{Message, MessageType};
-use raft::{ProgressState, StateRole};
+use raft::{ProgressState, Raft};
 use std::collections::BTreeMap;
 
 /// The maximum number of entries per fetch. Each entry costs a disk read, which delays writes.
@@ -44,37 +45,32 @@ struct LatestFetch {
     compacted_bytes: u64,
 }
 
-impl Group {
-    /// Returns whether this replica knows no configuration, and so cannot start from the log.
-    pub(super) fn needs_snapshot(&self) -> bool {
-        self.latest_members().voters.is_empty()
-    }
-
-    /// Makes the first entry unavailable, so that an empty follower receives a snapshot.
-    pub(super) fn forget_first_entry(&mut self) {
-        self.evict_up_to(self.applied_index().min(1), 0);
-        self.raw.mut_store().raise_floor(1);
-    }
-
+impl Fetches {
     /// Issues a fetch or a snapshot for a follower that has responded, if its next entry is not in
     /// memory.
     ///
     /// A heartbeat response permits one append beyond the in-flight limit, because all appends in
     /// flight may have been lost.
-    pub(super) fn catch_up(&mut self, to: ReplicaId, after_heartbeat: bool) {
-        let (raft, log) = (&self.raw.raft, self.raw.store());
+    pub(super) fn catch_up(
+        &mut self,
+        raft: &mut Raft<Log>,
+        window_bytes: u64,
+        to: ReplicaId,
+        after_heartbeat: bool,
+    ) {
+        let log = raft.store();
         let Some(progress) = raft.prs().get(to.0) else { return };
         let low = progress.next_idx;
-        if raft.state != StateRole::Leader || low > log.base() || progress.is_paused() {
+        if low > log.base() || progress.is_paused() {
             return;
         }
         if low <= log.floor() {
-            self.raw.mut_store().give_snapshots(true);
-            self.raw.raft.send_append(to.0);
-            self.raw.mut_store().give_snapshots(false);
+            raft.mut_store().give_snapshots(true);
+            raft.send_append(to.0);
+            raft.mut_store().give_snapshots(false);
             return;
         }
-        let latest = self.fetches.latest.get(&to);
+        let latest = self.latest.get(&to);
         let is_full = progress.ins.count() >= FETCHED_APPENDS_MAX && !after_heartbeat;
         if is_full || latest.is_some_and(|latest| !latest.is_answered) {
             return;
@@ -82,68 +78,70 @@ impl Group {
         // The follower catches up only if it receives entries faster than the leader evicts them.
         let compacted_bytes = log.compacted_bytes();
         let compacted_since = latest.map_or(0, |latest| compacted_bytes - latest.compacted_bytes);
-        let more = (2 * compacted_since).min(self.window_bytes / FETCHED_APPENDS_MAX as u64);
+        let more = (2 * compacted_since).min(window_bytes / FETCHED_APPENDS_MAX as u64);
         let bytes_max = raft.max_msg_size.max(more);
         // When probing, one entry is enough to check whether the logs match.
         let count = if progress.state == ProgressState::Probe { 1 } else { FETCH_ENTRIES_MAX };
         let high = (low + count).min(log.base() + 1);
-        self.fetches.pending.push(Fetch { to, term: raft.term, low, high, bytes_max });
-        self.fetches.latest.insert(to, LatestFetch { is_answered: false, compacted_bytes });
+        self.pending.push(Fetch { to, term: raft.term, low, high, bytes_max });
+        self.latest.insert(to, LatestFetch { is_answered: false, compacted_bytes });
     }
 
-    /// Handles the result of a fetch by sending the entries to the follower. `entries` holds the
-    /// index and payload of each entry, in order. An empty list means that the first entry is no
-    /// longer on disk, so the follower needs a snapshot.
-    ///
-    /// # Errors
-    /// Fails if the entries are not ones that this replica wrote. The node must then stop.
-    pub fn fetched(&mut self, fetch: Fetch, entries: &[(u64, Bytes)]) -> Result<(), String> {
-        let latest = self.fetches.latest.get_mut(&fetch.to);
-        let Some(latest) = latest.filter(|_| fetch.term == self.raw.raft.term) else {
-            return Ok(());
+    /// Sends the result of a fetch. Returns false if the fetch is from an earlier term.
+    pub(super) fn on_fetched(
+        &mut self,
+        raft: &mut Raft<Log>,
+        fetch: Fetch,
+        entries: &[(u64, Bytes)],
+    ) -> Result<bool, Damaged> {
+        let Some(latest) = self.latest.get_mut(&fetch.to).filter(|_| fetch.term == raft.term)
+        else {
+            return Ok(false);
         };
         latest.is_answered = true;
         match entries.is_empty() {
-            true => self.raw.mut_store().raise_floor(fetch.low),
-            false => self.send_fetched(fetch, entries)?,
+            true => raft.mut_store().raise_floor(fetch.low),
+            false => send_fetched(raft, fetch, entries)?,
         }
-        self.catch_up(fetch.to, false);
-        self.after_raft_call();
-        Ok(())
+        Ok(true)
+    }
+}
+
+/// Sends the fetched entries, unless the follower's next index has changed or replication to it
+/// is paused.
+fn send_fetched(
+    raft: &mut Raft<Log>,
+    fetch: Fetch,
+    entries: &[(u64, Bytes)],
+) -> Result<(), Damaged> {
+    let mut append = Message {
+        msg_type: MessageType::MsgAppend,
+        to: fetch.to.0,
+        from: raft.id,
+        term: fetch.term,
+        index: fetch.low - 1,
+        commit: raft.raft_log.committed,
+        ..Message::default()
+    };
+    for (expected, (index, payload)) in (fetch.low..fetch.high).zip(entries) {
+        let (entry, before) = read_entry(*index, payload)?;
+        if *index != expected || append.entries.last().is_some_and(|last| last.term != before) {
+            return Err(Damaged(format!(
+                "entry {index} on disk is not contiguous with the previous entry"
+            )));
+        }
+        if append.entries.is_empty() {
+            append.log_term = before;
+        }
+        append.entries.push(entry);
     }
 
-    /// Sends the fetched entries, unless the follower's next index has changed or replication to it
-    /// is paused.
-    fn send_fetched(&mut self, fetch: Fetch, entries: &[(u64, Bytes)]) -> Result<(), String> {
-        let mut append = Message {
-            msg_type: MessageType::MsgAppend,
-            to: fetch.to.0,
-            from: self.id.0,
-            term: fetch.term,
-            index: fetch.low - 1,
-            commit: self.commit_index(),
-            ..Message::default()
-        };
-        for (expected, (index, payload)) in (fetch.low..fetch.high).zip(entries) {
-            let (entry, before) = read_entry(*index, payload)?;
-            if *index != expected || append.entries.last().is_some_and(|last| last.term != before) {
-                return Err(format!(
-                    "entry {index} on disk is not contiguous with the previous entry"
-                ));
-            }
-            if append.entries.is_empty() {
-                append.log_term = before;
-            }
-            append.entries.push(entry);
-        }
-        let raft = &mut self.raw.raft;
-        if let Some(progress) = raft.mut_prs().get_mut(fetch.to.0)
-            && progress.next_idx == fetch.low
-            && !progress.is_paused()
-        {
-            progress.update_state(append.index + append.entries.len() as u64);
-            raft.msgs.push(append);
-        }
-        Ok(())
+    if let Some(progress) = raft.mut_prs().get_mut(fetch.to.0)
+        && progress.next_idx == fetch.low
+        && !progress.is_paused()
+    {
+        progress.update_state(append.index + append.entries.len() as u64);
+        raft.msgs.push(append);
     }
+    Ok(())
 }

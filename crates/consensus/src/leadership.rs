@@ -1,18 +1,11 @@
 //! Leadership: campaigning, transferring leadership, and stepping down after a disk stall or the
 //! loss of a quorum.
 
-use super::log::entry_size;
+use super::leading::Leading;
 use super::rules::{GroupRule, enabled};
 use super::{Group, ReplicaId};
 use quorate_base::ids::NodeId;
 use raft::{ProgressState, StateRole};
-
-/// How long a leader waits for its followers to acknowledge an entry, in ms beyond an election
-/// timeout. A node waits equally long for its own disk before it exits.
-const COMMIT_WAIT_MS_MAX: u64 = 20_000;
-
-/// The slowest replication for which a leader keeps waiting, in bytes per ms: about 2 Mbit/s.
-const REPLICATION_RATE_MIN: u64 = 256;
 
 impl Group {
     /// Starts an election without waiting for the election timeout. Used for the designated first
@@ -89,7 +82,7 @@ impl Group {
                 let of_node = |(id, _): &(&u64, &mut _)| ReplicaId(**id).node() == node;
                 for (_, progress) in raft.mut_prs().iter_mut().filter(of_node) {
                     progress.recent_active = true;
-                    self.commit_wait.1 = 0;
+                    self.leading.iter_mut().for_each(Leading::restart_commit_wait);
                 }
             }
             _ => {}
@@ -99,8 +92,7 @@ impl Group {
     /// Reports that the disk is busy with a large write rather than hung. Restarts the stall
     /// timeout of all pending writes, so that a leader does not step down.
     pub fn disk_is_busy(&mut self) {
-        let now = self.ticks.count();
-        self.held.iter_mut().for_each(|held| held.since = now);
+        self.writes.reset_age(self.ticks.count());
     }
 
     /// Starts a leadership transfer to the voter `to`, which campaigns once it has the whole log.
@@ -110,9 +102,9 @@ impl Group {
     /// passes. Once `MsgTimeoutNow` has been sent, the lease stays disabled for the rest of the
     /// term.
     pub fn transfer(&mut self, to: ReplicaId) -> bool {
-        let leads = self.raw.raft.state == StateRole::Leader;
+        let Some(leading) = &mut self.leading else { return false };
         // Outgoing voters of a joint configuration are excluded, because they are about to leave.
-        if !leads || to == self.id || !self.latest_members().voters.contains(&to) {
+        if to == self.id || !self.configurations.latest().voters.contains(&to) {
             return false;
         }
         // Writes would be suspended while the snapshot is sent.
@@ -120,7 +112,7 @@ impl Group {
             return false;
         }
         if enabled(GroupRule::TransferEndsLease) {
-            self.lease.pause();
+            leading.lease.pause();
         }
         self.wake();
         self.raw.transfer_leader(to.0);
@@ -152,16 +144,13 @@ impl Group {
     /// renewing the follower leases of the replicas that receive them. The most up-to-date voter is
     /// sent `MsgTimeoutNow`, so that it campaigns immediately.
     ///
-    /// The leader lease ends first, so that votes cast despite a follower lease are safe.
+    /// The lease ends before that message is sent, so that votes cast despite a follower lease are safe.
     pub fn resign(&mut self) -> bool {
-        if self.raw.raft.state != StateRole::Leader {
+        if self.leading.is_none() {
             return false;
         }
-        if enabled(GroupRule::TransferEndsLease) {
-            self.lease.hand_over();
-        }
         let others = self.progress().into_iter().filter(|one| one.id != self.id);
-        let transferee = others.filter(|one| self.latest_members().votes(one.id));
+        let transferee = others.filter(|one| self.members().votes(one.id));
         let transferee =
             transferee.max_by_key(|one| (!one.awaits_snapshot, one.matched, one.is_active));
         let raft = &mut self.raw.raft;
@@ -187,9 +176,7 @@ impl Group {
     /// stalled disk does not campaign, and a leader may step down. The time is measured in ticks,
     /// so that a process pause does not count as a stall.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        let oldest = self.held.iter().find(|held| held.has_writes);
-        oldest
-            .is_some_and(|held| self.ticks.count().wrapping_sub(held.since) >= self.election_ticks)
+        self.writes.age(self.ticks.count()) >= self.election_ticks
     }
 
     /// Gives up leadership if only this replica's disk has stalled: the followers have committed an
@@ -202,19 +189,20 @@ impl Group {
     /// faster.
     pub(super) fn step_down_if_disk_stalled(&mut self) -> bool {
         let log = &self.raw.raft.raft_log;
-        let leads = self.raw.raft.state == StateRole::Leader;
         let hangs = self.is_disk_stalled() && enabled(GroupRule::StalledLeaderStepsDown);
-        if !leads || log.committed <= log.persisted || !hangs {
-            self.stall_transfer_attempted = false;
+        let Some(leading) = &mut self.leading else { return false };
+        if log.committed <= log.persisted || !hangs {
+            leading.has_tried_transfer = false;
             return false;
         }
-        if self.is_transferring() {
+        if self.raw.raft.lead_transferee.is_some() {
             return false;
         }
+        let has_tried = std::mem::replace(&mut leading.has_tried_transfer, true);
         let others = self.progress().into_iter().filter(|one| one.id != self.id && one.is_active);
-        let voters = others.filter(|one| self.latest_members().votes(one.id));
+        let voters = others.filter(|one| self.members().votes(one.id));
         let best = voters.max_by_key(|one| one.matched).map(|one| one.id);
-        if !std::mem::replace(&mut self.stall_transfer_attempted, true)
+        if !has_tried
             && let Some(to) = best
             && self.transfer(to)
         {
@@ -222,35 +210,22 @@ impl Group {
             return true;
         }
         ::log::warn!(target: "raft", "partition {}: disk stalled, stepping down", self.partition);
-        self.lease.revoke();
+
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, 0);
         self.after_raft_call();
         true
     }
 
-    /// Resigns if a quorum has acknowledged no entry for [`COMMIT_WAIT_MS_MAX`], plus the time to send
-    /// the next entry at [`REPLICATION_RATE_MIN`], so that the waiting clients get an error. A
-    /// follower that cannot store its snapshot still answers heartbeats, and would keep this leader in
-    /// place indefinitely. Called once per tick; returns whether it resigned.
-    ///
-    /// A leader that has not committed in its term has no waiting writes, and stays. Otherwise a
-    /// long snapshot transfer to the only other voter would be restarted forever.
+    /// Resigns if a commit is overdue, so that the waiting clients get an error. A follower that
+    /// cannot store its snapshot still answers heartbeats, and would keep this leader in place
+    /// indefinitely. Called once per tick; returns whether it resigned.
     pub(super) fn resign_if_commits_stalled(&mut self) -> bool {
-        let raft = &self.raw.raft;
-        let committed = raft.raft_log.committed;
-        let is_waiting = raft.state == StateRole::Leader
-            && committed < raft.raft_log.persisted
-            && raft.commit_to_current_term();
-        let (index, ticks) = self.commit_wait;
-        let ticks = if is_waiting && index == committed { ticks + 1 } else { 0 };
-        self.commit_wait = (committed, ticks);
-        let waited_ms = ticks * self.ticks.interval_ms();
-        let next_bytes = || self.raw.store().since(committed + 1).next().map_or(0, entry_size);
-        let overdue_ms = waited_ms.checked_sub(COMMIT_WAIT_MS_MAX + self.election_timeout_ms());
-        if overdue_ms.is_none_or(|overdue_ms| overdue_ms < next_bytes() / REPLICATION_RATE_MIN) {
+        let (tick_ms, election_ms) = (self.ticks.interval_ms(), self.election_timeout_ms());
+        let Some(leading) = &mut self.leading else { return false };
+        let Some(waited_ms) = leading.overdue_commit(&self.raw.raft, tick_ms, election_ms) else {
             return false;
-        }
+        };
         ::log::warn!(target: "raft", "partition {}: no commit for {waited_ms} ms, stepping down: check the other replicas", self.partition);
         self.resign()
     }
@@ -269,7 +244,6 @@ impl Group {
     /// - A single voter wins immediately, and the crate asserts that the whole log is already
     ///   persisted.
     pub(super) fn log_allows_campaign(&self) -> bool {
-        let installs = self.held.iter().any(|held| held.snapshot.is_some());
-        !installs && (!self.latest_members().is_single_voter() || self.held.is_empty())
+        !self.writes.has_snapshot() && (!self.members().is_single_voter() || self.writes.is_empty())
     }
 }

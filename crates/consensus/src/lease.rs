@@ -101,11 +101,10 @@ impl Lease {
         }
     }
 
-    /// Discards the lease and all requests after a change of term or role.
-    pub(crate) fn reset(&mut self) {
-        self.revoke();
-        self.has_deferred = false;
-        self.handed_over = false;
+    /// Returns an expired lease for a later term. Its tickets continue this one's numbers, so that a
+    /// read from before cannot be mistaken for a new one.
+    pub(crate) fn successor(&self) -> Lease {
+        Lease { last: self.last, ..Lease::new(self.length, self.drift) }
     }
 
     /// Ends the lease and discards the requests in flight, so that they cannot renew it. A new

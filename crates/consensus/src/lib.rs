@@ -64,6 +64,8 @@
 //! | `setup`, `recover` | Configuration and startup |
 //! | `step`, `wire`, `propose` | Incoming messages and proposals |
 //! | `ready`, `output` | `Ready` handling and its output |
+//! | `leading` | The state that only a leader has |
+//! | `pending_writes`, `configurations`, `window` | Unsynced writes, committed members, and flow control |
 //! | `spare` | The follower that a quorum does not need |
 //! | `arena` | Shared allocations for small entries and messages |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
@@ -83,23 +85,28 @@ mod arena;
 mod bridge;
 mod catch_up;
 mod clock_reports;
+mod configurations;
 mod leadership;
+mod leading;
 mod lease;
 mod log;
 mod members;
 mod output;
+mod pending_writes;
 mod propose;
 mod quiescence;
 mod ready;
 mod recover;
 mod replace;
 mod replay;
+mod role;
 mod rules;
 mod setup;
 mod spare;
 mod step;
 mod timers;
 mod unsafe_recovery;
+mod window;
 mod wire;
 
 #[cfg(test)]
@@ -110,7 +117,6 @@ mod tests;
 pub use self::arena::Arena;
 pub use self::clock_reports::ReportedTime;
 pub use self::lease::ReadIndexTicket;
-pub use self::log::EntryHeader;
 pub use self::members::{MemberChange, Members};
 pub(crate) use self::output::STATE_BYTES;
 pub use self::output::{
@@ -121,22 +127,26 @@ pub use self::rules::GroupRule;
 pub use self::setup::{GroupConfig, Recovered};
 pub use self::unsafe_recovery::{UnsafeRecovery, plan_unsafe_recovery};
 pub use self::wire::is_heartbeat;
+pub use crate::output::EntryHeader;
 pub use quorate_base::ids::ReplicaId;
 
-use self::catch_up::Fetches;
 use self::clock_reports::ClockReports;
 use self::lease::{FollowerLease, Lease};
 use self::log::Log;
-use self::quiescence::Activity;
-use self::ready::HeldReady;
+pub use self::role::{LeadershipState, Role};
 use self::rules::enabled;
 use self::timers::{Ticks, Timeouts};
+use crate::configurations::Configurations;
+use crate::leading::Leading;
+use crate::pending_writes::PendingWrites;
+use crate::timers::Activity;
+use crate::window::AppendWindow;
 use bytes::Bytes;
+use quorate_base::error::Damaged;
 use quorate_base::ids::{Millis, Now, PartitionId};
 use raft::eraftpb::Message;
 use raft::{RawNode, SnapshotStatus, StateRole};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
 
 /// The maximum size of an incoming message, in bytes.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 30;
@@ -154,38 +164,6 @@ pub struct Position {
     pub term: u64,
     /// The log index, starting at 1.
     pub index: u64,
-}
-
-/// A replica's raft role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
-    /// A replica that follows a leader or waits for one.
-    Follower,
-    /// A replica that requests votes or pre-votes.
-    Candidate,
-    /// The leader of the current term.
-    Leader,
-}
-
-impl From<StateRole> for Role {
-    fn from(role: StateRole) -> Role {
-        match role {
-            StateRole::Follower => Role::Follower,
-            StateRole::PreCandidate | StateRole::Candidate => Role::Candidate,
-            StateRole::Leader => Role::Leader,
-        }
-    }
-}
-
-/// A replica's view of the group's leadership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeadershipState {
-    /// This replica's role.
-    pub role: Role,
-    /// The current term.
-    pub term: u64,
-    /// The leader of that term, if known.
-    pub leader: Option<ReplicaId>,
 }
 
 /// A replica's replication progress, as tracked by the leader.
@@ -210,18 +188,14 @@ pub struct Group {
     activity: Activity,
     timeouts: Timeouts,
     follower_lease: FollowerLease,
-    lease: Lease,
+    leading: Option<Leading>,
+    /// The lease from which the next term as leader starts.
+    past_lease: Lease,
     retain_bytes: u64,
     election_ticks: usize,
-    window_bytes: u64,
-    appends_max: usize,
-    /// The current limit on in-flight appends per follower. It shrinks for large entries, so that
-    /// the appends fit in `window_bytes`.
-    window: usize,
+    window: AppendWindow,
+    /// The size of the unsynced entries in bytes above which a follower drops appends.
     unsynced_bytes_max: u64,
-    /// The total size of the entries that are not yet durable, in bytes. When it is too large, a
-    /// follower drops appends and a leader stops applying ahead of its own sync.
-    unsynced_bytes: u64,
     /// The size of the entries committed since the last checkpoint ([`replay`]), in bytes.
     bytes_since_checkpoint: u64,
     /// The index of the last entry emitted for the caller to apply.
@@ -232,30 +206,13 @@ pub struct Group {
     /// The index of the last applied entry. The raft crate is notified only up to
     /// `raft_emitted_index`.
     applied: u64,
-    /// Whether a leadership transfer was already attempted for the current disk stall. If that
-    /// transfer fails, the leader steps down instead of retrying.
-    stall_transfer_attempted: bool,
     /// A leader's `MsgTimeoutNow` that waits for committed entries to be applied.
     deferred_transfer: Option<Message>,
-    /// The commit index that a leader is waiting to advance, and the ticks that it has waited.
-    commit_wait: (u64, u64),
     /// The latest time passed in by the caller.
     now: Now,
-    held: VecDeque<HeldReady>,
-    speeds: spare::Speeds,
-    /// Whether this leader has appended entries that the next drive must send to the followers.
-    has_unsent_entries: bool,
-    fetches: Fetches,
-    /// Messages that were held for a disk write that is now durable. The next drive sends them.
-    released: Vec<Message>,
-    /// The configuration at the applied index. `members_ahead` lists the configurations committed
-    /// since then, with their indexes.
-    members: Members,
-    members_ahead: VecDeque<(u64, Members)>,
-    /// Whether the latest committed membership change altered the voters, and so must be followed
-    /// by a no-op change.
-    needs_noop_change: bool,
-    /// The term and role to which the lease and the election timeout belong.
+    writes: PendingWrites,
+    configurations: Configurations,
+    /// The term and role to which `leading` and the election timeout belong.
     term_and_role: (u64, StateRole),
     /// Whether the group has lost an entry that is committed here. See [`Group::has_diverged`].
     has_diverged: bool,
@@ -404,7 +361,7 @@ impl Group {
     /// whether replies are still awaited. A new leader without its own reading needs this before it
     /// assigns timestamps.
     pub fn reported_time(&self) -> ReportedTime {
-        let members = self.latest_members();
+        let members = self.members();
         let others = self.progress().into_iter().map(|one| one.id);
         let others = others.filter(|id| *id != self.id && members.votes(*id));
         self.clock_reports.outcome(others, self.ticks.count(), self.election_ticks)
@@ -419,7 +376,7 @@ impl Group {
     /// Returns the leader lease's expiry in ms of the monotonic clock. Returns 0 if there is no
     /// lease, or if the wall and monotonic clocks have drifted too far apart by `now`.
     pub fn lease_until(&self, now: Now) -> u64 {
-        self.lease.until(now)
+        self.leading.as_ref().map_or(0, |leading| leading.lease.until(now))
     }
 
     /// Starts a ReadIndex request, in which a quorum confirms that this replica is still the
@@ -436,7 +393,7 @@ impl Group {
             return None;
         }
         self.wake();
-        let (ticket, now) = self.lease.request(self.now);
+        let (ticket, now) = self.leading.as_mut()?.lease.request(self.now);
         if now {
             self.send_read_index(ticket);
         }
@@ -444,7 +401,8 @@ impl Group {
     }
 
     fn send_deferred_read_index(&mut self) -> bool {
-        let ticket = self.lease.take_deferred(self.now);
+        let ticket =
+            self.leading.as_mut().and_then(|leading| leading.lease.take_deferred(self.now));
         if let Some(ticket) = ticket {
             self.send_read_index(ticket);
         }
@@ -488,7 +446,7 @@ impl Group {
         let index = self.applied_index();
         let term =
             self.raw.store().term_at(index).filter(|term| *term > 0 && !self.is_suspended)?;
-        Some(SnapshotMeta { index, term, members: self.members.clone() })
+        Some(SnapshotMeta { index, term, members: self.configurations.applied().clone() })
     }
 
     /// Sets the snapshot to send to replicas whose next entries are no longer available. `token` is
@@ -510,6 +468,21 @@ impl Group {
         self.after_raft_call();
     }
 
+    /// Handles the result of a fetch by sending the entries to the follower. `entries` holds the
+    /// index and payload of each entry, in order. An empty list means that the first entry is no
+    /// longer on disk, so the follower needs a snapshot.
+    ///
+    /// # Errors
+    /// Fails if the entries are not ones that this replica wrote. The node must then stop.
+    pub fn fetched(&mut self, fetch: Fetch, entries: &[(u64, Bytes)]) -> Result<(), Damaged> {
+        if let Some(Leading { fetches, .. }) = &mut self.leading
+            && fetches.on_fetched(&mut self.raw.raft, fetch, entries)?
+        {
+            fetches.catch_up(&mut self.raw.raft, self.window.bytes, fetch.to, false);
+        }
+        Ok(())
+    }
+
     /// Reports that the connection to `to` broke, so messages in flight may be lost.
     pub fn unreachable(&mut self, to: ReplicaId) {
         self.raw.report_unreachable(to.0);
@@ -518,7 +491,7 @@ impl Group {
 
     /// Returns the latest committed configuration.
     pub fn members(&self) -> &Members {
-        self.latest_members()
+        self.configurations.latest()
     }
 
     /// Returns each member's progress, ordered by id. The list is empty unless this replica is the
@@ -536,11 +509,7 @@ impl Group {
                 awaits_snapshot: known.state == raft::ProgressState::Snapshot,
             })
         };
-        self.latest_members().all().into_iter().filter_map(progress).collect()
-    }
-
-    fn latest_members(&self) -> &Members {
-        self.members_ahead.back().map_or(&self.members, |(_, members)| members)
+        self.members().all().into_iter().filter_map(progress).collect()
     }
 
     fn advance_clock(&mut self, now: Now) {
@@ -557,9 +526,11 @@ impl Group {
             self.term_and_role = term_and_role;
             self.has_reached_leader |= term_and_role.1 == StateRole::Leader;
             self.wake();
-            self.lease.reset();
-            (self.speeds, self.has_unsent_entries) = Default::default();
-            self.fetches = Fetches::default();
+            if let Some(leading) = self.leading.take() {
+                self.past_lease = leading.lease;
+            }
+            self.leading = (term_and_role.1 == StateRole::Leader)
+                .then(|| Leading::new(self.past_lease.successor()));
             self.clock_reports.reset(self.ticks.count());
         }
     }

@@ -14,7 +14,9 @@
 use super::output::LoggedEntries;
 use super::rules::{GroupRule, enabled};
 use super::{IncomingSnapshot, LoggedEntry, Members, SnapshotMeta};
+use crate::output::{EntryHeader, HEADER_BYTES};
 use bytes::Bytes;
+use quorate_base::error::Damaged;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
@@ -26,13 +28,6 @@ const ENTRY_OVERHEAD: u64 = 48;
 /// The most vectors that a log keeps for reuse, and the most entries for which each has room.
 const BUFFERS_MAX: usize = 2;
 const BUFFER_ENTRIES_MAX: usize = 8;
-
-/// The size of a [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term
-/// (8).
-pub(crate) const HEADER_BYTES: usize = 17;
-
-/// An entry's on-disk header.
-pub type EntryHeader = [u8; HEADER_BYTES];
 
 /// The entry kind, stored in the header's first byte. Never renumber the kinds: they are on disk.
 const KIND_NORMAL: u8 = 0;
@@ -69,22 +64,22 @@ pub(crate) fn forced_head(entry: &Entry, before: u64) -> EntryHeader {
 }
 
 /// Decodes `payload` (header and data). Returns the entry and the previous entry's term.
-pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), String> {
+pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), Damaged> {
     let number = |at: usize| -> Option<u64> {
         Some(u64::from_le_bytes(payload.get(at..at + 8)?.try_into().ok()?))
     };
     let (Some(kind), Some(term), Some(before)) = (payload.first(), number(1), number(9)) else {
-        return Err(format!("log entry {index} is too short: {} bytes", payload.len()));
+        return Err(Damaged(format!("log entry {index} is too short: {} bytes", payload.len())));
     };
     let entry_type = match *kind {
         KIND_NORMAL => EntryType::EntryNormal,
         KIND_MEMBERS | KIND_FORCED => EntryType::EntryConfChangeV2,
-        other => return Err(format!("log entry {index} has unknown kind {other}")),
+        other => return Err(Damaged(format!("log entry {index} has unknown kind {other}"))),
     };
     let data = payload.slice(HEADER_BYTES..);
     let entry = Entry { entry_type, index, term, data, ..Entry::default() };
     if term == 0 || before > term {
-        return Err(format!("log entry {index} has term {term} after term {before}"));
+        return Err(Damaged(format!("log entry {index} has term {term} after term {before}")));
     }
     Ok((entry, before))
 }
@@ -161,7 +156,7 @@ impl Log {
         members: Members,
         snapshot: Option<&SnapshotMeta>,
         entries: &[(u64, Bytes)],
-    ) -> Result<(Log, Option<u64>), String> {
+    ) -> Result<(Log, Option<u64>), Damaged> {
         let mut log = Log::new(members);
         let floor = snapshot.map_or((0, 0), |meta| (meta.index, meta.term));
         if let Some(meta) = snapshot {

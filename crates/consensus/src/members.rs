@@ -1,5 +1,6 @@
 //! Group membership: configurations of voters and learners, and the changes between them.
 
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{NodeId, ReplicaId};
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
@@ -115,11 +116,11 @@ impl From<&Members> for ConfState {
 }
 
 impl TryFrom<&ConfState> for Members {
-    type Error = String;
+    type Error = InvalidMessage;
 
     /// Rejects configurations that our changes never produce: no voters, a duplicate replica, a
     /// voter awaiting demotion, or a joint configuration with auto-leave.
-    fn try_from(state: &ConfState) -> Result<Members, String> {
+    fn try_from(state: &ConfState) -> Result<Members, InvalidMessage> {
         if !state.learners_next.is_empty() || state.auto_leave {
             return Err("unsupported joint configuration".into());
         }
@@ -140,7 +141,9 @@ impl TryFrom<&ConfState> for Members {
         };
         if members.voters.is_empty() || !is_set(&members.voters) || !is_set(&members.outgoing) {
             let Members { voters, learners, outgoing } = members;
-            return Err(format!("invalid configuration {voters:?}, {learners:?}, {outgoing:?}"));
+            return Err(InvalidMessage(format!(
+                "invalid configuration {voters:?}, {learners:?}, {outgoing:?}"
+            )));
         }
         Ok(members)
     }

@@ -1,6 +1,6 @@
 //! The work that a group hands to its caller.
 
-use super::{EntryHeader, LeadershipState, Members, ReadIndexTicket, ReplicaId};
+use super::{LeadershipState, Members, ReadIndexTicket, ReplicaId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -187,3 +187,10 @@ impl Output {
             && self.wants_snapshot.is_empty()
     }
 }
+
+/// The size of an [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term
+/// (8).
+pub(crate) const HEADER_BYTES: usize = 17;
+
+/// An entry's on-disk header.
+pub type EntryHeader = [u8; HEADER_BYTES];

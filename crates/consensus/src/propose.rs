@@ -62,7 +62,7 @@ impl Group {
     /// the group then stays in the joint configuration until one of the new voters leads.
     pub fn change(&mut self, change: MemberChange) -> Option<Position> {
         let itself = change == MemberChange::Remove(self.id);
-        if itself || !self.may_change() || !change.is_valid_for(self.latest_members()) {
+        if itself || !self.may_change() || !change.is_valid_for(self.members()) {
             return None;
         }
         self.append_change(Bytes::from(ConfChangeV2::from(change).write_to_bytes().ok()?))
@@ -75,11 +75,11 @@ impl Group {
     /// change of voters, the follow-up is a no-op change. Recovery treats every change except the
     /// last as committed, so the no-op makes the voter change effective after a restart.
     pub(super) fn finish_member_change(&mut self) -> bool {
-        let is_joint = self.latest_members().is_joint();
-        let concludes =
-            is_joint || self.needs_noop_change && enabled(GroupRule::NoopFollowsVoterChange);
+        let is_joint = self.members().is_joint();
+        let concludes = is_joint
+            || self.configurations.needs_noop() && enabled(GroupRule::NoopFollowsVoterChange);
         // An outgoing leader would step down before the new voters learn that they are alone.
-        if !concludes || !self.may_change() || !self.latest_members().voters.contains(&self.id) {
+        if !concludes || !self.may_change() || !self.members().voters.contains(&self.id) {
             return false;
         }
         let change = if is_joint { ConfChangeV2::default() } else { members::noop_change() };
@@ -89,7 +89,7 @@ impl Group {
 
     /// Returns whether this replica is a serving leader, and the last membership change is complete.
     pub fn has_stable_members(&self) -> bool {
-        self.may_change() && !self.latest_members().is_joint() && !self.needs_noop_change
+        self.may_change() && self.configurations.is_stable()
     }
 
     /// Returns whether a follower knows that the last membership change is committed. Until then, a
@@ -126,25 +126,14 @@ impl Group {
             return None;
         }
         self.wake();
-        self.fit_window(data.len());
+        let leading = self.leading.as_mut()?;
+        self.window.fit(&mut self.raw.raft, data.len());
         let is_appended = self.raw.raft.append_entry(&mut [Entry { data, ..Entry::default() }]);
-        self.has_unsent_entries |= is_appended;
+        leading.has_unsent_entries |= is_appended;
         is_appended.then(|| self.last_position())
     }
 
     fn last_position(&self) -> Position {
         Position { term: self.term(), index: self.last_index() }
-    }
-
-    /// Limits the in-flight appends per follower so that they fit in `window_bytes`, assuming that
-    /// every entry has `entry_bytes` bytes.
-    fn fit_window(&mut self, entry_bytes: usize) {
-        let fits = self.window_bytes / (entry_bytes as u64).max(1);
-        let window = usize::try_from(fits).unwrap_or(usize::MAX).clamp(1, self.appends_max);
-        if window != std::mem::replace(&mut self.window, window) {
-            let raft = &mut self.raw.raft;
-            let ids: Vec<u64> = raft.prs().iter().map(|(id, _)| *id).collect();
-            ids.into_iter().for_each(|id| raft.adjust_max_inflight_msgs(id, window));
-        }
     }
 }

@@ -16,21 +16,12 @@
 //! the log and requests a new one. A replica that fails to wake can only delay an election.
 
 use super::{Group, ReplicaId, wire};
+use crate::timers::Activity;
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now};
 use quorate_base::rules::{Rule, enabled};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
-
-/// Whether a replica's timers run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
-    /// The timers run. The replica last had work at this tick count.
-    Awake(usize),
-    /// The timers run, but the leader has invited this follower to quiesce.
-    Invited,
-    Quiescent,
-}
 
 impl Group {
     /// Returns whether the replica's timers are stopped, so that [`Group::tick`] does nothing.
@@ -66,7 +57,7 @@ impl Group {
     /// if it leads a member on that node, or follows a leader on that node.
     pub fn node_changed(&mut self, node: NodeId, now: Now) {
         let is_affected = match self.raw.raft.state {
-            StateRole::Leader => !self.latest_members().of_node(node).is_empty(),
+            StateRole::Leader => !self.members().of_node(node).is_empty(),
             _ => self.leader().is_some_and(|leader| leader.node() == node),
         };
         if is_affected && enabled(Rule::NodeChangesWakeGroups) {
@@ -116,7 +107,7 @@ impl Group {
     /// Accepts an invitation, unless this replica's log has changed since the leader sent it.
     pub(super) fn accept_invitation(&mut self, from: ReplicaId, term: u64) {
         let is_current = self.leader() == Some(from) && self.term() == term;
-        if is_current && self.commit_index() == self.last_index() && self.held.is_empty() {
+        if is_current && self.commit_index() == self.last_index() && self.writes.is_empty() {
             self.activity = Activity::Invited;
         }
     }
@@ -125,11 +116,10 @@ impl Group {
     fn is_idle_leader(&self) -> bool {
         self.is_serving()
             && self.applied_index() == self.last_index()
-            && self.held.is_empty()
-            && self.lease.is_idle()
+            && self.writes.is_empty()
+            && self.leading.as_ref().is_some_and(|leading| leading.lease.is_idle())
             && !self.is_transferring()
-            && !self.needs_noop_change
-            && !self.latest_members().is_joint()
+            && self.configurations.is_stable()
     }
 
     /// Returns whether the available members form a quorum, have the whole log, and have recently
@@ -137,7 +127,7 @@ impl Group {
     fn followers_are_current(&self, is_available: impl Fn(NodeId) -> bool) -> bool {
         let mut available = self.progress();
         available.retain(|one| one.id == self.id || is_available(one.id.node()));
-        let members = self.latest_members();
+        let members = self.members();
         let voters = available.iter().filter(|one| members.votes(one.id)).count();
         voters > members.voters.len() / 2
             && available.iter().all(|one| one.is_active && one.matched == self.last_index())

@@ -10,6 +10,7 @@ use super::rules::{GroupRule, enabled};
 use super::{
     Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, STATE_BYTES, members, wire,
 };
+use crate::pending_writes::HeldReady;
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::Now;
@@ -24,21 +25,6 @@ const APPLY_AHEAD_DIVISOR: u64 = 4;
 /// The number of messages for which an empty buffer keeps room.
 const RETAINED_MESSAGES: usize = 4;
 
-/// A `Ready` whose messages are held until its writes, and all earlier ones, are durable.
-pub(super) struct HeldReady {
-    pub(super) number: u64,
-    /// The tick count when the writes were issued, or when the disk was last reported busy. Stall
-    /// detection measures from it.
-    pub(super) since: usize,
-    /// The total size of the entries, in bytes.
-    pub(super) bytes: u64,
-    /// Whether this `Ready` has writes of its own. If not, it is queued only to preserve order.
-    pub(super) has_writes: bool,
-    pub(super) messages: Vec<Message>,
-    /// The index of the snapshot being installed, if any.
-    pub(super) snapshot: Option<u64>,
-}
-
 impl Group {
     /// Appends all pending work to `out`. Call this after any method that changes the group.
     pub fn drive(&mut self, now: Now, out: &mut Output) {
@@ -46,20 +32,26 @@ impl Group {
             return;
         }
         self.advance_clock(now);
-        self.compare_own_disk();
+        if let Some(leading) = &mut self.leading {
+            leading.speeds.compare_own_disk(&self.raw.raft, self.now.mono);
+        }
         self.send_deferred_read_index();
-        self.send_all(|group| &mut group.released, out);
+        self.send_all(|group| &mut group.writes.released, out);
         while self.raw.has_ready() {
             let ready = self.raw.ready();
             self.handle_ready(ready, out);
             // A leader's messages wait for no write, so they need no further `Ready`.
-            if std::mem::take(&mut self.has_unsent_entries) {
+            if let Some(leading) = &mut self.leading
+                && std::mem::take(&mut leading.has_unsent_entries)
+            {
                 self.raw.raft.bcast_append();
                 self.send_all(|group| &mut group.raw.raft.msgs, out);
             }
         }
         self.commit_ahead(out);
-        out.fetches.append(&mut self.fetches.pending);
+        if let Some(leading) = &mut self.leading {
+            out.fetches.append(&mut leading.fetches.pending);
+        }
         out.wants_snapshot.extend(self.raw.mut_store().take_wanted().into_iter().map(ReplicaId));
         let change =
             LeadershipState { role: self.role(), term: self.term(), leader: self.leader() };
@@ -74,8 +66,8 @@ impl Group {
         if self.is_suspended {
             return false;
         }
-        !self.released.is_empty()
-            || !self.fetches.pending.is_empty()
+        !self.writes.released.is_empty()
+            || self.leading.as_ref().is_some_and(|leading| !leading.fetches.pending.is_empty())
             || self.raw.store().has_wanted()
             || self.raw.has_ready()
     }
@@ -88,7 +80,7 @@ impl Group {
     fn commit_ahead(&mut self, out: &mut Output) {
         let committed = self.commit_index();
         if committed <= self.emitted_index
-            || self.unsynced_bytes > self.unsynced_bytes_max / APPLY_AHEAD_DIVISOR
+            || self.writes.bytes() > self.unsynced_bytes_max / APPLY_AHEAD_DIVISOR
             || !self.is_serving()
         {
             return;
@@ -127,15 +119,15 @@ impl Group {
         }
         let has_writes =
             persist.snapshot.is_some() || persist.state.is_some() || !persist.entries.is_empty();
-        if !has_writes && self.held.is_empty() {
+        if !has_writes && self.writes.is_empty() {
             self.raw.on_persist_ready(number);
             self.send(&mut messages, out);
         } else {
             let snapshot = persist.snapshot.as_ref().map(|incoming| incoming.meta.index);
             let bytes = persist.entries.iter().map(|entry| entry.data.len() as u64).sum();
-            self.unsynced_bytes += bytes;
+
             let since = self.ticks.count();
-            self.held.push_back(HeldReady { number, since, bytes, has_writes, messages, snapshot });
+            self.writes.hold(HeldReady { number, since, bytes, has_writes, messages, snapshot });
             if has_writes {
                 out.persist.push(persist);
             }
@@ -144,7 +136,8 @@ impl Group {
             let ticket = read.request_ctx.as_slice().try_into().map(u64::from_le_bytes);
             let Ok(ticket) = ticket else { continue };
             let transferring = self.is_transferring() && enabled(GroupRule::TransferEndsLease);
-            let confirmed = self.lease.confirm(ReadIndexTicket(ticket), self.now, transferring);
+            let Some(leading) = &mut self.leading else { break };
+            let confirmed = leading.lease.confirm(ReadIndexTicket(ticket), self.now, transferring);
             out.confirmed = confirmed.max(out.confirmed);
         }
         for entry in committed.drain(..) {
@@ -182,8 +175,7 @@ impl Group {
         // The configuration was validated when the message arrived.
         assert!(members.is_ok(), "the group accepted a snapshot of {members:?}");
         let members = members.ok()?;
-        self.needs_noop_change = false;
-        self.members_ahead.push_back((metadata.index, members.clone()));
+        self.configurations.restore(metadata.index, members.clone());
         let meta = SnapshotMeta { index: metadata.index, term: metadata.term, members };
         let incoming = IncomingSnapshot { meta, token: snapshot.data.clone() };
         self.raw.mut_store().restore(&incoming);
@@ -210,7 +202,7 @@ impl Group {
         };
         let members = match self.raw.apply_conf_change(&change) {
             Ok(state) => Members::try_from(&state),
-            Err(e) => Err(e.to_string()),
+            Err(e) => Err(e.to_string().into()),
         };
         let members = match members {
             Ok(members) => members,
@@ -219,21 +211,18 @@ impl Group {
                 return;
             }
         };
-        let before = self.latest_members();
-        let (voters_changed, changed) = (!members.has_same_voters(before), members != *before);
-        self.needs_noop_change = voters_changed && !members.is_joint();
-        if !changed {
+        if !self.configurations.commit(entry.index, &members) {
             return;
         }
         // The replicas that confirmed the lease may no longer be a quorum.
-        self.lease.revoke();
+        self.leading.iter_mut().for_each(|leading| leading.lease.revoke());
         if self.raw.raft.state == StateRole::Leader && !members.votes(self.id) {
             // Step down. The raft crate would keep leading, and panic when it looks itself up among
             // the members.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, 0);
         }
-        self.members_ahead.push_back((entry.index, members.clone()));
+
         out.members = Some(members);
     }
 
@@ -241,16 +230,7 @@ impl Group {
     /// snapshot among them is installed. The next drive sends the messages that were held for those
     /// writes.
     pub fn persisted(&mut self, number: u64) {
-        let mut last = None;
-        let mut installed = None;
-        while self.held.front().is_some_and(|held| held.number <= number || !held.has_writes) {
-            let Some(held) = self.held.pop_front() else { break };
-            last = Some(held.number);
-            self.unsynced_bytes -= held.bytes;
-            installed = held.snapshot.or(installed);
-            self.released.extend(held.messages);
-        }
-        self.released.dedup_by(merge_acknowledgements);
+        let (last, installed) = self.writes.release(number);
         if let Some(last) = last {
             self.raw.on_persist_ready(last);
         }
@@ -268,10 +248,7 @@ impl Group {
             return;
         }
         self.applied = index;
-        while self.members_ahead.front().is_some_and(|(at, _)| *at <= index) {
-            let Some((_, members)) = self.members_ahead.pop_front() else { break };
-            self.members = members;
-        }
+        self.configurations.apply_up_to(index);
         self.advance_raft_applied();
     }
 
@@ -311,10 +288,10 @@ impl Group {
                 _ => {}
             }
             message.request_snapshot =
-                (wire::is_response(&message) && self.needs_snapshot()).into();
+                (wire::is_response(&message) && self.configurations.is_unknown()).into();
             let hands_over = message.msg_type == MessageType::MsgTimeoutNow;
             if hands_over && enabled(GroupRule::TransferEndsLease) {
-                self.lease.hand_over();
+                self.leading.iter_mut().for_each(|leading| leading.lease.hand_over());
             }
             let bytes = match wire::write(&message, &mut out.arena) {
                 Ok(bytes) => bytes,
@@ -328,23 +305,12 @@ impl Group {
                 let (index, token) = (snapshot.get_metadata().index, snapshot.data.clone());
                 out.snapshots.push(OutgoingSnapshot { to, index, token, message: bytes });
             } else {
-                out.messages.push(Envelope { to, bytes, is_spare: self.is_spare(&message) });
+                let speeds = self.leading.as_ref().map(|leading| &leading.speeds);
+                let is_spare =
+                    speeds.is_some_and(|speeds| speeds.is_spare(&self.raw.raft, &message));
+                out.messages.push(Envelope { to, bytes, is_spare });
                 self.raw.mut_store().recycle(message.entries.into_vec());
             }
         }
     }
-}
-
-/// Replaces an acknowledgement with the `next` message if that implies it, and returns whether it did. For example,
-/// a follower that has synced entries 7 to 9 together acknowledges only entry 9.
-fn merge_acknowledgements(next: &mut Message, earlier: &mut Message) -> bool {
-    let accepts = |one: &Message| one.msg_type == MessageType::MsgAppendResponse && !one.reject;
-    let is_implied = accepts(earlier)
-        && accepts(next)
-        && (earlier.to, earlier.term) == (next.to, next.term)
-        && earlier.index <= next.index;
-    if is_implied {
-        std::mem::swap(next, earlier);
-    }
-    is_implied
 }

@@ -1,25 +1,27 @@
 //! Recovery of a replica from disk: its membership, commit index, term, vote and follower lease.
 
-use super::catch_up::Fetches;
 use super::clock_reports::ClockReports;
 use super::lease::{FollowerLease, Lease};
 use super::log::Log;
-use super::quiescence::Activity;
 use super::rules::{GroupRule, enabled};
 use super::timers::Ticks;
 use super::{Group, GroupConfig, LeadershipState, Members, Recovered, Role, STATE_BYTES, bridge};
 use crate::MemberChange;
+use crate::configurations::Configurations;
+use crate::pending_writes::PendingWrites;
+use crate::timers::Activity;
+use crate::window::AppendWindow;
+use quorate_base::error::Damaged;
 use quorate_base::ids::{Now, ReplicaId};
 use raft::RawNode;
 use raft::eraftpb::{ConfChangeV2, EntryType, HardState};
-use std::collections::VecDeque;
 
 impl Group {
     /// Creates a replica from its recovered state. `mono` is the node's monotonic time in ms.
     ///
     /// Fails if the settings are invalid or the recovered state is corrupt. Either needs an
     /// operator.
-    pub fn new(setup: &GroupConfig, recovered: Recovered, mono: u64) -> Result<Group, String> {
+    pub fn new(setup: &GroupConfig, recovered: Recovered, mono: u64) -> Result<Group, Damaged> {
         Group::recover(setup, recovered, mono, false)
     }
 
@@ -30,7 +32,7 @@ impl Group {
         recovered: Recovered,
         mono: u64,
         all_committed: bool,
-    ) -> Result<Group, String> {
+    ) -> Result<Group, Damaged> {
         if setup.election_ticks < 4 || setup.tick_ms == 0 {
             return Err("an election timeout is at least 4 ticks, and a tick 1 ms".into());
         }
@@ -64,30 +66,20 @@ impl Group {
             activity: Activity::Awake(0),
             timeouts: setup.timeouts(),
             follower_lease: FollowerLease::new(setup.follower_lease_ms()),
-            lease: Lease::new(setup.lease_ms(), setup.lease_drift_ms()),
+            leading: None,
+            past_lease: Lease::new(setup.lease_ms(), setup.lease_drift_ms()),
             retain_bytes: setup.retain_bytes,
             election_ticks: setup.election_ticks,
-            window_bytes: setup.window_bytes,
-            appends_max: setup.appends_max,
-            window: setup.appends_max,
+            window: AppendWindow::new(setup.window_bytes, setup.appends_max),
             unsynced_bytes_max: setup.unsynced_bytes_max,
-            unsynced_bytes: 0,
             bytes_since_checkpoint,
             emitted_index: applied,
             raft_emitted_index: applied,
             applied,
-            stall_transfer_attempted: false,
             deferred_transfer: None,
-            commit_wait: (0, 0),
             now: Now { mono, ..Now::default() },
-            held: VecDeque::new(),
-            speeds: Default::default(),
-            has_unsent_entries: false,
-            fetches: Fetches::default(),
-            released: Vec::new(),
-            members,
-            members_ahead: VecDeque::new(),
-            needs_noop_change: false,
+            writes: PendingWrites::default(),
+            configurations: Configurations::new(members),
             term_and_role: (raw.raft.term, raw.raft.state),
             has_diverged: false,
             is_suspended: false,
@@ -113,7 +105,7 @@ impl Group {
     /// A group whose state starts from other groups uses this. A replica without that state must not apply entry 1,
     /// so it waits for a snapshot. It may vote meanwhile, and keeps its term and its vote.
     pub fn found(&mut self, voters: &[ReplicaId]) -> bool {
-        if !self.needs_snapshot() || self.raw.raft.raft_log.last_index() > 0 {
+        if !self.configurations.is_unknown() || self.raw.raft.raft_log.last_index() > 0 {
             return false;
         }
         for voter in voters {
@@ -121,7 +113,7 @@ impl Group {
                 self.raw.apply_conf_change(&ConfChangeV2::from(MemberChange::Promote(*voter)));
             assert!(added.is_ok(), "one voter can be added to a configuration that is not joint");
         }
-        self.members = Members::of(voters.iter().copied());
+        self.configurations = Configurations::new(Members::of(voters.iter().copied()));
         self.after_raft_call();
         true
     }
@@ -134,18 +126,18 @@ impl Group {
     /// finds the matching prefix as for any follower.
     ///
     /// Fails without changing anything if the raft crate rejects the state.
-    pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), String> {
+    pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), Damaged> {
         assert!(
-            self.held.is_empty() && self.released.is_empty(),
+            self.writes.is_empty() && self.writes.released.is_empty(),
             "a replica is renamed only while no writes or messages are pending"
         );
         // Membership changes that were applied since the recovery are not applied again.
-        let log = self.raw.store().with_members(self.latest_members().clone());
+        let log = self.raw.store().with_members(self.members().clone());
         self.raw = RawNode::new(&setup.config(self.applied_index()), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
         self.id = setup.id;
         self.timeouts = setup.timeouts();
-        self.term_and_role = (self.raw.raft.term, self.raw.raft.state);
+
         self.after_raft_call();
         Ok(())
     }
@@ -191,7 +183,7 @@ fn read_state(
     log: &Log,
     commit: u64,
     first_term: u64,
-) -> Result<HardState, String> {
+) -> Result<HardState, Damaged> {
     let mut state = match &recovered.state {
         Some(bytes) => decode_state(bytes)
             .ok_or_else(|| format!("invalid hard state of {} bytes", bytes.len()))?,

@@ -14,6 +14,7 @@ use super::recover::decode_state;
 use super::{Group, GroupConfig, Recovered};
 use crate::recover::write_state;
 use bytes::Bytes;
+use quorate_base::error::Damaged;
 use quorate_base::ids::Now;
 
 impl Recovered {
@@ -42,7 +43,7 @@ impl Recovered {
         &mut self,
         setup: &GroupConfig,
         entries: Vec<(u64, Bytes)>,
-    ) -> Result<Vec<Committed>, String> {
+    ) -> Result<Vec<Committed>, Damaged> {
         let (first, last) = (self.applied() + 1, entries.last().map(|(index, _)| *index));
         assert!(last <= Some(self.checkpoint()), "only committed entries are replayed");
         let snapshot = self.replayed.clone().or_else(|| self.snapshot.clone());
@@ -52,7 +53,7 @@ impl Recovered {
         group.drive(Now::default(), &mut out);
         let Some(last) = last.filter(|last| *last >= first && *last == group.last_index()) else {
             let missing = group.last_index() + 1;
-            return Err(format!("committed entry {missing} is missing from the log"));
+            return Err(Damaged(format!("committed entry {missing} is missing from the log")));
         };
         group.applied(last);
         self.replayed = group.snapshot_meta();

@@ -23,7 +23,7 @@ use quorate_testkit::clock::{Clock, MS, Micros};
 use quorate_testkit::disk::RecordDisk;
 use quorate_testkit::network::Network;
 use quorate_testkit::rng::{SeededRng, seeds};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A replica's state machine: the applied index and a hash of all applied entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -796,7 +796,9 @@ impl World {
         let again = self.members.1.of_node(NodeId(number)).iter().any(is_lost);
         let is_stable = self.leader().and_then(|leader| self.nodes[&leader].group.as_ref());
         let is_stable = is_stable.is_some_and(|group| {
-            group.may_change() && !group.needs_noop_change && *group.members() == self.members.1
+            group.may_change()
+                && !group.configurations.needs_noop()
+                && *group.members() == self.members.1
         });
         if !tolerates_loss(&self.members.1) || !again && !is_stable {
             return;

@@ -13,9 +13,10 @@
 //! follower therefore answers its pre-vote by campaigning. Larger groups have no spare followers, because several
 //! replicas would answer in that way and split the vote.
 
-use super::{Group, ReplicaId};
-use raft::ProgressState;
+use super::log::Log;
+use super::{Members, ReplicaId};
 use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, Raft};
 
 /// A leader's comparison of the three replicas' speeds, in its current term.
 #[derive(Default)]
@@ -28,41 +29,37 @@ pub(super) struct Speeds {
     is_disk_slow: bool,
 }
 
-impl Group {
-    /// Returns the other two voters, if this replica is one of exactly three.
-    fn other_voters(&self) -> Option<[ReplicaId; 2]> {
-        let members = Some(self.latest_members()).filter(|members| !members.is_joint())?;
-        match members.voters[..] {
-            [own, a, b] | [a, own, b] | [a, b, own] if own == self.id => Some([a, b]),
-            _ => None,
-        }
-    }
-
+impl Speeds {
     /// Updates the speeds after an acknowledgement from `follower`.
-    pub(super) fn compare_followers(&mut self, follower: ReplicaId) {
-        let Some([a, b]) = self.other_voters() else { return self.speeds = Speeds::default() };
-        let (other, raft) = (if follower == a { b } else { a }, &self.raw.raft);
+    pub(super) fn compare_followers(
+        &mut self,
+        raft: &Raft<Log>,
+        members: &Members,
+        follower: ReplicaId,
+        mono: u64,
+    ) {
+        let Some([a, b]) = other_voters(raft, members) else { return *self = Speeds::default() };
+        let other = if follower == a { b } else { a };
         let [index, others] =
             [follower, other].map(|id| raft.prs().get(id.0).map_or(0, |one| one.matched));
         if index <= others {
             return;
         }
-        self.speeds.spare = Some(other);
+        self.spare = Some(other);
         if index > raft.raft_log.persisted {
-            self.speeds.overtaken.get_or_insert((index, self.now.mono));
-        } else if self.speeds.overtaken.is_none() {
-            self.speeds.is_disk_slow = false;
+            self.overtaken.get_or_insert((index, mono));
+        } else if self.overtaken.is_none() {
+            self.is_disk_slow = false;
         }
     }
 
     /// Updates the speed of the leader's disk, if a follower has overtaken it.
     #[inline]
-    pub(super) fn compare_own_disk(&mut self) {
-        if let Some((index, since)) = self.speeds.overtaken {
-            let is_synced = self.raw.raft.raft_log.persisted >= index;
-            self.speeds.is_disk_slow =
-                self.now.mono > since || self.speeds.is_disk_slow && !is_synced;
-            self.speeds.overtaken.take_if(|_| is_synced);
+    pub(super) fn compare_own_disk(&mut self, raft: &Raft<Log>, mono: u64) {
+        if let Some((index, since)) = self.overtaken {
+            let is_synced = raft.raft_log.persisted >= index;
+            self.is_disk_slow = mono > since || self.is_disk_slow && !is_synced;
+            self.overtaken.take_if(|_| is_synced);
         }
     }
 
@@ -70,21 +67,35 @@ impl Group {
     ///
     /// A follower that is catching up is not delayed further. Neither is any follower while the leader's own disk is
     /// slow, because the two followers can then commit without it.
-    pub(super) fn is_spare(&self, message: &Message) -> bool {
-        let (progress, log) = (self.raw.raft.prs(), &self.raw.raft.raft_log);
-        self.speeds.spare == Some(ReplicaId(message.to))
+    pub(super) fn is_spare(&self, raft: &Raft<Log>, message: &Message) -> bool {
+        let (progress, log) = (raft.prs(), &raft.raft_log);
+        self.spare == Some(ReplicaId(message.to))
             && message.entries.first().is_some_and(|entry| entry.index > log.committed)
-            && !self.speeds.is_disk_slow
+            && !self.is_disk_slow
             && progress.get(message.to).is_some_and(|one| one.state == ProgressState::Replicate)
     }
+}
 
-    /// Returns whether `message` is a pre-vote of a replica with a shorter log, in a group of three that has lost its
-    /// leader. Only this replica can then win an election.
-    pub(super) fn is_only_candidate(&self, message: &Message) -> bool {
-        let raft = &self.raw.raft;
-        message.msg_type == MessageType::MsgRequestPreVote
-            && (raft.leader_id == 0 || raft.election_elapsed >= self.election_ticks)
-            && !raft.raft_log.is_up_to_date(message.index, message.log_term)
-            && self.other_voters().is_some_and(|others| others.contains(&ReplicaId(message.from)))
+/// Returns whether `message` is a pre-vote of a replica with a shorter log, in a group of three that has lost its
+/// leader. Only this replica can then win an election.
+pub(super) fn is_only_candidate(
+    raft: &Raft<Log>,
+    members: &Members,
+    election_ticks: usize,
+    message: &Message,
+) -> bool {
+    message.msg_type == MessageType::MsgRequestPreVote
+        && (raft.leader_id == 0 || raft.election_elapsed >= election_ticks)
+        && !raft.raft_log.is_up_to_date(message.index, message.log_term)
+        && other_voters(raft, members)
+            .is_some_and(|others| others.contains(&ReplicaId(message.from)))
+}
+
+/// Returns the other two voters, if this replica is one of exactly three.
+fn other_voters(raft: &Raft<Log>, members: &Members) -> Option<[ReplicaId; 2]> {
+    match members.voters[..] {
+        _ if members.is_joint() => None,
+        [own, a, b] | [a, own, b] | [a, b, own] if own.0 == raft.id => Some([a, b]),
+        _ => None,
     }
 }

@@ -1,8 +1,9 @@
 //! Incoming raft messages, filtered by the follower lease and by disk backpressure.
 
 use super::rules::{GroupRule, enabled};
-use super::{Group, MESSAGE_BYTES_MAX, ReplicaId, wire};
+use super::{Group, MESSAGE_BYTES_MAX, ReplicaId, spare, wire};
 use bytes::Bytes;
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::Now;
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
@@ -10,13 +11,16 @@ use raft::{CAMPAIGN_TRANSFER, StateRole};
 impl Group {
     /// Processes a peer's message, received at `now`. Returns an error for an invalid message.
     /// Entries share the message's buffer and are not copied.
-    pub fn step(&mut self, message: &Bytes, now: Now) -> Result<(), String> {
+    pub fn step(&mut self, message: &Bytes, now: Now) -> Result<(), InvalidMessage> {
         self.advance_clock(now);
         if self.is_suspended {
             return Ok(());
         }
         if message.len() > MESSAGE_BYTES_MAX {
-            return Err(format!("a message of {} bytes is too long", message.len()));
+            return Err(InvalidMessage(format!(
+                "a message of {} bytes is too long",
+                message.len()
+            )));
         }
         let receiver = wire::Receiver {
             id: self.id,
@@ -27,16 +31,20 @@ impl Group {
         let Some(mut message) = wire::read(message, &receiver)? else { return Ok(()) };
         self.reject_second_group(&message)?;
         self.wake_for(&message);
-        if message.msg_type == MessageType::MsgAppend && message.index == 0 && self.needs_snapshot()
+        if message.msg_type == MessageType::MsgAppend
+            && message.index == 0
+            && self.configurations.is_unknown()
         {
             return Ok(());
         }
         if std::mem::take(&mut message.request_snapshot) != 0 {
-            self.forget_first_entry();
+            // Without the first entry, the empty follower receives a snapshot.
+            self.evict_up_to(self.applied_index().min(1), 0);
+            self.raw.mut_store().raise_floor(1);
         }
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
-            && self.unsynced_bytes > self.unsynced_bytes_max
+            && self.writes.bytes() > self.unsynced_bytes_max
         {
             // Drop the append. The leader detects the loss, and then sends only as fast as this
             // replica acknowledges.
@@ -48,10 +56,10 @@ impl Group {
             // The sender may be a learner here, or unknown, because a diverged replica cannot follow
             // changes of the members.
             self.has_diverged = true;
-            return Err(format!(
+            return Err(InvalidMessage(format!(
                 "the log of replica {} has lost entry {index}, which is committed here",
                 ReplicaId(message.from)
-            ));
+            )));
         }
         if message.msg_type == MessageType::MsgRequestPreVote
             && message.from == self.raw.raft.leader_id
@@ -102,14 +110,18 @@ impl Group {
             MessageType::MsgHeartbeat => Some(message.index),
             _ => None,
         };
-        let is_only_candidate = self.is_only_candidate(&message);
+        let is_only_candidate =
+            spare::is_only_candidate(&self.raw.raft, self.members(), self.election_ticks, &message);
         let stepped = self.raw.step(message);
         self.has_reached_leader |= of_term == self.term()
             && leader_commit.is_some_and(|index| index <= self.commit_index());
-        if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) {
-            self.catch_up(from, kind == MessageType::MsgHeartbeatResponse);
-        }
         self.after_raft_call();
+        if let (MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse, Some(leading)) =
+            (kind, &mut self.leading)
+        {
+            let after_heartbeat = kind == MessageType::MsgHeartbeatResponse;
+            leading.fetches.catch_up(&mut self.raw.raft, self.window.bytes, from, after_heartbeat);
+        }
         // Record clock reports only after the step, because a new term resets them.
         match kind {
             MessageType::MsgHeartbeat if !context.is_empty() => {
@@ -117,41 +129,40 @@ impl Group {
             }
             MessageType::MsgRequestPreVote if is_only_candidate => self.campaign(),
             MessageType::MsgAppend => self.clock_reports.on_request(from, &context),
-            MessageType::MsgAppendResponse
-                if self.raw.raft.state == StateRole::Leader
-                    && of_term == self.raw.raft.term
-                    && self.latest_members().votes(from) =>
-            {
-                self.clock_reports.reported(from, &context);
-                self.compare_followers(from);
+            MessageType::MsgAppendResponse if of_term == self.raw.raft.term => {
+                let members = self.configurations.latest();
+                if let Some(leading) = self.leading.as_mut().filter(|_| members.votes(from)) {
+                    self.clock_reports.reported(from, &context);
+                    leading.speeds.compare_followers(&self.raw.raft, members, from, self.now.mono);
+                }
             }
             _ => {}
         }
         match stepped {
             // `StepPeerNotFound` means a response from a removed replica.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
-            Err(e) => Err(format!("message from replica {from}: {e}")),
+            Err(e) => Err(InvalidMessage(format!("message from replica {from}: {e}"))),
         }
     }
 
     /// Fails if another replica acts as the leader of a sole voter, which only that voter could have
     /// allowed. This happens if the nodes that an unsafe recovery gave up return with their disks. Their
     /// group must not overwrite the data that the operator chose.
-    fn reject_second_group(&self, message: &Message) -> Result<(), String> {
+    fn reject_second_group(&self, message: &Message) -> Result<(), InvalidMessage> {
         let is_from_leader = matches!(
             message.msg_type,
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
-        let members = self.latest_members();
+        let members = self.members();
         if is_from_leader
             && members.is_single_voter()
             && members.votes(self.id)
             && message.term >= self.term()
         {
-            return Err(format!(
+            return Err(InvalidMessage(format!(
                 "replica {} leads a second group: restart its node with an empty data directory",
                 ReplicaId(message.from)
-            ));
+            )));
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use protobuf::Message as _;
 use quorate_base::ids::{Millis, NodeId, Now};
 use quorate_testkit::rng::SeededRng;
 use raft::eraftpb::{Entry, MessageType};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A replica and its disk, whose syncs the test controls.
 struct Replica {
@@ -314,7 +314,7 @@ fn message(kind: MessageType, from: u16, to: u16, term: u64) -> Message {
 
 fn step(cluster: &mut Cluster, to: u16, message: &Message) -> Result<(), String> {
     let mono = cluster.mono;
-    cluster[to].step(&message.write_to_bytes().unwrap().into(), at(mono))
+    cluster[to].step(&message.write_to_bytes().unwrap().into(), at(mono)).map_err(String::from)
 }
 
 fn types(cluster: &Cluster) -> Vec<MessageType> {
@@ -526,7 +526,7 @@ fn read_index_is_resent_after_member_change() {
     assert_eq!(lease.until(at(1_002)), 1_101);
     // A new term discards the waiting reads.
     lease.request(at(1_003));
-    lease.reset();
+    lease = lease.successor();
     assert_eq!((lease.until(at(1_002)), lease.take_deferred(at(1_020))), (0, None));
 }
 
@@ -1347,11 +1347,11 @@ fn a_damaged_log_is_refused() {
             Recovered { state: state.map(Bytes::from_static), entries, ..Recovered::default() };
         Group::new(&setup, recovered, 0).err().unwrap()
     };
-    assert_eq!(recover(None, b"short"), "log entry 1 is too short: 5 bytes");
-    assert_eq!(recover(None, &[9; 20]), "log entry 1 has unknown kind 9");
-    assert_eq!(recover(None, &[0; 20]), "log entry 1 has term 0 after term 0");
+    assert_eq!(recover(None, b"short").0, "log entry 1 is too short: 5 bytes");
+    assert_eq!(recover(None, &[9; 20]).0, "log entry 1 has unknown kind 9");
+    assert_eq!(recover(None, &[0; 20]).0, "log entry 1 has term 0 after term 0");
     let entry: &[u8] = &[0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    assert_eq!(recover(Some(b"odd"), entry), "invalid hard state of 3 bytes");
+    assert_eq!(recover(Some(b"odd"), entry).0, "invalid hard state of 3 bytes");
 }
 
 #[test]

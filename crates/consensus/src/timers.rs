@@ -91,3 +91,13 @@ impl Timeouts {
         self.drawn
     }
 }
+
+/// Whether a replica's timers run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// The timers run. The replica last had work at this tick count.
+    Awake(usize),
+    /// The timers run, but the leader has invited this follower to quiesce.
+    Invited,
+    Quiescent,
+}

@@ -20,6 +20,7 @@ use super::{
 };
 use bytes::Bytes;
 use protobuf::Message as _;
+use quorate_base::error::Damaged;
 use quorate_base::ids::{NodeId, Now};
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
 
@@ -47,13 +48,13 @@ pub fn plan_unsafe_recovery(
     recovered: Recovered,
     lost: &[NodeId],
     proposal: Option<Bytes>,
-) -> Result<Option<UnsafeRecovery>, String> {
+) -> Result<Option<UnsafeRecovery>, Damaged> {
     let checkpoint = recovered.checkpoint();
     let mut group = Group::recover(setup, recovered, 0, true)?;
     group.drive(Now::default(), &mut Output::default());
     let members = group.members().clone();
     if members.voters.is_empty() {
-        return Err(format!("replica {} has not received any data", setup.id));
+        return Err(Damaged(format!("replica {} has not received any data", setup.id)));
     }
     // An earlier replica on this node no longer exists.
     let is_there = |id: &&ReplicaId| match id.node() == setup.id.node() {

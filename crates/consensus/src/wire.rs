@@ -12,6 +12,7 @@
 use super::{Arena, Members, ReplicaId};
 use bytes::Bytes;
 use protobuf::{CodedOutputStream, Message as _};
+use quorate_base::error::InvalidMessage;
 use raft::eraftpb::{Message, MessageType};
 
 /// The exclusive upper bound on terms and indexes from peers, which prevents overflow in sums.
@@ -99,7 +100,7 @@ impl CompactHeartbeat {
 }
 
 /// Encodes a message.
-pub(crate) fn write(message: &Message, arena: &mut Arena) -> Result<Bytes, String> {
+pub(crate) fn write(message: &Message, arena: &mut Arena) -> Result<Bytes, InvalidMessage> {
     if let Some(CompactHeartbeat(bytes)) = CompactHeartbeat::of(message) {
         return Ok(arena.build(bytes.len(), |out| out.extend_from_slice(&bytes)));
     }
@@ -109,7 +110,7 @@ pub(crate) fn write(message: &Message, arena: &mut Arena) -> Result<Bytes, Strin
         let mut stream = CodedOutputStream::vec(out);
         written = message.write_to_with_cached_sizes(&mut stream).and_then(|()| stream.flush());
     });
-    written.map(|()| bytes).map_err(|e| e.to_string())
+    written.map(|()| bytes).map_err(|e| e.to_string()).map_err(InvalidMessage::from)
 }
 
 /// Returns whether `bytes` is a plain heartbeat or heartbeat response, which may overtake other
@@ -121,7 +122,7 @@ pub fn is_heartbeat(bytes: &[u8]) -> bool {
 /// Decodes and validates a message without copying its entries. Returns `None` if it is addressed
 /// to an earlier replica on this node, which means that the sender does not know of the replacement
 /// yet.
-pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>, String> {
+pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>, InvalidMessage> {
     let message = match CompactHeartbeat::read(bytes) {
         Some(message) => message,
         None => Message::parse_from_carllerche_bytes(bytes)
@@ -137,9 +138,9 @@ pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>
     Ok(Some(message))
 }
 
-fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
+fn check(message: &Message, receiver: &Receiver) -> Result<(), InvalidMessage> {
     if message.to != receiver.id.0 {
-        return Err(format!("is for replica {}", ReplicaId(message.to)));
+        return Err(InvalidMessage(format!("is for replica {}", ReplicaId(message.to))));
     }
     if message.from == 0 || message.from == receiver.id.0 {
         return Err("has an invalid sender".into());
@@ -183,52 +184,52 @@ pub(crate) fn is_response(message: &Message) -> bool {
     matches!(message.msg_type, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
 }
 
-fn check_append(message: &Message) -> Result<(), String> {
+fn check_append(message: &Message) -> Result<(), InvalidMessage> {
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.entries.iter() {
         if entry.index != index + 1 || entry.term < term || entry.term > message.term {
-            return Err(format!(
+            return Err(InvalidMessage(format!(
                 "entry {} of term {} cannot follow {index} of term {term}",
                 entry.index, entry.term
-            ));
+            )));
         }
         (index, term) = (entry.index, entry.term);
     }
     Ok(())
 }
 
-fn check_heartbeat(message: &Message, receiver: &Receiver) -> Result<(), String> {
+fn check_heartbeat(message: &Message, receiver: &Receiver) -> Result<(), InvalidMessage> {
     // A leader never sends a commit index beyond the follower's acknowledged index.
     if message.term >= receiver.term && message.commit > receiver.last_index {
-        return Err(format!(
+        return Err(InvalidMessage(format!(
             "commits {} where the log ends at {}: acknowledged entries were lost here",
             message.commit, receiver.last_index
-        ));
+        )));
     }
     Ok(())
 }
 
-fn check_append_response(message: &Message, receiver: &Receiver) -> Result<(), String> {
+fn check_append_response(message: &Message, receiver: &Receiver) -> Result<(), InvalidMessage> {
     let ours = receiver.leads && message.term == receiver.term;
     if ours && !message.reject && message.index > receiver.last_index {
-        return Err(format!(
+        return Err(InvalidMessage(format!(
             "acknowledges {} where the log ends at {}",
             message.index, receiver.last_index
-        ));
+        )));
     }
     Ok(())
 }
 
-fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), String> {
+fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), InvalidMessage> {
     let metadata = message.get_snapshot().get_metadata();
     if metadata.index == 0 || metadata.index >= NUMBER_MAX {
-        return Err(format!("holds a snapshot of index {}", metadata.index));
+        return Err(InvalidMessage(format!("holds a snapshot of index {}", metadata.index)));
     }
     if metadata.term == 0 || metadata.term > message.term {
-        return Err(format!(
+        return Err(InvalidMessage(format!(
             "has term {} but holds a snapshot of term {}",
             message.term, metadata.term
-        ));
+        )));
     }
     let members = Members::try_from(metadata.get_conf_state())?;
     if !members.contains(receiver.id) {
@@ -241,7 +242,7 @@ fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), String> 
 mod tests {
     use super::*;
 
-    fn write(message: &Message) -> Result<Bytes, String> {
+    fn write(message: &Message) -> Result<Bytes, InvalidMessage> {
         super::write(message, &mut Arena::default())
     }
 

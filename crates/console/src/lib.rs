@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+mod charts;
 pub mod collector;
 pub mod events;
 pub mod health;

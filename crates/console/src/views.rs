@@ -1,9 +1,9 @@
 //! The JSON that the browser polls: the overview, the series, the partitions and the events.
 
+use crate::charts;
 use crate::collector::Collector;
 use crate::health::{self, ClusterHealth, NodeObservation};
 use crate::layout::TableLayout;
-use crate::series;
 use crate::status::{NodeStatus, ReplicaRole, ReplicaStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -74,7 +74,7 @@ pub fn render(view: ClusterView, layout: &ClusterLayout, collector: &Collector, 
     let reports = CurrentReports { layout, collector, now };
     let mut value = match view {
         ClusterView::Overview => reports.overview(),
-        ClusterView::Series(since) => series::view(collector, since, now),
+        ClusterView::Series(since) => charts::view(collector, since, now),
         ClusterView::Partitions => reports.partitions(),
         ClusterView::Events { shows_settings } => {
             let events = collector.timeline.iter().rev().map(|entry| entry.view(shows_settings));

@@ -104,7 +104,7 @@ fn encode(commands: &[&[&[u8]]], out: &mut Vec<u8>) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operations::Preset;
+    use crate::requests::Preset;
 
     /// Returns the words that the exchange sends for these replies, or its last step. Spaces in
     /// `replies` stand for line ends.

@@ -12,77 +12,19 @@
 //! The etcd driver in `bench/etcd` compiles this file too, with `keys`, `requests`, `schedule` and
 //! `stats`, so that both generators send the same operations. These files must not use others.
 
+use crate::requests::{OPENING_BALANCE, Preset};
 use std::collections::VecDeque;
 use std::fmt;
-use std::str::FromStr;
 
-use super::keys::{Distribution, KeyChooser, StreamRng};
+use super::keys::{KeyChooser, StreamRng};
 use super::requests::{Kind, Workload};
 
-/// The balance of each bank account after the prefill.
-pub const OPENING_BALANCE: i64 = 1000;
 /// The maximum number of bank accounts. One command must be able to read them all.
 pub const ACCOUNTS_MAX: u64 = 100_000;
 /// The largest amount of one transfer.
 const AMOUNT_MAX: u64 = 100;
 /// The number of conflicts after which a transfer counts as an error.
 pub(crate) const CONFLICTS_MAX: u32 = 100;
-
-/// A standard workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Preset {
-    /// YCSB's workload A, "update heavy".
-    A,
-    /// YCSB's workload B, "read mostly".
-    B,
-    /// YCSB's workload C, "read only".
-    C,
-    /// YCSB's workload D, "read latest".
-    D,
-    /// YCSB's workload F, "read-modify-write".
-    F,
-    /// Transfers between bank accounts, which must preserve the total balance.
-    Bank,
-}
-
-impl Preset {
-    /// Returns the key distribution that the workload's definition specifies.
-    pub fn distribution(self) -> Distribution {
-        match self {
-            Self::A | Self::B | Self::C | Self::F => Distribution::Zipfian,
-            Self::D => Distribution::Latest,
-            Self::Bank => Distribution::Uniform,
-        }
-    }
-
-    /// Returns the percentage of reads, and the kind of all other operations.
-    pub fn mix(self) -> (u64, Kind) {
-        match self {
-            Self::A => (50, Kind::Set),
-            Self::B => (95, Kind::Set),
-            Self::C => (100, Kind::Set),
-            Self::D => (95, Kind::Insert),
-            Self::F => (50, Kind::ReadModifyWrite),
-            Self::Bank => (0, Kind::Transfer),
-        }
-    }
-}
-
-impl FromStr for Preset {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "ycsb-a" => Ok(Self::A),
-            "ycsb-b" => Ok(Self::B),
-            "ycsb-c" => Ok(Self::C),
-            "ycsb-d" => Ok(Self::D),
-            "ycsb-f" => Ok(Self::F),
-            "bank" => Ok(Self::Bank),
-            _ => Err("expected ycsb-a, ycsb-b, ycsb-c, ycsb-d, ycsb-f or bank".to_owned()),
-        }
-    }
-}
 
 /// One operation, with the numbers of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

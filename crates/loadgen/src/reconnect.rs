@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use mio::Waker;
 
 use super::replies::strings;
-use super::worker::Connection;
 use super::{Load, LoadError, RETRY_PAUSE};
+use crate::connection::Connection;
 
 /// The time for which a target is avoided after it has lost a connection.
 const AVOID: Duration = Duration::from_secs(5);

@@ -11,7 +11,6 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use super::keys::{Distribution, KeyChooser, StreamRng};
-use super::operations::{OPENING_BALANCE, Preset};
 
 /// The number of digits in a key.
 const KEY_DIGITS: usize = 12;
@@ -505,6 +504,65 @@ fn write_digits(field: &mut [u8], mut number: u64) {
         number /= 100;
     }
     debug_assert_eq!(number, 0, "the field is as wide as the largest key");
+}
+
+/// The balance of each bank account after the prefill.
+pub const OPENING_BALANCE: i64 = 1000;
+
+/// A standard workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preset {
+    /// YCSB's workload A, "update heavy".
+    A,
+    /// YCSB's workload B, "read mostly".
+    B,
+    /// YCSB's workload C, "read only".
+    C,
+    /// YCSB's workload D, "read latest".
+    D,
+    /// YCSB's workload F, "read-modify-write".
+    F,
+    /// Transfers between bank accounts, which must preserve the total balance.
+    Bank,
+}
+
+impl Preset {
+    /// Returns the key distribution that the workload's definition specifies.
+    pub fn distribution(self) -> Distribution {
+        match self {
+            Self::A | Self::B | Self::C | Self::F => Distribution::Zipfian,
+            Self::D => Distribution::Latest,
+            Self::Bank => Distribution::Uniform,
+        }
+    }
+
+    /// Returns the percentage of reads, and the kind of all other operations.
+    pub fn mix(self) -> (u64, Kind) {
+        match self {
+            Self::A => (50, Kind::Set),
+            Self::B => (95, Kind::Set),
+            Self::C => (100, Kind::Set),
+            Self::D => (95, Kind::Insert),
+            Self::F => (50, Kind::ReadModifyWrite),
+            Self::Bank => (0, Kind::Transfer),
+        }
+    }
+}
+
+impl FromStr for Preset {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "ycsb-a" => Ok(Self::A),
+            "ycsb-b" => Ok(Self::B),
+            "ycsb-c" => Ok(Self::C),
+            "ycsb-d" => Ok(Self::D),
+            "ycsb-f" => Ok(Self::F),
+            "bank" => Ok(Self::Bank),
+            _ => Err("expected ycsb-a, ycsb-b, ycsb-c, ycsb-d, ycsb-f or bank".to_owned()),
+        }
+    }
 }
 
 #[cfg(test)]

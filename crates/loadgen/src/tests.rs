@@ -1,9 +1,14 @@
-use std::net::{SocketAddr, TcpListener};
-
 use super::keys::Distribution;
-use super::operations::Preset;
 use super::requests::Kind;
 use super::*;
+use crate::requests::Preset;
+use crate::run::collect;
+use crate::worker::Report;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::ops::ControlFlow;
+use std::sync::mpsc;
+use std::thread;
 
 /// Runs a fake server that sends `answer` for every `request_bytes` bytes that it reads.
 fn serve(listener: &TcpListener, connections: usize, answer: &[u8], request_bytes: usize) {

@@ -7,26 +7,23 @@
 //!
 //! A connection is idle, has one batch or operation in flight, or is being replaced.
 
+use crate::connection::{Connection, Flight, flush, write};
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
-use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token, Waker};
-use quorate_transport::socket::blocking;
-use std::os::fd::OwnedFd;
 
 use super::exchange::{Exchange, Step};
 use super::operations::{CONFLICTS_MAX, Operations};
 use super::reconnect::{self, Lost};
-use super::replies::Replies;
-use super::requests::{ByKind, Kind, Requests};
+use super::requests::Requests;
 use super::schedule::Schedule;
 use super::stats::LoadStats;
-use super::{Channel, Load, LoadError, closed};
+use super::{Load, LoadError, closed};
 
 /// The poll timeout, and the interval at which requests are checked for timeouts.
 const TICK: Duration = Duration::from_millis(50);
@@ -71,63 +68,6 @@ pub(super) struct Plan {
 impl Plan {
     fn is_over(&self, now: Instant) -> bool {
         self.left == Some(0) || self.end.is_some_and(|end| now >= end)
-    }
-}
-
-/// A client connection.
-#[derive(Debug)]
-pub(super) struct Connection {
-    /// The index of the server in [`Load::targets`].
-    target: usize,
-    /// The socket, or `None` while the connection is being replaced.
-    channel: Option<Channel<TcpStream>>,
-    replies: Replies,
-    flight: Option<Flight>,
-    /// The bytes that have not been written yet.
-    unsent: Vec<u8>,
-    /// The replies of an operation's current round trip. A batch's replies are not kept.
-    received: Vec<u8>,
-}
-
-impl Connection {
-    pub(super) fn new(target: usize, channel: Channel<blocking::TcpStream>) -> io::Result<Self> {
-        channel.socket.set_nonblocking(true)?;
-        Ok(Self {
-            target,
-            channel: Some(channel.map(|socket| OwnedFd::from(socket).into())),
-            replies: Replies::default(),
-            flight: None,
-            unsent: Vec::new(),
-            received: Vec::new(),
-        })
-    }
-}
-
-/// A batch or an operation in flight.
-#[derive(Debug)]
-struct Flight {
-    kinds: ByKind<u32>,
-    exchange: Option<Exchange>,
-    /// The intended start, from which latency counts.
-    due_at: Instant,
-    /// The start of the current round trip, from which the timeout counts.
-    sent_at: Instant,
-    /// The number of replies that are still expected.
-    awaited: u32,
-    /// The number of failures, including those with an unknown outcome.
-    failures: u32,
-    unknown: u32,
-}
-
-impl Flight {
-    fn requests(&self) -> u32 {
-        self.kinds.iter().sum()
-    }
-
-    /// Returns the number of requests that may change data in the current round trip.
-    fn writes(&self) -> u32 {
-        let reads = self.kinds[Kind::Get as usize] + self.kinds[Kind::MultiGet as usize];
-        self.exchange.as_ref().map_or(self.requests() - reads, |one| u32::from(one.is_writing))
     }
 }
 
@@ -492,32 +432,5 @@ fn pace(schedule: &Schedule, start: Instant, waker: &Waker, finished: &AtomicBoo
         thread::sleep(schedule.until_next(start.elapsed()).min(TICK));
         // The worker also polls on a timer.
         let _ = waker.wake();
-    }
-}
-
-/// Writes as many of the connection's unsent bytes as its socket accepts.
-fn flush(connection: &mut Connection) -> io::Result<()> {
-    if let Some(channel) = &mut connection.channel {
-        let sent = write(channel, &connection.unsent)?;
-        connection.unsent.drain(..sent);
-    }
-    Ok(())
-}
-
-/// Writes as many bytes as the socket accepts without blocking, and returns that count.
-fn write(socket: &mut Channel<TcpStream>, bytes: &[u8]) -> io::Result<usize> {
-    let mut written = 0;
-    while written < bytes.len() {
-        match socket.write(&bytes[written..]) {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(some) => written += some,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    match socket.flush() {
-        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
-        _ => Ok(written),
     }
 }

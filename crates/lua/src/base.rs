@@ -5,8 +5,8 @@
 
 use super::buffer::Metered;
 use super::number;
-use super::sandbox::RegistrySlot;
 use super::stack::{ALL, DELEGATE, Fallible, LuaType, Stack, Thrown, before_nul, upvalue};
+use crate::registry::RegistrySlot;
 
 pub(super) fn install(lua: &mut Stack<'_>) {
     lua.push_field(-1, "next");

@@ -1,8 +1,9 @@
 //! Conversion between RESP replies and Lua values, following the Redis Lua API reference.
 
 use super::buffer::Metered;
+use super::number;
 use super::stack::{Fallible, LuaType, Stack, before_nul};
-use super::{number, redis};
+use crate::stack::Thrown;
 
 /// The maximum nesting depth of a script's result. A table nested deeper is replaced with an error.
 const DEPTH_MAX: usize = 1000;
@@ -10,7 +11,7 @@ const DEPTH_MAX: usize = 1000;
 /// Consumes one reply from `input` and pushes it as a Lua value.
 pub(super) fn push_reply(lua: &mut Stack<'_>, input: &mut &[u8]) -> Fallible {
     let Some((type_byte, body)) = take_item(input) else {
-        return Err(redis::raise_error_reply(lua, "The command's reply is malformed"));
+        return Err(raise_error_reply(lua, "The command's reply is malformed"));
     };
     match (type_byte, body) {
         (_, None) => lua.push_bool(false),
@@ -67,7 +68,7 @@ pub(super) fn error_line(text: &[u8]) -> Vec<u8> {
 
 fn push_aggregate(lua: &mut Stack<'_>, type_byte: u8, count: i32, input: &mut &[u8]) -> Fallible {
     if !lua.can_recurse() {
-        return Err(redis::raise_error_reply(lua, "reached lua stack limit"));
+        return Err(raise_error_reply(lua, "reached lua stack limit"));
     }
     if matches!(type_byte, b'*' | b'>') {
         lua.push_table(count as usize);
@@ -271,4 +272,13 @@ fn leading_elements(lua: &mut Stack<'_>, table: i32) -> Fallible<i32> {
         lua.spend(16)?;
         count += 1;
     }
+}
+
+/// Raises `{err = "ERR message"}`.
+#[cold]
+pub(super) fn raise_error_reply(lua: &mut Stack<'_>, message: &str) -> Thrown {
+    lua.truncate(0);
+    lua.push_table(0);
+    lua.define_text("err", &format!("ERR {message}"));
+    Thrown
 }

@@ -3,15 +3,16 @@
 //! The memory limit applies to growth during a run, so the cache does not count against it. A state
 //! that runs out of memory is dropped together with its cache, and the next load creates a new one.
 
-use quorate_base::meter;
-use std::collections::{BTreeMap, VecDeque};
-
 use super::buffer::Metered;
 use super::conversion::{ResultWriter, error_line};
 use super::library::{self, LoadingHost};
-use super::sandbox::{self, RegistrySlot};
 use super::stack::{Fallible, LuaState, LuaType, Stack, before_nul};
-use super::{FunctionInfo, Host, Interrupted, Invocation, LibraryInfo, ScriptFlags, Sha, shebang};
+use super::{
+    FunctionInfo, Host, Interrupted, Invocation, LibraryInfo, ScriptFlags, Sha, sandbox, shebang,
+};
+use crate::registry::{RegistrySlot, select_globals};
+use quorate_base::meter;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The cache limits. The oldest source is evicted first, and the newest is never evicted.
 const CHUNKS_MAX: usize = 2048;
@@ -134,7 +135,7 @@ impl Interpreter {
         let start = out.len();
         let written = runtime.state.enter(Some(host), self.memory_max.min(meter::grant()), |lua| {
             if !shown && !chunk.is_library {
-                sandbox::select_globals(lua, RegistrySlot::ScriptGlobals)?;
+                select_globals(lua, RegistrySlot::ScriptGlobals)?;
             }
             let result = invoke(lua, chunk, call);
             lua.check_interrupted()?;

@@ -3,23 +3,7 @@
 use super::buffer::Metered;
 use super::stack::{Fallible, LuaType, Native, Stack, Thrown, upvalue};
 use super::{json_reader, number};
-
-/// The maximum nesting depth, regardless of the configured options.
-pub(super) const DEPTH_MAX: i32 = 1000;
-
-/// The options of one `cjson` instance. An on/off option is stored as an index into [`SWITCH`].
-#[derive(Clone, Copy, Debug)]
-pub(super) struct JsonOptions {
-    sparse_convert: i32,
-    sparse_ratio: i32,
-    sparse_safe: i32,
-    encode_depth: i32,
-    encode_invalid: i32,
-    precision: i32,
-    keep_buffer: i32,
-    pub decode_depth: i32,
-    pub decode_invalid: i32,
-}
+use crate::settings::{DEPTH_MAX, JsonOptions};
 
 const DEFAULTS: JsonOptions = JsonOptions {
     sparse_convert: 0,

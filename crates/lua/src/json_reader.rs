@@ -2,8 +2,8 @@
 //! NaN.
 
 use super::buffer::Metered;
-use super::json::{DEPTH_MAX, JsonOptions};
 use super::stack::{Fallible, Stack, Thrown, before_nul};
+use crate::settings::{DEPTH_MAX, JsonOptions};
 
 /// The escape sequences, as pairs of the character after the backslash and the decoded byte.
 pub(super) const ESCAPES: [(u8, u8); 8] = [

@@ -65,6 +65,7 @@ mod number;
 mod pattern;
 mod random;
 mod redis;
+mod registry;
 mod sandbox;
 mod settings;
 mod sha;

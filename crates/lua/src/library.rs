@@ -4,14 +4,13 @@
 //! would differ between threads and between retries of a run. The top-level code therefore runs
 //! again before each call, so every call sees the variables as `FUNCTION LOAD` left them.
 
-use std::collections::BTreeSet;
-
-use smallvec::SmallVec;
-
-use super::redis::{self, raise_error_reply};
-use super::sandbox::{self, RegistrySlot};
 use super::stack::{Fallible, LuaType, Stack};
-use super::{FunctionInfo, Host, ScriptFlags, Stop};
+use super::{FunctionInfo, Host, ScriptFlags, Stop, redis};
+use crate::conversion::raise_error_reply;
+use crate::registry::{RegistrySlot, select_globals};
+use crate::settings::Registration;
+use smallvec::SmallVec;
+use std::collections::BTreeSet;
 
 pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbers, or \
     underscores(_) and must be at least one character long";
@@ -19,26 +18,6 @@ pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbe
 /// The maximum number of polls while `FUNCTION LOAD` runs a library's top-level code, after which
 /// the load times out: about 50 ms, or less if the code creates large values.
 pub(super) const LOAD_POLLS_MAX: usize = 2000;
-
-/// The mode of `redis.register_function`.
-#[derive(Debug, Default)]
-pub(super) enum Registration {
-    /// Registration fails, because no top-level code is running.
-    #[default]
-    Closed,
-    /// Every function is recorded, as during `FUNCTION LOAD`. The set holds the lower-case names,
-    /// to detect duplicates.
-    Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
-    /// The top-level code is running again before a call. Only the function with this name is kept,
-    /// in [`RegistrySlot::Callback`].
-    Seeking(SmallVec<[u8; 32]>),
-}
-
-impl Registration {
-    pub(crate) fn is_closed(&self) -> bool {
-        matches!(self, Registration::Closed)
-    }
-}
 
 /// The host used during a load. It limits the number of polls, so a load has the same outcome on
 /// fast and slow machines. A few instructions take far longer than their estimated cost, so it also
@@ -95,11 +74,11 @@ pub(super) fn push_function(lua: &mut Stack<'_>, name: &[u8]) -> Fallible {
     if !lua.is_true(-1) {
         return Err(raise_error_reply(lua, "Function not found"));
     }
-    sandbox::select_globals(lua, RegistrySlot::FunctionGlobals)
+    select_globals(lua, RegistrySlot::FunctionGlobals)
 }
 
 fn run_top_level(lua: &mut Stack<'_>, registration: Registration) -> Fallible<Registration> {
-    sandbox::select_globals(lua, RegistrySlot::LibraryGlobals)?;
+    select_globals(lua, RegistrySlot::LibraryGlobals)?;
     lua.settings().registration.replace(registration);
     let result = lua.call(0, 0);
     let registration = lua.settings().registration.take();

@@ -1,5 +1,6 @@
 //! The `redis` and `os` libraries, through which a script calls its host.
 
+use crate::conversion::raise_error_reply;
 use smallvec::SmallVec;
 
 use super::buffer::Metered;
@@ -54,15 +55,6 @@ fn clock(lua: &mut Stack<'_>) -> Fallible<i32> {
     let elapsed = lua.host(|host| host.elapsed())?;
     lua.push_number(elapsed.as_secs_f64());
     Ok(1)
-}
-
-/// Raises `{err = "ERR message"}`.
-#[cold]
-pub(super) fn raise_error_reply(lua: &mut Stack<'_>, message: &str) -> Thrown {
-    lua.truncate(0);
-    lua.push_table(0);
-    lua.define_text("err", &format!("ERR {message}"));
-    Thrown
 }
 
 /// Lua's error handler for a run. Records the source name and line of an uncaught error for the

@@ -5,10 +5,9 @@
 //! maps each proxy to its table. Raw readers such as `next` resolve the proxy, and raw writers such
 //! as `rawset` reject it. A script never holds a reference to the underlying table.
 
-use super::stack::{Fallible, GLOBALS, LuaType, Native, REGISTRY, Stack, before_nul};
+use super::stack::{Fallible, GLOBALS, LuaType, REGISTRY, Stack, before_nul};
 use super::{base, bit, json, library, msgpack, random, redis, strings, structs, tables};
-
-const READ_ONLY: &str = "Attempt to modify a readonly table";
+use crate::registry::{READ_ONLY, RegistrySlot, select_globals};
 
 /// The globals from Lua's base library that scripts may use.
 const ALLOWED_GLOBALS: &str = "_VERSION assert collectgarbage error gcinfo getmetatable ipairs load \
@@ -29,24 +28,6 @@ const LIBRARIES: [(&str, Installer); 9] = [
     ("bit", bit::install),
     ("os", redis::install_os),
 ];
-
-/// The registry slots that hold the sandbox's own values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RegistrySlot {
-    ScriptGlobals = 1,
-    FunctionGlobals,
-    /// The globals visible to a library's top-level code.
-    LibraryGlobals,
-    ErrorHandler,
-    KeysName,
-    ArgvName,
-    /// The table of compiled scripts and libraries.
-    Chunks,
-    /// The library function that the current run will call.
-    Callback,
-    /// The serial numbers that `tostring` has assigned to objects in the current run.
-    Numbered,
-}
 
 /// Builds the sandbox in a new state.
 pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
@@ -113,70 +94,6 @@ fn define_redis(lua: &mut Stack<'_>) -> Fallible {
     lua.set_field(-3, "server");
     lua.set_field(-2, "redis");
     Ok(())
-}
-
-/// Makes the read-only `_G` a proxy for the globals of scripts, of functions or of a library's
-/// top-level code.
-pub(super) fn select_globals(lua: &mut Stack<'_>, globals: RegistrySlot) -> Fallible {
-    lua.push_metatable(GLOBALS);
-    lua.push_from_registry(globals);
-    lua.set_field(-2, "__index");
-    lua.pop(1);
-    lua.push_copy(GLOBALS);
-    lua.push_from_registry(globals);
-    lua.set(REGISTRY)
-}
-
-impl Stack<'_> {
-    pub(crate) fn push_from_registry(&self, slot: RegistrySlot) {
-        self.push_element(REGISTRY, slot as i32);
-    }
-
-    /// Pops the top value and stores it in a registry slot.
-    pub(crate) fn store_in_registry(&mut self, slot: RegistrySlot) {
-        self.set_element(REGISTRY, slot as i32);
-    }
-
-    /// Adds functions to the table on top of the stack. Each gets the function that it replaces as
-    /// its upvalue.
-    pub(crate) fn define(&mut self, functions: &[(&str, Native)]) {
-        for &(name, native) in functions {
-            self.push_field(-1, name);
-            self.push_native(native, 1);
-            self.set_field(-2, name);
-        }
-    }
-
-    /// Adds a string field to the table on top of the stack.
-    pub(crate) fn define_text(&mut self, name: &str, text: &str) {
-        self.push_name(text);
-        self.set_field(-2, name);
-    }
-
-    /// Returns whether a value is a read-only proxy. `at` must be an absolute index.
-    pub(crate) fn is_sealed(&mut self, at: i32) -> bool {
-        if self.kind(at) != LuaType::Table || !self.push_metatable(at) {
-            return false;
-        }
-        self.push_copy(at);
-        let sealed = self.get(REGISTRY) == LuaType::Table;
-        self.pop(2);
-        sealed
-    }
-
-    /// Replaces a proxy with its underlying table. The caller must not expose that table to the
-    /// script.
-    pub(crate) fn unseal(&mut self, at: i32) {
-        if self.is_sealed(at) {
-            self.push_copy(at);
-            self.get(REGISTRY);
-            self.replace(at);
-        }
-    }
-
-    pub(crate) fn check_writable(&mut self, at: i32) -> Fallible {
-        if self.is_sealed(at) { Err(self.raise(READ_ONLY.as_bytes())) } else { Ok(()) }
-    }
 }
 
 /// Replaces the table on top of the stack with a read-only proxy.

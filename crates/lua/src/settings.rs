@@ -1,9 +1,9 @@
 //! Per-run state that the built-in libraries store outside Lua. Each run starts with the defaults.
 
+use crate::FunctionInfo;
+use smallvec::SmallVec;
 use std::cell::{Cell, RefCell};
-
-use super::json::JsonOptions;
-use super::library::Registration;
+use std::collections::BTreeSet;
 
 /// The state of the built-in libraries for one run, which is reset so that runs do not affect each
 /// other.
@@ -35,5 +35,42 @@ impl RunSettings {
         self.json.take();
         self.numbered.set(0);
         self.failed_at.take();
+    }
+}
+
+/// The maximum nesting depth, regardless of the configured options.
+pub(super) const DEPTH_MAX: i32 = 1000;
+
+/// The options of one `cjson` instance. An on/off option is stored as an index into [`SWITCH`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JsonOptions {
+    pub(crate) sparse_convert: i32,
+    pub(crate) sparse_ratio: i32,
+    pub(crate) sparse_safe: i32,
+    pub(crate) encode_depth: i32,
+    pub(crate) encode_invalid: i32,
+    pub(crate) precision: i32,
+    pub(crate) keep_buffer: i32,
+    pub decode_depth: i32,
+    pub decode_invalid: i32,
+}
+
+/// The mode of `redis.register_function`.
+#[derive(Debug, Default)]
+pub(super) enum Registration {
+    /// Registration fails, because no top-level code is running.
+    #[default]
+    Closed,
+    /// Every function is recorded, as during `FUNCTION LOAD`. The set holds the lower-case names,
+    /// to detect duplicates.
+    Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
+    /// The top-level code is running again before a call. Only the function with this name is kept,
+    /// in [`RegistrySlot::Callback`].
+    Seeking(SmallVec<[u8; 32]>),
+}
+
+impl Registration {
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self, Registration::Closed)
     }
 }

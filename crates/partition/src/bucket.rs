@@ -19,7 +19,6 @@
 //! pending work. Requests that arrived together are therefore proposed, logged and sent together.
 
 mod admission;
-pub mod anti_entropy;
 mod batches;
 
 mod eviction;
@@ -39,7 +38,6 @@ pub mod replication;
 mod succession;
 mod surveyor;
 mod tails;
-mod tombstones;
 
 pub use self::batches::Executed;
 pub use self::eviction::{Evictor, NodeConditions};
@@ -63,6 +61,7 @@ use crate::replica::{Inheritance, Replica};
 use crate::snapshots::{FromSnapshotStore, ToSnapshotStore, vacated_bytes_min};
 use crate::{Liveness, Partition, PartitionEffect};
 use bytes::Bytes;
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
@@ -303,7 +302,12 @@ impl<M: StateMachine> Bucket<M> {
     ///
     /// # Errors
     /// Returns a description if the message is invalid, which indicates a faulty sender.
-    pub fn raft(&mut self, to: PartitionId, message: &Bytes, now: Now) -> Result<(), String> {
+    pub fn raft(
+        &mut self,
+        to: PartitionId,
+        message: &Bytes,
+        now: Now,
+    ) -> Result<(), InvalidMessage> {
         self.participation.deliver(&mut self.partitions, to, message, now)
     }
 
@@ -389,7 +393,7 @@ impl<M: StateMachine> Bucket<M> {
             }
             let mut turn = self.ready_output.take().unwrap_or_default();
             if let Err(reason) = partition.handle_ready(now, &mut out.effects, &mut turn) {
-                out.fatal = Some(reason);
+                out.fatal = Some(reason.0);
                 return;
             }
             partition.wake(now, &mut out.effects);

@@ -30,7 +30,7 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, Tab
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_consensus::Arena;
-use quorate_store::pages::Damaged;
+use quorate_store::pages::DamagedAt;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
 use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
 
@@ -361,14 +361,14 @@ pub enum Section<'a> {
 
 impl<'a> Entry<'a> {
     /// Validates an entry's prefix and returns a decoder for its sections.
-    pub fn read(entry: &'a [u8]) -> Result<Entry<'a>, Damaged> {
+    pub fn read(entry: &'a [u8]) -> Result<Entry<'a>, DamagedAt> {
         let Some((&[version, ref timestamp @ ..], _)) = entry.split_first_chunk::<PREFIX_BYTES>()
         else {
-            return Err(Damaged::new(0, "truncated entry"));
+            return Err(DamagedAt::new(0, "truncated entry"));
         };
         let version = version & !SYNCED;
         if version != VERSION {
-            return Err(Damaged::new(
+            return Err(DamagedAt::new(
                 0,
                 format!("unsupported entry version {version}, expected {VERSION}"),
             ));
@@ -387,13 +387,13 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes the next section, or returns `None` at the end of the entry.
-    pub fn next_section(&mut self) -> Result<Option<Section<'a>>, Damaged> {
+    pub fn next_section(&mut self) -> Result<Option<Section<'a>>, DamagedAt> {
         let at = self.at;
         let rest = &self.entry[at..];
         if rest.is_empty() {
             return Ok(None);
         }
-        let damaged = |problem: &str| Damaged::new(at, problem);
+        let damaged = |problem: &str| DamagedAt::new(at, problem);
         let Some((&[kind, ref bytes @ ..], rest)) = rest.split_first_chunk::<SECTION_BYTES>()
         else {
             return Err(damaged("truncated section"));

@@ -42,15 +42,16 @@ use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
 use quorate_base::meter::{self, Work};
-use quorate_batch::machine::is_repeatable;
-use quorate_batch::machine::{CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, too_long};
+use quorate_batch::machine::{
+    CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, is_repeatable, too_long,
+};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
 use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::key_state::KeyState;
-use quorate_store::pages::Damaged;
+use quorate_store::pages::DamagedAt;
 use quorate_store::tables::eventual::EventualReplica;
 use quorate_store::tables::{Access, Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
@@ -507,7 +508,7 @@ impl<M: StateMachine> Replica<M> {
         entry: &[u8],
         leads: bool,
         answers: &mut ApplyResults,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), DamagedAt> {
         let before = meter::volume();
         self.apply_sections(entry, leads, false, answers)?;
         self.tables.free_for_allocations(before);
@@ -523,7 +524,7 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         entry: &[u8],
         answers: &mut ApplyResults,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), DamagedAt> {
         self.apply_sections(entry, true, true, answers)
     }
 
@@ -533,7 +534,7 @@ impl<M: StateMachine> Replica<M> {
         leads: bool,
         has_executed: bool,
         answers: &mut ApplyResults,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), DamagedAt> {
         let mut entry = Entry::read(entry)?;
         answers.clear();
         self.timestamp = self.timestamp.max(entry.timestamp());
@@ -557,7 +558,7 @@ impl<M: StateMachine> Replica<M> {
                     let ApplyResults { replies, layout, waiting, .. } = answers;
                     let ops = runs.decode(layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
-                        return Err(Damaged::new(at, "unknown operation"));
+                        return Err(DamagedAt::new(at, "unknown operation"));
                     }
                     self.run_all(ops, timestamp, leads.then_some(*waiting), replies);
                     continue;
@@ -569,7 +570,7 @@ impl<M: StateMachine> Replica<M> {
                 Section::Part(part) => {
                     let ops = part.ops.decode(&mut answers.layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
-                        return Err(Damaged::new(at, "unknown operation"));
+                        return Err(DamagedAt::new(at, "unknown operation"));
                     }
                     if is_final {
                         if !has_executed {
@@ -590,7 +591,7 @@ impl<M: StateMachine> Replica<M> {
                 }
                 Section::Prepare(prepare, lock_requests) => {
                     if !prepare.work.is_known::<M>() {
-                        return Err(Damaged::new(at, "unknown operation"));
+                        return Err(DamagedAt::new(at, "unknown operation"));
                     }
                     if is_final {
                         answers.applied.push(self.finish_alone(PrepareHead::from(&*prepare)));
@@ -605,7 +606,7 @@ impl<M: StateMachine> Replica<M> {
                 Section::CommitMarkers(markers) => {
                     self.prefetch_intents(markers.iter().map(|(txn, _)| txn));
                     if !markers.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
-                        return Err(Damaged::new(at, CONTRADICTED));
+                        return Err(DamagedAt::new(at, CONTRADICTED));
                     }
                     continue;
                 }

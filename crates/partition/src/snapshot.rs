@@ -16,11 +16,12 @@
 //! offset of the affected block.
 
 use crate::replica::{MAGIC, Replica, SnapshotHead, VERSION};
+use quorate_base::error::Damaged;
 use quorate_base::ids::{PartitionId, STORED_TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::pages::{
-    self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
+    self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, DamagedAt, ITEM_BYTES, PagedItem, PagesReader,
     UnreadableKey, read_value,
 };
 use quorate_store::tables::{KeyHasher, Tables};
@@ -51,7 +52,7 @@ pub struct Restorer<M> {
     unreadable: Vec<UnreadableKey>,
     ended: bool,
     /// The first error found. All later input is rejected.
-    damaged: Option<Damaged>,
+    damaged: Option<DamagedAt>,
     /// The clients' keys that have been decoded but not taken, if they are not stored in the replica.
     diverted: Option<Vec<KeyState>>,
 }
@@ -93,7 +94,7 @@ impl<M: StateMachine> Restorer<M> {
     }
 
     /// Decodes the next chunk. After an error, every later chunk fails with the same error.
-    pub fn push(&mut self, piece: &[u8]) -> Result<(), Damaged> {
+    pub fn push(&mut self, piece: &[u8]) -> Result<(), DamagedAt> {
         if let Some(damaged) = &self.damaged {
             return Err(damaged.clone());
         }
@@ -112,19 +113,19 @@ impl<M: StateMachine> Restorer<M> {
 
     /// Returns the restored replica. Fails if the stream is corrupt or incomplete, or has
     /// unreadable keys that the caller has not taken.
-    pub fn finish(self) -> Result<Replica<M>, Damaged> {
+    pub fn finish(self) -> Result<Replica<M>, DamagedAt> {
         let end = self.bytes();
         if let Some(key) = self.unreadable.first() {
-            return Err(Damaged { at: end, problem: key.to_string() });
+            return Err(DamagedAt { at: end, problem: key.to_string() });
         }
         match self {
             Restorer { damaged: Some(damaged), .. } => Err(damaged),
             Restorer { ended: true, replica: Some(replica), .. } => Ok(replica),
-            _ => Err(Damaged { at: end, problem: "truncated snapshot".into() }),
+            _ => Err(DamagedAt { at: end, problem: "truncated snapshot".into() }),
         }
     }
 
-    fn take(&mut self, mut piece: &[u8]) -> Result<(), Damaged> {
+    fn take(&mut self, mut piece: &[u8]) -> Result<(), DamagedAt> {
         // First complete the block that began in an earlier chunk. Later whole blocks are decoded
         // without copying.
         while !self.rest.is_empty() {
@@ -155,13 +156,13 @@ impl<M: StateMachine> Restorer<M> {
         Ok(())
     }
 
-    fn wrong<T>(&self, problem: impl Into<String>) -> Result<T, Damaged> {
-        Err(Damaged { at: self.at, problem: problem.into() })
+    fn wrong<T>(&self, problem: impl Into<String>) -> Result<T, DamagedAt> {
+        Err(DamagedAt { at: self.at, problem: problem.into() })
     }
 
     /// Returns the size of the prefix or block at the start of `bytes`, or a lower bound if its
     /// header is incomplete.
-    fn unit_bytes(&self, bytes: &[u8]) -> Result<usize, Damaged> {
+    fn unit_bytes(&self, bytes: &[u8]) -> Result<usize, DamagedAt> {
         if self.at == 0 {
             return Ok(PREFIX_BYTES);
         }
@@ -178,12 +179,12 @@ impl<M: StateMachine> Restorer<M> {
 
     /// Returns the minimum number of bytes still needed to complete the prefix or block at the
     /// start of `bytes`.
-    fn missing(&self, bytes: &[u8]) -> Result<usize, Damaged> {
+    fn missing(&self, bytes: &[u8]) -> Result<usize, DamagedAt> {
         Ok(self.unit_bytes(bytes)?.saturating_sub(bytes.len()))
     }
 
     /// Decodes the prefix or one complete block.
-    fn unit(&mut self, unit: &[u8]) -> Result<(), Damaged> {
+    fn unit(&mut self, unit: &[u8]) -> Result<(), DamagedAt> {
         if self.at == 0 {
             return match unit.split_first_chunk() {
                 Some((&MAGIC, [VERSION])) => Ok(()),
@@ -222,19 +223,19 @@ impl<M: StateMachine> Restorer<M> {
         understood.map_or_else(|problem| self.wrong(problem), Ok)
     }
 
-    fn on_head(&mut self, content: &[u8]) -> Result<(), String> {
+    fn on_head(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let head: SnapshotHead = read_value(content)?;
         if head.partition != self.id {
-            return Err(format!(
+            return Err(Damaged(format!(
                 "snapshot is for partition {}, expected {}",
                 head.partition, self.id
-            ));
+            )));
         }
         // The tables are allocated from these counts, so check them against the stream length
         // first.
         let items = head.items().iter().fold(0, |sum: u64, items| sum.saturating_add(*items));
         if items > self.length / ITEM_BYTES as u64 {
-            return Err(format!("{items} items in {} bytes", self.length));
+            return Err(Damaged(format!("{items} items in {} bytes", self.length)));
         }
         let mut replica = Replica::new(self.id, self.hasher);
         replica.journal = self.diverted.is_some().then(Box::default);
@@ -245,12 +246,12 @@ impl<M: StateMachine> Restorer<M> {
 
     fn on_state(
         &mut self,
-        restore: impl FnOnce(&mut Replica<M>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        restore: impl FnOnce(&mut Replica<M>) -> Result<(), Damaged>,
+    ) -> Result<(), Damaged> {
         self.replica.as_mut().map_or(Ok(()), restore)
     }
 
-    fn on_items(&mut self, content: &[u8]) -> Result<(), String> {
+    fn on_items(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         self.pages.items(
             content,
@@ -258,7 +259,7 @@ impl<M: StateMachine> Restorer<M> {
         )
     }
 
-    fn on_page(&mut self, content: &[u8]) -> Result<(), String> {
+    fn on_page(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         self.pages.page(
             content,
@@ -266,14 +267,14 @@ impl<M: StateMachine> Restorer<M> {
         )
     }
 
-    fn on_end(&mut self, content: &[u8]) -> Result<(), String> {
+    fn on_end(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let items: u64 = read_value(content)?;
         self.unreadable = self.pages.take_unreadable();
         self.unreadable.iter().for_each(|key| self.restored[key.table.index()] += 1);
         let (wanted, restored) = (self.head.as_ref().map(|head| head.items()), self.restored);
         let count: u64 = restored.iter().sum();
         if wanted != Some(restored) || count != items || !self.pages.is_whole() {
-            return Err(format!("found {count} items, expected {items}"));
+            return Err(Damaged(format!("found {count} items, expected {items}")));
         }
         self.ended = true;
         Ok(())
@@ -285,7 +286,7 @@ fn restore_into<'a>(
     tables: &'a mut Tables,
     restored: &'a mut [u64; STORED_TABLES],
     diverted: &'a mut Option<Vec<KeyState>>,
-) -> impl FnMut(PagedItem<'_>) -> Result<(), String> + 'a {
+) -> impl FnMut(PagedItem<'_>) -> Result<(), Damaged> + 'a {
     |item| {
         if let Some(keys) = diverted.as_mut().filter(|_| item.table != TableIndex::CATALOG) {
             let held = Some(HeldValue { value: item.value.into(), expires: item.expires });

@@ -16,6 +16,7 @@
 use crate::local::LocalReplica;
 use crate::replica::Replica;
 use bytes::Bytes;
+use quorate_base::error::Damaged;
 use quorate_base::ids::Now;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{IncomingSnapshot, OutgoingSnapshot, ReplicaId, SnapshotMeta};
@@ -410,11 +411,14 @@ impl<M: StateMachine> Snapshots<M> {
         local: &mut LocalReplica<M>,
         incoming: &IncomingSnapshot,
         requests: &mut Vec<ToSnapshotStore>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let index = incoming.meta.index;
         let arrived = self.arrived.take().filter(|arrived| arrived.meta.index == index);
         let Some(arrived) = arrived else {
-            return Err(format!("partition {}: snapshot {index} has not been received", local.id));
+            return Err(Damaged(format!(
+                "partition {}: snapshot {index} has not been received",
+                local.id
+            )));
         };
         if self.in_progress.take().is_some() {
             local.replica.abandon_snapshot();

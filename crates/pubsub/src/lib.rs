@@ -49,6 +49,7 @@ mod batch;
 mod catch_up;
 mod gathering;
 mod patterns;
+mod subscribers;
 mod subscriptions;
 mod table;
 #[cfg(test)]

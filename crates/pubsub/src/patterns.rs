@@ -4,7 +4,7 @@
 //! against the patterns whose prefix starts its channel name. A million patterns like `user:17:*`
 //! thus cost one lookup per distinct prefix length.
 
-use super::table::{NameHasher, Subscribers};
+use crate::subscribers::{NameHasher, Subscribers};
 use hashbrown::HashMap;
 use quorate_store::glob;
 use std::collections::BTreeMap;

@@ -5,6 +5,7 @@ use super::batch::worker_bit;
 use super::patterns::{Patterns, literal_prefix};
 use super::updates::{SubscriberCount, SubscriptionUpdate};
 use super::{MessageRule, TopicKind, WorkerId};
+use crate::subscribers::{NameHasher, RemoteCount, Subscribers};
 use foldhash::SharedSeed;
 use hashbrown::HashMap;
 use quorate_base::ids::NodeId;
@@ -40,25 +41,6 @@ pub struct SubscriptionTable<L> {
 
 type Topics<L> = HashMap<Box<[u8]>, Subscribers<L>, NameHasher>;
 
-/// The hasher for topic names. It is seeded, so that clients cannot choose colliding names.
-pub(super) type NameHasher = foldhash::fast::SeedableRandomState;
-
-/// The subscribers of one topic: this thread's clients, and counts for the other worker threads.
-#[derive(Debug)]
-pub(super) struct Subscribers<L> {
-    /// The clients of this worker thread, by id.
-    pub(super) local: BTreeMap<u64, L>,
-    /// The subscriber counts of other worker threads.
-    remote: SmallVec<[RemoteCount; 1]>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct RemoteCount {
-    place: WorkerId,
-    round: u32,
-    clients: u32,
-}
-
 /// The recipients of a published message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recipients {
@@ -69,37 +51,6 @@ pub struct Recipients {
     pub nodes: SmallVec<[(NodeId, u64); 2]>,
     /// The number of nodes that have subscribers but are unreachable.
     pub missed: u32,
-}
-
-impl<L> Default for Subscribers<L> {
-    fn default() -> Subscribers<L> {
-        Subscribers { local: BTreeMap::new(), remote: SmallVec::new() }
-    }
-}
-
-impl<L> Subscribers<L> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.local.is_empty() && self.remote.is_empty()
-    }
-
-    fn clients(&self) -> u64 {
-        let there: u64 = self.remote.iter().map(|there| u64::from(there.clients)).sum();
-        self.local.len() as u64 + there
-    }
-
-    /// Returns the number of subscribers on the same node as the worker thread `own`.
-    fn clients_on_node(&self, own: WorkerId) -> u64 {
-        let near = self.remote.iter().filter(|there| there.place.node == own.node);
-        self.local.len() as u64 + near.map(|there| u64::from(there.clients)).sum::<u64>()
-    }
-
-    fn set_remote_count(&mut self, place: WorkerId, round: u32, clients: u32) {
-        self.remote
-            .retain(|there| there.place != place || !enabled(MessageRule::CountsAreAbsolute));
-        if clients > 0 {
-            self.remote.push(RemoteCount { place, round, clients });
-        }
-    }
 }
 
 /// Returns whether this topic can receive keyspace events.

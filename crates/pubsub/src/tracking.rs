@@ -14,7 +14,7 @@
 //! A transaction can be acknowledged before every partition has applied it. A sync therefore also
 //! reports the keys that prepared transactions will write.
 
-use super::table::NameHasher;
+use crate::subscribers::NameHasher;
 use foldhash::SharedSeed;
 use hashbrown::HashMap;
 use smallvec::SmallVec;

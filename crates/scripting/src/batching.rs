@@ -6,16 +6,16 @@
 //!
 //! One call must not fail or delay the others, so a batch that is rejected or stalls is [`split`].
 
-use super::call::{CallKind, CallList, ScriptCall};
+use super::call::{CallList, ScriptCall};
 use super::job::Job;
-use quorate_base::ids::{PartitionId, TableIndex};
+use crate::undeclared_keys::{PredictionKey, UndeclaredKeys};
+use quorate_base::ids::PartitionId;
 use quorate_batch::Op;
 use quorate_batch::in_flight::pipeline_key;
 use quorate_batch::refusal::Refusal;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::workspace::SCRIPT_KEYS_MAX;
-use quorate_lua::Sha;
 use quorate_txn::protocol::{LockKey, LockRequest, TxnPart};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,48 +26,6 @@ const TXN_BATCH_BYTES_MAX: usize = 1 << 20;
 /// The limits on predictions: the number of entries, the keys per entry, and the length of each
 /// key.
 const PREDICTIONS_MAX: usize = 4096;
-pub(super) const PREDICTED_KEYS_MAX: usize = 16;
-const PREDICTED_KEY_BYTES_MAX: usize = 256;
-
-/// The keys that a completed call used without declaring them. `PredictedKeys` learns from them
-/// which keys to lock up front for similar calls.
-#[derive(Clone, Debug)]
-pub struct UndeclaredKeys {
-    of: PredictionKey,
-    keys: Vec<Vec<u8>>,
-}
-
-/// The lookup key for predictions. Calls to the same script with the same first key are likely to
-/// use the same other keys.
-///
-/// The last field is the digest of the caller's ACL rules, if it has any. A predicted key is locked
-/// without an ACL check, so it must come from a call with the same rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PredictionKey(u64, TableIndex, Sha, Option<Sha>);
-
-impl PredictionKey {
-    fn of(op: &Op<'_>) -> Option<PredictionKey> {
-        let call = ScriptCall::read(op).filter(|call| call.kind != CallKind::Command)?;
-        let rules = match ScriptCall::restrictions(op) {
-            [] => None,
-            rules => Some(Sha::of(rules)),
-        };
-        Some(PredictionKey(op.head.hash, op.head.table, call.sha, rules))
-    }
-}
-
-impl UndeclaredKeys {
-    pub(super) fn of<'a>(
-        op: &Op<'_>,
-        keys: impl Iterator<Item = &'a [u8]>,
-    ) -> Option<UndeclaredKeys> {
-        let keys = keys.filter(|key| key.len() <= PREDICTED_KEY_BYTES_MAX).take(PREDICTED_KEYS_MAX);
-        Some(UndeclaredKeys {
-            of: PredictionKey::of(op)?,
-            keys: keys.map(<[u8]>::to_vec).collect(),
-        })
-    }
-}
 
 /// A predictor of the undeclared keys that scripts will use, learnt from earlier calls. Locking
 /// those keys up front saves lock rounds and reruns.
@@ -324,12 +282,14 @@ fn connected_by_keys<T>(clients: Vec<QueuedCall<T>>) -> impl Iterator<Item = Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cache::Program;
+    use crate::program::Program;
+    use quorate_base::ids::TableIndex;
     use quorate_base::slots::SlotRanges;
     use quorate_commands::argv::ArgvBuf;
     use quorate_commands::scripts::Callee;
     use quorate_commands::spec;
     use quorate_lua::ScriptFlags;
+    use quorate_lua::Sha;
     use quorate_store::tables::KeyHasher;
 
     /// Splits a group and describes the result. In `clients`, spaces separate clients, commas

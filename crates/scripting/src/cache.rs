@@ -10,10 +10,11 @@
 //! response grants no lease.
 
 use super::libraries::Libraries;
+use crate::program::Program;
 use quorate_base::ids::Now;
 use quorate_commands::catalog::{CatalogReply, NO_LIBRARIES};
 use quorate_commands::scripts::Callee;
-use quorate_lua::{ScriptFlags, Sha};
+use quorate_lua::Sha;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -29,19 +30,6 @@ pub const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
 /// exceeded.
 const CACHED_MAX: usize = 4096;
 const CACHED_BYTES_MAX: usize = 32 << 20;
-
-/// A callable script or function.
-#[derive(Clone, Debug)]
-pub struct Program {
-    /// The SHA-1 digest of `text`.
-    pub sha: Sha,
-    /// The source of the script, or of the function's library.
-    pub text: Arc<[u8]>,
-    /// The function's name, or `None` for a script.
-    pub function: Option<Vec<u8>>,
-    /// The declared flags, such as `no-writes`.
-    pub flags: ScriptFlags,
-}
 
 /// A worker thread's copy of the catalog.
 #[derive(Debug)]
@@ -180,6 +168,7 @@ impl CatalogCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_lua::ScriptFlags;
 
     #[test]
     fn only_a_request_sent_after_a_revocation_grants_a_lease() {

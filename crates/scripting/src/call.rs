@@ -7,7 +7,7 @@
 //!
 //! The numbers are sizes in bytes.
 
-use super::cache::Program;
+use crate::program::Program;
 use quorate_acl::denials::DenialReason;
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::{Args, Batch, Op, OpHead};

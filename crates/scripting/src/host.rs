@@ -16,12 +16,12 @@ use quorate_commands::gate::Rejection;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
-use quorate_commands::session;
 use quorate_commands::spec::{
     self, ADMIN, CLUSTER_MODE, FAST, IN_SCRIPT, NOSCRIPT, Run, Spec, WRITE,
 };
 use quorate_commands::stats::NodeStats;
 use quorate_commands::workspace::{AbortReason, Workspace};
+use quorate_commands::{CommandError, session};
 use quorate_lua::{Host, ScriptFlags, Stop};
 use quorate_pubsub::TopicKind;
 
@@ -185,7 +185,7 @@ impl<'a> ScriptHost<'a> {
     }
 
     /// Returns the command's spec if the script may call it, or the error reply otherwise.
-    fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
+    fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, CommandError> {
         let spec = spec::find(argv).ok_or_else(|| {
             let unknown = || "ERR Unknown Redis command called from script".to_owned();
             quorate_commands::unsupported::error(argv, self.call.port != Port::Client)
@@ -202,14 +202,14 @@ impl<'a> ScriptHost<'a> {
         }
         if let Err(denial) = self.check(spec, argv) {
             self.log_notice(Notice::Denied(denial.reason, &denial.object));
-            return Err(denial.script_error());
+            return Err(denial.script_error().into());
         }
         if self.call.flags.has(ScriptFlags::NO_WRITES) && spec.may_write() {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
         }
         match self.call.port {
             Port::Client if spec.flags & CLUSTER_MODE != 0 => {
-                return Err(Rejection::NoClusterMode.error(spec));
+                return Err(Rejection::NoClusterMode.error(spec).into());
             }
             Port::Cluster(Some(slot))
                 if ![Reach::Nothing, Reach::Slot(slot)].contains(&Reach::of(
@@ -224,7 +224,7 @@ impl<'a> ScriptHost<'a> {
         }
         let longest = self.limits.value;
         if bytes > longest && argv.from(0).any(|arg| arg.len() > longest) {
-            return Err(format!("ERR an argument exceeds the limit of {longest} bytes"));
+            return Err(format!("ERR an argument exceeds the limit of {longest} bytes").into());
         }
         Ok(spec)
     }

@@ -4,11 +4,11 @@
 //! the transaction loses its locks or has to reread its keys. A stopped call gets an error reply
 //! and has no effect, and the remaining calls continue.
 
-use super::batching::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use super::call::{CallList, ScriptCall};
 use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
 use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext, size_limit_error};
+use crate::undeclared_keys::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::TxnCost;
 use quorate_batch::refusal::Refusal;

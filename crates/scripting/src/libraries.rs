@@ -1,7 +1,7 @@
 //! Function libraries, and the `FUNCTION` subcommands that modify and describe them.
 
 use super::Evaluator;
-use super::cache::Program;
+use crate::program::Program;
 use quorate_commands::argv::Argv;
 use quorate_commands::dump;
 use quorate_commands::reply::Reply;

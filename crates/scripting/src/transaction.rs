@@ -13,7 +13,8 @@ use super::call::{
 };
 use super::job::Job;
 use super::tally::CommandTally;
-use super::{CallOutcome, Evaluator, RetryReason, RunContext};
+use super::{Evaluator, RetryReason, RunContext};
+use crate::evaluator::CallOutcome;
 use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::source::KeySource;

@@ -10,7 +10,7 @@ use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
 use quorate_commands::eventual::messages::{self, RemoteRecord};
-use quorate_partition::bucket::anti_entropy::{RepairId, RepairRequest};
+use quorate_partition::bucket::replication::anti_entropy::{RepairId, RepairRequest};
 use quorate_partition::bucket::{Bucket, Executed, Outbox};
 use quorate_store::eventual::progress::ReplicationReply;
 use quorate_store::tables::{KeyHasher, KeyRef, Tables};

@@ -14,6 +14,7 @@ use super::key::KeyHasher;
 use super::pages::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, PagedItem, PagesReader, checksum, read_value,
 };
+use quorate_base::error::Damaged;
 
 const MAGIC: [u8; 4] = *b"QRBK";
 const VERSION: u8 = 1;
@@ -51,12 +52,12 @@ impl ImageReader {
     ///
     /// # Errors
     /// Fails if the magic number is wrong or the version is unknown.
-    pub fn read(prefix: [u8; IMAGE_PREFIX_BYTES]) -> Result<ImageReader, String> {
+    pub fn read(prefix: [u8; IMAGE_PREFIX_BYTES]) -> Result<ImageReader, Damaged> {
         match prefix.split_first_chunk() {
             Some((&MAGIC, [VERSION])) => Ok(ImageReader::after_prefix()),
-            Some((&MAGIC, [version])) => {
-                Err(format!("unsupported backup file version {version}, expected {VERSION}"))
-            }
+            Some((&MAGIC, [version])) => Err(Damaged(format!(
+                "unsupported backup file version {version}, expected {VERSION}"
+            ))),
             _ => Err("not a backup file".into()),
         }
     }
@@ -65,7 +66,7 @@ impl ImageReader {
     ///
     /// # Errors
     /// Fails if the length exceeds the maximum block size.
-    pub fn content_bytes(head: [u8; IMAGE_BLOCK_BYTES]) -> Result<usize, String> {
+    pub fn content_bytes(head: [u8; IMAGE_BLOCK_BYTES]) -> Result<usize, Damaged> {
         let [_, length @ .., _, _, _, _] = head;
         match u32::from_le_bytes(length) as usize {
             length if length > BLOCK_BYTES_MAX => Err("block exceeds the maximum length".into()),
@@ -83,7 +84,7 @@ impl ImageReader {
         head: [u8; IMAGE_BLOCK_BYTES],
         content: &[u8],
         put: &mut dyn FnMut(PagedItem<'_>),
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let [kind, _, _, _, _, sum @ ..] = head;
         if checksum(kind, content) != u32::from_le_bytes(sum) {
             return Err("block checksum mismatch".into());
@@ -100,7 +101,10 @@ impl ImageReader {
                     BlockKind::Items => self.pages.items(content, count)?,
                     _ => self.pages.page(content, count)?,
                 }
-                self.pages.take_unreadable().first().map_or(Ok(()), |key| Err(key.to_string()))
+                self.pages
+                    .take_unreadable()
+                    .first()
+                    .map_or(Ok(()), |key| Err(Damaged(key.to_string())))
             }
             Some(BlockKind::Watermark) => {
                 self.watermark = Some(read_value(content)?);
@@ -109,12 +113,12 @@ impl ImageReader {
             Some(BlockKind::End) => {
                 let items: u64 = read_value(content)?;
                 if items != self.items || !self.pages.is_whole() {
-                    return Err(format!("found {} items, expected {items}", self.items));
+                    return Err(Damaged(format!("found {} items, expected {items}", self.items)));
                 }
                 self.ended = true;
                 Ok(())
             }
-            _ => Err(format!("unexpected block kind {kind} in a backup file")),
+            _ => Err(Damaged(format!("unexpected block kind {kind} in a backup file"))),
         }
     }
 
@@ -122,7 +126,7 @@ impl ImageReader {
     ///
     /// # Errors
     /// Fails if the end block has not been read.
-    pub fn finish(self) -> Result<u64, String> {
+    pub fn finish(self) -> Result<u64, Damaged> {
         if self.ended { Ok(self.items) } else { Err("truncated backup file".into()) }
     }
 }
@@ -150,7 +154,7 @@ impl ImageStream {
         &mut self,
         blocks: usize,
         put: &mut dyn FnMut(PagedItem<'_>),
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         self.consume(blocks, |reader, head, content| reader.take(head, content, put))
     }
 
@@ -159,7 +163,7 @@ impl ImageStream {
     ///
     /// # Errors
     /// Fails if the prefix or the length of a block is invalid.
-    pub fn skim(&mut self) -> Result<u64, String> {
+    pub fn skim(&mut self) -> Result<u64, Damaged> {
         let mut items = 0;
         self.consume(usize::MAX, |reader, [kind, ..], content| {
             if kind == BlockKind::Items as u8 {
@@ -174,8 +178,8 @@ impl ImageStream {
     fn consume(
         &mut self,
         blocks: usize,
-        mut take: impl FnMut(&mut ImageReader, [u8; IMAGE_BLOCK_BYTES], &[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut take: impl FnMut(&mut ImageReader, [u8; IMAGE_BLOCK_BYTES], &[u8]) -> Result<(), Damaged>,
+    ) -> Result<(), Damaged> {
         let mut rest = &self.input[..];
         let reader = match (&mut self.reader, rest.split_first_chunk()) {
             (Some(reader), _) => reader,

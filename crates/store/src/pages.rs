@@ -28,6 +28,7 @@ use crate::item::{ItemRef, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::value::{Encoding, Value};
+use quorate_base::error::Damaged;
 use quorate_base::ids::{Millis, TableIndex};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -35,27 +36,27 @@ use std::fmt;
 
 /// The error for bytes that are corrupt or were written by a newer version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub struct DamagedAt {
     /// The byte offset from the start of the log entry or stream.
     pub at: u64,
     /// A description of the problem.
     pub problem: String,
 }
 
-impl Damaged {
+impl DamagedAt {
     /// Creates an error for the bytes at offset `at`.
-    pub fn new(at: usize, problem: impl Into<String>) -> Damaged {
-        Damaged { at: at as u64, problem: problem.into() }
+    pub fn new(at: usize, problem: impl Into<String>) -> DamagedAt {
+        DamagedAt { at: at as u64, problem: problem.into() }
     }
 }
 
-impl fmt::Display for Damaged {
+impl fmt::Display for DamagedAt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "damaged at byte {}: {}", self.at, self.problem)
     }
 }
 
-impl std::error::Error for Damaged {}
+impl std::error::Error for DamagedAt {}
 
 /// The size of a block header in bytes.
 pub const BLOCK_BYTES: usize = 9;
@@ -354,8 +355,8 @@ impl PagesReader {
     pub fn items(
         &mut self,
         content: &[u8],
-        mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut put: impl FnMut(PagedItem<'_>) -> Result<(), Damaged>,
+    ) -> Result<(), Damaged> {
         let (&table, mut rest) = content.split_first().ok_or("items of an invalid table")?;
         let table = stored_table(table)?;
         while !rest.is_empty() {
@@ -409,8 +410,8 @@ impl PagesReader {
     pub fn page(
         &mut self,
         content: &[u8],
-        mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut put: impl FnMut(PagedItem<'_>) -> Result<(), Damaged>,
+    ) -> Result<(), Damaged> {
         let (&table, page) = content.split_first().ok_or("page of an invalid table")?;
         let table = stored_table(table)?;
         let open = self.open.get_mut(&table).ok_or("page without an item")?;
@@ -463,13 +464,16 @@ pub fn put_end(out: &mut Vec<u8>, items: u64) {
     put_value(out, BlockKind::End, &items);
 }
 
-fn stored_table(number: u8) -> Result<TableIndex, String> {
-    TableIndex::stored().nth(number.into()).ok_or_else(|| format!("invalid table {number}"))
+fn stored_table(number: u8) -> Result<TableIndex, Damaged> {
+    TableIndex::stored()
+        .nth(number.into())
+        .ok_or_else(|| format!("invalid table {number}"))
+        .map_err(Damaged::from)
 }
 
 /// Deserialises the content of a block that [`put_value`] wrote.
-pub fn read_value<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, String> {
-    rmp_serde::from_slice(content).map_err(|error| error.to_string())
+pub fn read_value<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, Damaged> {
+    rmp_serde::from_slice(content).map_err(|error| error.to_string()).map_err(Damaged::from)
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ impl SortedSet {
             old = Some(before);
         }
         let leaf = self.tree.insert(ScoredMember { member, score }, hash, &mut self.index);
-        self.index.insert(hash, leaf, &self.tree);
+        self.index.insert(hash, leaf, &self.tree.leaves);
         old
     }
 
@@ -302,7 +302,7 @@ impl SortedSet {
         budget: usize,
         mut visit: impl FnMut(ScoredMember<'a>),
     ) -> u64 {
-        self.index.scan(&self.tree, cursor, budget, &mut visit)
+        self.index.scan(&self.tree.leaves, cursor, budget, &mut visit)
     }
 
     /// Serialises a piece of the set: appends about `budget` bytes of entries, and at least one
@@ -361,7 +361,7 @@ impl SortedSet {
     #[cfg(test)]
     fn check(&self) {
         self.tree.check(&self.index);
-        assert_eq!(self.index.check(&self.tree), self.len());
+        assert_eq!(self.index.check(&self.tree.leaves), self.len());
     }
 }
 

@@ -27,8 +27,8 @@ mod retry;
 mod roles;
 mod selection;
 mod settings;
-mod show;
 mod source;
+mod status;
 mod tables;
 mod upgrade;
 mod users;
@@ -295,7 +295,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
 
     match &admin.verb {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
-        AdminCommand::Status { json, partitions, .. } => show::status(cluster, *json, *partitions),
+        AdminCommand::Status { json, partitions, .. } => {
+            status::status(cluster, *json, *partitions)
+        }
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
         AdminCommand::Apply(options) => {
             let config = Config::load(admin.file()).map_err(|error| error.to_string())?;

@@ -3,26 +3,24 @@
 //! A CSV row is written at the end of each second, so a run can be watched live and an interrupted
 //! run keeps its data. The summary covers the whole run.
 
+use super::login::Login;
+use super::output;
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_config::duration::{parse_duration, parse_timeout};
+use quorate_loadgen::keys::Distribution;
+use quorate_loadgen::operations::{ACCOUNTS_MAX, Audit};
+use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Preset, Workload};
+use quorate_loadgen::schedule::Rate;
+use quorate_loadgen::stats::LoadStats;
+use quorate_loadgen::{Load, LoadError, Outcome, Until};
+use quorate_transport::dial::Dialler;
+use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
-
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
-use serde::Serialize;
-
-use super::login::Login;
-use super::output;
-use quorate_loadgen::keys::Distribution;
-use quorate_loadgen::operations::{ACCOUNTS_MAX, Audit, Preset};
-use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Workload};
-use quorate_loadgen::schedule::Rate;
-use quorate_loadgen::stats::LoadStats;
-use quorate_loadgen::{Load, LoadError, Outcome, Until};
-use quorate_transport::dial::Dialler;
 
 mod chart;
 

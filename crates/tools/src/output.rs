@@ -5,10 +5,11 @@
 //! disk is an error, because the output is lost. `println!` and related macros panic in both cases,
 //! so clippy.toml forbids them.
 
-use crate::admin::progress;
+use indicatif::MultiProgress;
 use quorate_base::error::Error;
 use std::io::{self, Write};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 
 /// The error message for a failed write to standard output.
 pub const WRITE_FAILED: &str = "cannot write the output";
@@ -19,7 +20,7 @@ pub const WRITE_FAILED: &str = "cannot write the output";
 /// Returns any write error except a closed pipe.
 pub(crate) fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    match progress::suspend(|| out.write_all(text.as_bytes()).and_then(|()| out.flush())) {
+    match suspend(|| out.write_all(text.as_bytes()).and_then(|()| out.flush())) {
         Err(error) if !is_closed(&error) => Err(error),
         _ => Ok(()),
     }
@@ -37,7 +38,7 @@ pub fn print_line(text: &str) -> io::Result<()> {
 /// them.
 pub(crate) fn eprint_line(text: &str) {
     // Use one write per line, so that lines from different processes do not interleave.
-    let _ = progress::suspend(|| io::stderr().write_all(format!("{text}\n").as_bytes()));
+    let _ = suspend(|| io::stderr().write_all(format!("{text}\n").as_bytes()));
 }
 
 /// Prints an error message to standard error, prefixed with the program name.
@@ -64,4 +65,15 @@ pub(crate) fn is_closed(error: &io::Error) -> bool {
 pub fn report(error: &Error, hint: &str) -> ExitCode {
     quorate_logging::log_final_line(&format!("quorate: {error}{hint}"));
     ExitCode::from(error.exit_code())
+}
+
+/// The bars on the terminal. Unset until a command reports progress.
+pub(crate) static BARS: OnceLock<MultiProgress> = OnceLock::new();
+
+/// Erases the bars while `print` writes to the terminal.
+pub(crate) fn suspend<T>(print: impl FnOnce() -> T) -> T {
+    match BARS.get().filter(|bars| !bars.is_hidden()) {
+        Some(bars) => bars.suspend(print),
+        None => print(),
+    }
 }

@@ -24,24 +24,26 @@ mod evaluation;
 mod group_commit;
 mod interactive;
 mod liveness;
+mod routes;
+mod steps;
 mod timestamp;
 mod voting;
 
 pub use self::group_commit::ClientTxn;
-pub use self::interactive::{LockedRead, NextStep};
+pub use self::steps::{LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
+use self::routes::PartitionRoutes;
+use self::steps::PartitionWrites;
 use crate::protocol::{
     Decide, Decision, Lock, Mode, Participants, Prepare, Prepared, ReadKind, ToCoordinator,
     ToPartition, TxnPart, TxnRequest, TxnResult, TxnStatus,
 };
 use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
-use interactive::PartitionWrites;
 use quorate_base::ids::{
     Age, CoordinatorId, Incarnation, Millis, NodeId, Now, PartitionId, Term, TxnId,
 };
-use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TxnCost};
@@ -120,21 +122,11 @@ pub struct TxnCounts {
 /// The state of the transactions that one worker thread coordinates.
 #[derive(Debug)]
 pub struct Transactions<M> {
-    node: NodeId,
+    routes: PartitionRoutes,
     incarnation: Incarnation,
-    /// A private view of the partitions' leaders. It changes only between messages.
-    topology: Topology,
     /// Locates keys that an evaluated command reads without naming them. If `None`, such keys are
     /// treated as missing.
     slot_map: Option<SlotMap>,
-    /// The durability level of each partition, which determines the primary and the voters.
-    durability_levels: PartitionMap<DurabilityLevel>,
-    /// The partitions that still exist, but have passed their keys on in a split or merge.
-    sealed: BTreeSet<PartitionId>,
-    /// The incarnations of the reachable nodes, including this one.
-    reachable: BTreeMap<NodeId, Incarnation>,
-    /// The reachable nodes that do not respond to pings.
-    suspected: BTreeSet<NodeId>,
     hasher: KeyHasher,
     /// The Lamport clock, which gives each new transaction its age for wound-wait.
     clock: u64,
@@ -306,15 +298,9 @@ impl<M: StateMachine> Transactions<M> {
             topology.placement().partitions().map(|id| (id, DurabilityLevel::WEAKEST)).collect();
         let group_commit = GroupCommit::new(&topology.placement());
         Transactions {
-            node,
             incarnation,
             group_commit,
-            topology,
             slot_map: None,
-            sealed: BTreeSet::new(),
-            durability_levels,
-            reachable: BTreeMap::from([(node, incarnation)]),
-            suspected: BTreeSet::new(),
             hasher,
             clock: 0,
             next: 1,
@@ -325,6 +311,14 @@ impl<M: StateMachine> Transactions<M> {
             timeout_clock: TimeoutClock::default(),
             failover_clock: TimeoutClock::default(),
             counts: TxnCounts::default(),
+            routes: PartitionRoutes {
+                node,
+                durability_levels,
+                sealed: BTreeSet::new(),
+                reachable: BTreeMap::from([(node, incarnation)]),
+                suspected: BTreeSet::new(),
+                topology,
+            },
             machine: PhantomData,
         }
     }
@@ -333,7 +327,7 @@ impl<M: StateMachine> Transactions<M> {
     /// before any transaction begins.
     #[must_use]
     pub fn on_worker(self, worker: u8) -> Transactions<M> {
-        let next = CoordinatorId { node: self.node, worker }.sequence_base() + 1;
+        let next = CoordinatorId { node: self.routes.node, worker }.sequence_base() + 1;
         Transactions { next, ..self }
     }
 
@@ -345,7 +339,7 @@ impl<M: StateMachine> Transactions<M> {
     /// Sets a newer incarnation for this node. Must be called before any transaction begins.
     pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
-        self.reachable.insert(self.node, incarnation);
+        self.routes.reachable.insert(self.routes.node, incarnation);
     }
 
     /// Returns the counters.
@@ -372,7 +366,7 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Sets a partition's durability level. The default is [`DurabilityLevel::WEAKEST`].
     pub fn set_durability_level(&mut self, id: PartitionId, durability: DurabilityLevel) {
-        if let Some(stored) = self.durability_levels.get_mut(id) {
+        if let Some(stored) = self.routes.durability_levels.get_mut(id) {
             *stored = durability;
         }
     }
@@ -426,11 +420,11 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) -> Option<&mut Txn> {
-        if let Some(refusal) = self.fail_fast_reason(&request) {
+        if let Some(refusal) = self.routes.fail_fast_reason(&request) {
             effects.push(TxnEffect::Reply(client, TxnResult::Refused(refusal)));
             return None;
         }
-        let Some(primary) = self.primary(&request) else {
+        let Some(primary) = self.routes.primary(&request) else {
             effects.push(TxnEffect::Reply(client, TxnResult::Done(Vec::new())));
             return None;
         };
@@ -438,8 +432,9 @@ impl<M: StateMachine> Transactions<M> {
         self.clock += 1;
         let sequence = self.next;
         self.next += 1;
-        let id = TxnId { node: self.node, incarnation: self.incarnation, sequence, attempt: 0 };
-        let age = Age { time: self.clock, node: self.node, tie: sequence };
+        let id =
+            TxnId { node: self.routes.node, incarnation: self.incarnation, sequence, attempt: 0 };
+        let age = Age { time: self.clock, node: self.routes.node, tie: sequence };
         let waited = self.timeout_clock.advance(now.mono);
         let deadline = waited.saturating_add(self.wait_ms);
         let phase = Phase::Pausing { until: 0, leaderless: primary };
@@ -602,39 +597,6 @@ impl<M: StateMachine> Transactions<M> {
         effects.push(TxnEffect::Partition(primary, ToPartition::Decide(decide)));
     }
 
-    fn durability_level(&self, id: PartitionId) -> DurabilityLevel {
-        self.durability_levels.get(id).copied().unwrap_or(DurabilityLevel::WEAKEST)
-    }
-
-    fn is_replicated(&self, id: PartitionId) -> bool {
-        self.durability_level(id).is_logged()
-    }
-
-    /// Chooses the primary among the most durable participants, because others may query the
-    /// outcome much later. Prefers a partition led by this node, which saves a message.
-    fn primary(&self, work: &TxnRequest) -> Option<PartitionId> {
-        let ids = || work.parts.iter().map(|(id, _)| *id);
-        let strongest = ids().map(|id| self.durability_level(id)).max();
-        let fits = |id: &PartitionId| Some(self.durability_level(*id)) == strongest;
-        let here = |id: &PartitionId| self.leader(*id) == Some(self.node);
-        ids().filter(fits).find(here).or_else(|| ids().find(fits))
-    }
-
-    /// Returns whether any participant's writes must survive a power loss. If so, every record of
-    /// the transaction must be synced.
-    fn is_synced(&self, work: &TxnRequest) -> bool {
-        let mut ids = work.parts.iter().map(|(id, _)| *id);
-        // A standby that lost one part of a batch would never notice it.
-        let is_replay = || {
-            work.parts
-                .iter()
-                .flat_map(|(_, part)| part.batch.iter())
-                .any(|op| M::replayed_changes(&op).is_some())
-        };
-        ids.any(|id| self.durability_level(id).survives == Persistence::Power)
-            || work.is_all_or_nothing && is_replay()
-    }
-
     /// Returns the low watermark: all transactions with smaller sequence numbers have finished.
     fn done_below(&self) -> u64 {
         self.active.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
@@ -642,11 +604,12 @@ impl<M: StateMachine> Transactions<M> {
 
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get(&sequence) else { return };
-        let leaderless = self.first_leaderless(&txn.request);
+        let leaderless = self.routes.first_leaderless(&txn.request);
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
         }
-        if (txn.id.attempt > 0 || txn.leaderless_since.is_some()) && self.is_outdated(&txn.request)
+        if (txn.id.attempt > 0 || txn.leaderless_since.is_some())
+            && self.routes.is_outdated(&txn.request)
         {
             return self.refuse(sequence, Refusal::Replaced, effects);
         }
@@ -714,15 +677,15 @@ impl<M: StateMachine> Transactions<M> {
     ) {
         let (mut writes, replies) = computed.unzip();
         let Some(txn) = self.active.get(&sequence) else { return };
-        let primary = self.primary(&txn.request).unwrap_or(txn.primary);
-        let primary_incarnation = match self.is_replicated(primary) {
+        let primary = self.routes.primary(&txn.request).unwrap_or(txn.primary);
+        let primary_incarnation = match self.routes.has_log(primary) {
             true => Incarnation::REPLICATED,
             false => {
-                let home = self.leader(primary);
-                home.and_then(|home| self.reachable.get(&home)).copied().unwrap_or_default()
+                let home = self.routes.leader(primary);
+                home.and_then(|home| self.routes.reachable.get(&home)).copied().unwrap_or_default()
             }
         };
-        let votes = |id: &PartitionId| self.is_voter(txn, primary, *id);
+        let votes = |id: &PartitionId| self.routes.is_voter(txn, primary, *id);
         let (mut participants, waiting): (Participants, Awaiting) =
             txn.request.parts.iter().map(|(id, _)| *id).partition(votes);
         let voters = participants.len() as u16;
@@ -732,7 +695,7 @@ impl<M: StateMachine> Transactions<M> {
             && waiting.is_empty()
             && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
-        let (synced, done_below) = (self.is_synced(&txn.request), self.done_below());
+        let (synced, done_below) = (self.routes.is_synced::<M>(&txn.request), self.done_below());
         let commands = &txn.request.coordinator_ops;
         let is_move = !commands.is_empty() && !commands.heads().any(|head| M::grows(head.code));
         let mut later = VoterPrepares::new();
@@ -1032,7 +995,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         self.abort(id.sequence, effects);
         if let Some(txn) = self.active.get(&id.sequence)
-            && let Some(refusal) = self.fail_fast_reason(&txn.request)
+            && let Some(refusal) = self.routes.fail_fast_reason(&txn.request)
         {
             self.refuse(id.sequence, refusal, effects);
             return;

@@ -60,6 +60,7 @@ pub mod disk;
 pub mod faulty;
 mod index;
 pub mod log;
+pub mod options;
 pub mod private;
 mod record;
 mod recovery;
@@ -70,9 +71,10 @@ mod synced;
 #[cfg(test)]
 mod tests;
 
+pub use crate::options::Options;
 pub use directory::{Directory, Identity, Inspection};
 pub use disk::{Disk, NodeDisk, ReadOnlyDisk, RealDisk};
-pub use log::{Options, SegmentLog};
+pub use log::SegmentLog;
 pub use record::Records;
 pub use recovery::{GroupLog, Recovered, Torn};
 pub use snapshot::{

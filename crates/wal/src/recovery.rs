@@ -40,12 +40,12 @@
 use super::directory::Identity;
 use super::disk::{Disk, File, failed};
 use super::index::{Index, RecordLocation};
-use super::log::Options;
 #[cfg(doc)]
 use super::log::SegmentLog;
 use super::record::{self, RECORD_HEADER};
 use super::segment::{self, BATCH_HEADER, BadHeader, Batch, FIRST_BATCH, Header};
 use super::synced::SyncedTo;
+use crate::options::Options;
 use bytes::Bytes;
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::PartitionId;

@@ -23,6 +23,7 @@ mod raft;
 pub use self::raft::{RaftMessage, RaftMessages};
 
 use quorate_acl::lease::UsersGossip;
+use quorate_base::error::InvalidMessage;
 
 use quorate_base::ids::{
     AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId, TABLES, Term,
@@ -296,39 +297,42 @@ pub struct PacketBounds {
 }
 
 impl PacketBounds {
-    fn partition(&self, id: PartitionId) -> Result<(), String> {
+    fn partition(&self, id: PartitionId) -> Result<(), InvalidMessage> {
         match id.0 < self.partitions {
             true => Ok(()),
-            false => Err(format!("unknown partition {}", id.0)),
+            false => Err(InvalidMessage(format!("unknown partition {}", id.0))),
         }
     }
 
-    fn partitions<'p>(&self, ids: impl IntoIterator<Item = &'p PartitionId>) -> Result<(), String> {
+    fn partitions<'p>(
+        &self,
+        ids: impl IntoIterator<Item = &'p PartitionId>,
+    ) -> Result<(), InvalidMessage> {
         ids.into_iter().try_for_each(|id| self.partition(*id))
     }
 
-    fn node(&self, node: NodeId) -> Result<(), String> {
+    fn node(&self, node: NodeId) -> Result<(), InvalidMessage> {
         match node.0 {
-            0 => Err("invalid node id 0".to_owned()),
+            0 => Err(InvalidMessage("invalid node id 0".to_owned())),
             _ => Ok(()),
         }
     }
 
-    fn term(term: Term) -> Result<(), String> {
+    fn term(term: Term) -> Result<(), InvalidMessage> {
         match term.0 < TERM_MAX {
             true => Ok(()),
-            false => Err(format!("invalid term {}", term.0)),
+            false => Err(InvalidMessage(format!("invalid term {}", term.0))),
         }
     }
 
-    fn time(time: u64) -> Result<(), String> {
+    fn time(time: u64) -> Result<(), InvalidMessage> {
         match time < TIME_MAX {
             true => Ok(()),
-            false => Err(format!("invalid timestamp {time}")),
+            false => Err(InvalidMessage(format!("invalid timestamp {time}"))),
         }
     }
 
-    fn relayed(&self, relayed: &Relayed) -> Result<(), String> {
+    fn relayed(&self, relayed: &Relayed) -> Result<(), InvalidMessage> {
         let may_be = match relayed {
             Relayed::Partition(id, message) => {
                 self.partition(*id)?;
@@ -343,11 +347,11 @@ impl PacketBounds {
         };
         match may_be {
             true => Ok(()),
-            false => Err("message type cannot be forwarded".to_owned()),
+            false => Err(InvalidMessage("message type cannot be forwarded".to_owned())),
         }
     }
 
-    fn message_to_partition(&self, message: &ToPartition) -> Result<(), String> {
+    fn message_to_partition(&self, message: &ToPartition) -> Result<(), InvalidMessage> {
         let txn = match message {
             ToPartition::FollowerRead(follower_read) => {
                 PacketBounds::time(follower_read.time)?;
@@ -397,7 +401,7 @@ impl PacketBounds {
         self.node(txn.node)
     }
 
-    fn message_to_coordinator(&self, message: &ToCoordinator) -> Result<(), String> {
+    fn message_to_coordinator(&self, message: &ToCoordinator) -> Result<(), InvalidMessage> {
         match message {
             ToCoordinator::Granted { partition, time, .. }
             | ToCoordinator::Voted { partition, time, .. } => {
@@ -419,7 +423,7 @@ impl PacketBounds {
                 | Refusal::ReadOnly
                 | Refusal::Loading
                 | Refusal::Exhausted => Ok(()),
-                other => Err(format!("invalid reason for a rejection: {other:?}")),
+                other => Err(InvalidMessage(format!("invalid reason for a rejection: {other:?}"))),
             },
             ToCoordinator::Changed { .. }
             | ToCoordinator::LargeReplies { .. }
@@ -436,7 +440,7 @@ impl Packet {
     /// # Errors
     /// Returns a log message that describes the invalid value. The caller must disconnect the
     /// sender.
-    pub fn check(&self, extent: &PacketBounds) -> Result<(), String> {
+    pub fn check(&self, extent: &PacketBounds) -> Result<(), InvalidMessage> {
         match self {
             Packet::Execute { batch, .. } => {
                 batch.heads().try_for_each(|head| extent.partition(head.partition))
@@ -450,7 +454,7 @@ impl Packet {
                 extent.node(*to)?;
                 extent.relayed(relayed)
             }
-            Packet::Memory(report) if report.caches.len() > TABLES => Err(format!("a report on {} tables", report.caches.len())),
+            Packet::Memory(report) if report.caches.len() > TABLES => Err(InvalidMessage(format!("a report on {} tables", report.caches.len()))),
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
                 extent.partition(*id)?;
@@ -466,7 +470,7 @@ impl Packet {
                 while PublishedMessage::take(&mut rest).is_some() {}
                 match rest.is_empty() {
                     true => Ok(()),
-                    false => Err("malformed pub/sub message".to_owned()),
+                    false => Err(InvalidMessage("malformed pub/sub message".to_owned())),
                 }
             }
             Packet::SubscriptionUpdate(_)
@@ -568,22 +572,29 @@ impl Transfer {
 ///
 /// # Errors
 /// Returns a description if part of the packet cannot be encoded.
-pub fn encode(packet: &Packet, out: &mut impl std::io::Write) -> Result<(), String> {
-    rmp_serde::encode::write(out, packet).map_err(|error| error.to_string())
+pub fn encode(packet: &Packet, out: &mut impl std::io::Write) -> Result<(), InvalidMessage> {
+    rmp_serde::encode::write(out, packet)
+        .map_err(|error| error.to_string())
+        .map_err(InvalidMessage::from)
 }
 
 /// Decodes one packet.
 ///
 /// # Errors
 /// Returns a description if the bytes are not a valid packet.
-pub fn decode(bytes: &[u8]) -> Result<Packet, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
-        // A handshake with another layout cannot be refused for its version.
-        match [&b"\x81\xa5Hello"[..], b"\x81\xa4Join"].iter().any(|name| bytes.starts_with(name)) {
-            true => format!("{error}; the peer may run an unsupported build"),
-            false => error.to_string(),
-        }
-    })
+pub fn decode(bytes: &[u8]) -> Result<Packet, InvalidMessage> {
+    rmp_serde::from_slice(bytes)
+        .map_err(|error| {
+            // A handshake with another layout cannot be refused for its version.
+            match [&b"\x81\xa5Hello"[..], b"\x81\xa4Join"]
+                .iter()
+                .any(|name| bytes.starts_with(name))
+            {
+                true => format!("{error}; the peer may run an unsupported build"),
+                false => error.to_string(),
+            }
+        })
+        .map_err(InvalidMessage::from)
 }
 
 #[cfg(test)]
@@ -592,7 +603,7 @@ mod tests {
     use quorate_base::ids::{Incarnation, TxnId};
     use quorate_txn::protocol::{Decide, Decision, TxnStatus};
 
-    fn check(packet: &Packet) -> Result<(), String> {
+    fn check(packet: &Packet) -> Result<(), InvalidMessage> {
         packet.check(&PacketBounds { partitions: 2 })
     }
 

@@ -410,6 +410,7 @@ impl LocalCluster for Duty<'_> {
                 let swap = catalog.swap(
                     CatalogRecord::Libraries,
                     stored.stamp.revision.saturating_add(1),
+                    Some(stored.stamp.writer),
                     libraries,
                 );
                 swap.await.map_err(no_catalog)?.then_some(()).ok_or(no_catalog(()))?;
@@ -419,7 +420,11 @@ impl LocalCluster for Duty<'_> {
                 UsersEdit::Follow(Users::parse(users).unwrap_or_default().into()),
                 reply,
             ));
-            stored.await.map_err(no_catalog)?.map(drop).map_err(ArchiveError::Unavailable)
+            stored
+                .await
+                .map_err(no_catalog)?
+                .map(drop)
+                .map_err(|error| ArchiveError::Unavailable(error.to_string()))
         })
     }
 }

@@ -4,6 +4,7 @@
 //! or an `Attach` within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus
 //! those that the peers open for one link each. The link decides whether to accept a connection.
 
+use super::first_packet::{connect, invalid_data, read_first_packet, write_packet};
 use super::join::answer_join;
 use super::{Address, PeerLink};
 use crate::actors::messages::link::{Accepted, DataChange, DataEvent};
@@ -13,8 +14,7 @@ use crate::actors::metrics::RejectedConnections;
 use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection, Established, HANDSHAKE_BYTES_MAX};
 use crate::net::credentials::{Credentials, LatestCredentials};
-use crate::net::frame;
-use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, is_exhausted, network_of};
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, is_exhausted, network_of};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::prelude::SendError;
 use actix::{AsyncContext, Context, Handler, Message};
@@ -22,7 +22,6 @@ use quorate_base::ids::{ClusterIdState, NodeId};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{DialFailure, HandshakeResult, LogRateLimiter, StreamId};
 use quorate_config::Config;
-use quorate_transport::stream::Stream;
 use quorate_wire::{Attach, Packet};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
@@ -34,7 +33,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -88,51 +86,6 @@ async fn dial_data(address: &Address, node: NodeId, attach: Attach) -> io::Resul
     match read_first_packet(&mut stream, HANDSHAKE_BYTES_MAX).await? {
         (Packet::Keepalive, rest) => Established::new(stream, rest),
         _ => Err(invalid_data("peer did not accept the connection")),
-    }
-}
-
-/// Opens an authenticated connection to a node, and sends its first packet.
-pub(super) async fn connect(address: &Address, node: NodeId, first: &Packet) -> io::Result<Stream> {
-    let socket = dial(&address.host, address.port).await?;
-    let credentials = address.credentials.borrow().clone();
-    let mut stream = credentials.dial_node(socket, &address.host, node).await?;
-    write_packet(&mut stream, first).await?;
-    Ok(stream)
-}
-
-pub(super) fn invalid_data(reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-pub(super) async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
-    let mut out = Vec::new();
-    frame::push(packet, &mut out).map_err(|error| io::Error::other(error.to_string()))?;
-    stream.io().write_all(&out).await?;
-    stream.io().flush().await
-}
-
-/// Reads the first packet of a stream, and returns it with any bytes that follow.
-pub(super) async fn read_first_packet(
-    stream: &mut Stream,
-    bytes_max: usize,
-) -> io::Result<(Packet, Vec<u8>)> {
-    let mut buffer = Vec::new();
-    let mut packets = Vec::new();
-    loop {
-        if stream.io().read_buf(&mut buffer).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        if frame::missing(&buffer) > bytes_max {
-            return Err(invalid_data(
-                "handshake is too long: check that `tls` and `secret` match on both nodes",
-            ));
-        }
-        // Decode only one frame. The link's reader handles the packets after the `Hello`.
-        let whole = frame::first(&mut buffer).map_err(|error| invalid_data(&error.to_string()))?;
-        packets.extend(whole);
-        if let Some(packet) = packets.pop() {
-            return Ok((packet, buffer));
-        }
     }
 }
 

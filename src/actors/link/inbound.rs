@@ -72,7 +72,7 @@ impl PeerLink {
     /// Forwards a packet that concerns the whole node.
     fn forward(&mut self, packet: Packet, ctx: &mut Context<Self>) -> Result<(), Closed> {
         let Some(router) = self.router.clone() else { return Ok(()) };
-        router.check(&packet).map_err(Closed::Failed)?;
+        router.check(&packet).map_err(|invalid| Closed::Failed(invalid.0))?;
         match packet {
             Packet::Leads(partition, node, term) => {
                 router.record_reported_leader(partition, node, term)

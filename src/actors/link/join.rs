@@ -2,10 +2,11 @@
 //! port of any member, with the same authentication as a link.
 
 use super::Address;
-use super::handshake::{connect, invalid_data, read_first_packet, write_packet};
+use super::first_packet::{connect, invalid_data, read_first_packet, write_packet};
 use crate::actors::messages::map_store::JoinRequested;
 use crate::actors::router::Router;
 use crate::net::credentials::Credentials;
+use quorate_base::error::Declined;
 use quorate_base::ids::ClusterId;
 use quorate_cluster::barrier::printable;
 use quorate_cluster::challenge::ANY_NODE;
@@ -90,7 +91,7 @@ pub(super) async fn answer_join(
 ) -> io::Result<()> {
     let id = request.node.id;
     let response = match check_certificate(&stream, &request.node, router, config, credentials) {
-        Err(reason) => JoinResponse::Refused(reason),
+        Err(reason) => JoinResponse::Refused(reason.0),
         Ok(()) => {
             let (sender, response) = oneshot::channel();
             router
@@ -123,17 +124,17 @@ fn check_certificate(
     router: &Router,
     config: &Config,
     credentials: &Credentials,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     let (host, map) = (printable(&node.host), router.map());
     let mut listed = map.members.values().map(|member| &member.node).chain(config.nodes());
     if credentials.peers.is_none() {
         Ok(())
     } else if !stream.is_certified_for(&node.host) {
-        Err(format!("its certificate is not for {host}"))
+        Err(Declined(format!("its certificate is not for {host}")))
     } else if credentials.secret.is_none() && !listed.any(|other| other.host == node.host) {
-        Err(format!(
+        Err(Declined(format!(
             "the cluster has no `secret`, so host {host} must be added with `admin apply` first"
-        ))
+        )))
     } else {
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! edit again to the revision that won.
 
 use super::MapStore;
-use crate::actors::catalog::{CatalogClient, CatalogError};
+use crate::actors::catalog::{CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
 use crate::actors::maps;
 use crate::actors::messages::map_store::{Edit, EditError};
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -55,7 +55,7 @@ struct PendingEdit {
     not_before: Instant,
     until: Instant,
     /// The error to return if the edit is still not in the map at the deadline.
-    failure: CatalogError,
+    failure: &'static str,
 }
 
 impl Changes {
@@ -119,12 +119,10 @@ impl MapStore {
             self.controller.measure(&mut map);
             let outcome =
                 match edit::apply(&map, &pending.request.edits, self.controller.reachable()) {
-                    Err(reason) => Err(EditError::Refused(reason)),
+                    Err(reason) => Err(EditError::Refused(reason.0)),
                     Ok(next) if next.revision == map.revision => Ok(self.known.clone()),
                     Ok(next) if pending.request.is_dry_run => Ok(Arc::new(next)),
-                    Ok(_) if now >= pending.until => {
-                        Err(EditError::Unavailable(pending.failure.text()))
-                    }
+                    Ok(_) if now >= pending.until => Err(EditError::Unavailable(pending.failure)),
                     Ok(next) => {
                         self.write(next, Some(pending), ctx);
                         return true;
@@ -164,7 +162,7 @@ impl MapStore {
         // There are no retries, because each attempt must judge the edit by the nodes that are up then.
         let (catalog, known, text) = (CatalogClient::once(router), self.known.revision, map.text());
         let written = async move {
-            match catalog.swap(CatalogRecord::Map, map.revision, text.as_bytes()).await? {
+            match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes()).await? {
                 true => ClusterMap::parse(text.as_bytes()).map(Some).ok_or(CatalogError::InDoubt),
                 false => catalog.newer(CatalogRecord::Map, known, ClusterMap::parse).await,
             }
@@ -173,8 +171,8 @@ impl MapStore {
             store.changes.is_busy = false;
 
             if let Some(mut pending) = pending {
-                if let Err(failure @ CatalogError::InDoubt) = written {
-                    pending.failure = failure;
+                if let Err(CatalogError::InDoubt) = written {
+                    pending.failure = IN_DOUBT;
                 }
                 store.changes.waiting.push_front(pending);
             }
@@ -216,7 +214,7 @@ impl Handler<Edit> for MapStore {
             request,
             not_before,
             until,
-            failure: CatalogError::Unavailable,
+            failure: UNAVAILABLE,
         });
         self.control(ctx);
     }

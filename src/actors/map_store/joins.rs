@@ -6,6 +6,7 @@ use crate::actors::link::{Address, request_join};
 use crate::actors::messages::map_store::{Edit, EditError, JoinRequested};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
+use quorate_base::error::Declined;
 use quorate_cluster::barrier::{FIXED_SETTINGS, printable};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
@@ -81,7 +82,7 @@ impl MapStore {
     }
 
     /// Checks that a joining node belongs to this cluster, and has the same shared settings.
-    fn check_request(&self, request: &JoinRequest) -> Result<(), String> {
+    fn check_request(&self, request: &JoinRequest) -> Result<(), Declined> {
         let (config, theirs) = (
             &self.setup.config,
             VersionRange { active: request.version, newest: request.newest_version },
@@ -101,11 +102,11 @@ impl MapStore {
             let theirs = request.settings.iter().find(|(name, _)| *name == field);
             let theirs = theirs.map_or("", |(_, value)| value);
             if theirs != ours {
-                return Err(format!(
+                return Err(Declined(format!(
                     "cluster.yaml differs in {field}: '{}' on the new node, '{ours}' in the cluster; \
                      use the cluster's file, or add the value if that file omits it",
                     printable(theirs)
-                ));
+                )));
             }
         }
         Ok(())
@@ -117,7 +118,7 @@ impl Handler<JoinRequested> for MapStore {
 
     fn handle(&mut self, JoinRequested(request, response): JoinRequested, ctx: &mut Context<Self>) {
         if let Some(reason) = self.check_request(&request).err().filter(|_| self.is_formed) {
-            return drop(response.send(JoinResponse::Refused(reason)));
+            return drop(response.send(JoinResponse::Refused(reason.0)));
         }
         // The map tells a former member that it has been removed.
         let is_same_cluster = self.cluster_id.is_some() && request.cluster_id == self.cluster_id;

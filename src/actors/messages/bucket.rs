@@ -14,7 +14,7 @@ use quorate_acl::users::Users;
 use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::map::controller::PollReport;
+use quorate_cluster::map::reports::PollReport;
 use quorate_cluster::placement::Placement;
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};

@@ -6,6 +6,7 @@ use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;
 use quorate_base::error::Result;
 use quorate_base::ids::NodeId;
+use quorate_commands::CommandError;
 use tokio::sync::oneshot;
 
 address! {
@@ -30,7 +31,7 @@ pub struct Linked(pub NodeId);
 pub struct UsersMessage(pub NodeId, pub UsersGossip);
 
 /// The number of users that a change has deleted, or the error text for the client.
-pub type Outcome = Result<usize, String>;
+pub type Outcome = Result<usize, CommandError>;
 
 /// Applies an edit to the users.
 #[derive(Message)]

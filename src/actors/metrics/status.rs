@@ -65,7 +65,7 @@ impl Metrics {
         let never_connected = self.router.other_nodes().filter(|node| !details.met.contains(node));
         NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_ms: (self.env.clock)().mono.saturating_sub(self.started),
+            uptime_ms: (self.env.clock)().mono.wrapping_sub(self.started),
             formed: *readiness == Readiness::Formed,
             health: health.summary(),
             clients: snapshot.connected,

@@ -68,7 +68,7 @@ impl Peer {
         router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) -> Result<(), Closed> {
-        router.check(&packet).map_err(Closed::Failed)?;
+        router.check(&packet).map_err(|invalid| Closed::Failed(invalid.0))?;
         // Deliver the batched messages first, to preserve the order of packets for the same actors.
         if !matches!(packet, Packet::Partition(..) | Packet::Coordinator(_) | Packet::Wake(_)) {
             self.deliver();

@@ -18,7 +18,7 @@ use quorate_commands::connection::{HelloOptions, hello};
 use quorate_commands::node_query::WorkerRequest;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::SettingsChange;
-use quorate_commands::{CommandResult, NOT_AN_INTEGER};
+use quorate_commands::{CommandError, CommandResult, NOT_AN_INTEGER};
 use quorate_store::number::parse_int;
 use tokio::sync::oneshot;
 
@@ -103,7 +103,7 @@ impl Session {
         Ok(())
     }
 
-    async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), String> {
+    async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let password = PasswordHash::of(password);
         let user = tokio::select! {
             biased;
@@ -122,7 +122,7 @@ impl Session {
         &mut self,
         options: HelloOptions<'_>,
         reply: &mut Reply<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         if let Some((name, password)) = options.login {
             self.log_in(name, password).await?;
         }
@@ -146,8 +146,8 @@ impl Session {
 
     async fn change<M>(
         &self,
-        order: impl FnOnce(oneshot::Sender<Result<usize, String>>) -> M,
-    ) -> Result<usize, String>
+        order: impl FnOnce(oneshot::Sender<Result<usize, CommandError>>) -> M,
+    ) -> Result<usize, CommandError>
     where
         M: Message<Result = ()> + Send + 'static,
         dyn users::Mailbox: Accepts<M>,
@@ -174,7 +174,7 @@ impl Session {
     ///
     /// # Errors
     /// The error text for the client.
-    pub(super) async fn configure(&self, change: SettingsChange) -> Result<(), String> {
+    pub(super) async fn configure(&self, change: SettingsChange) -> Result<(), CommandError> {
         self.change(|client| Change(UsersEdit::Configure(change), client)).await.map(drop)
     }
 
@@ -182,7 +182,7 @@ impl Session {
     ///
     /// # Errors
     /// The error text for the client.
-    pub(super) async fn record_backup(&self) -> Result<(), String> {
+    pub(super) async fn record_backup(&self) -> Result<(), CommandError> {
         let edit = UsersEdit::RecordBackup((self.worker.setup.clock)().wall.0 / 1000);
         self.change(|client| Change(edit, client)).await.map(drop)
     }
@@ -191,25 +191,25 @@ impl Session {
     ///
     /// # Errors
     /// The error text for the client.
-    pub(super) fn check_user_filter(&self, query: &WorkerRequest) -> Result<(), String> {
+    pub(super) fn check_user_filter(&self, query: &WorkerRequest) -> Result<(), CommandError> {
         match query {
             WorkerRequest::Kill(filter)
                 if let Some(name) = &filter.user
                     && self.worker.logins.users().get(name).is_none() =>
             {
-                Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
+                Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)).into())
             }
             _ => Ok(()),
         }
     }
 }
 
-fn generate_password(bits: usize) -> Result<String, String> {
+fn generate_password(bits: usize) -> Result<String, CommandError> {
     if !(1..=PASSWORD_BITS_MAX).contains(&bits) {
         return Err(format!(
             "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
              up to {PASSWORD_BITS_MAX}"
-        ));
+        ).into());
     }
     let mut digits =
         hex(&random::<{ PASSWORD_BITS_MAX / 8 }>().map_err(|error| format!("ERR {error}"))?);

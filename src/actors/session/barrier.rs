@@ -3,39 +3,20 @@
 //! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
 //! commands that follow the commit of an `EXEC`, and the requests behind `SYNC`.
 
+use super::next::Barrier;
 use super::outcome::write_result;
 use super::retry::may_plan_again;
 use super::{Session, catalog, cluster_mode, killed, place};
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::argv::Argv;
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
-use quorate_commands::scan::ClusterScan;
 use quorate_commands::spec::{COUNTS_KEYS, Spec};
-use quorate_commands::transaction::{ExecReplyPlan, Queue};
 use quorate_commands::{is_replaced, session, spec};
 use quorate_pubsub::TopicKind;
-use quorate_txn::protocol::TxnRequest;
 use std::io;
 use tokio::time::Instant;
-
-/// A command that waits for all earlier replies, and delays all later commands.
-pub(super) enum Barrier {
-    /// A command that needs nothing but its plan and its arguments.
-    Plan(Plan, ArgvBuf),
-    /// A command about the whole node.
-    Query(NodeQuery),
-    /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
-    Scan(ClusterScan),
-    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
-    /// changes the connection.
-    Exec(TxnRequest, ExecReplyPlan),
-    /// `EXEC` of a transaction that calls scripts.
-    ScriptedExec(Queue),
-    /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
-    Ping(&'static Spec, ArgvBuf),
-}
 
 impl Session {
     /// Runs a barrier, writes its reply and records its duration.

@@ -2,21 +2,23 @@
 //! partition.
 
 use super::retry::execute_on_leader;
-use crate::actors::catalog::{CatalogClient, CatalogError};
+use crate::actors::catalog::CatalogClient;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
+use quorate_commands::CommandError;
 use quorate_commands::argv::Argv;
-use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply};
+use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
 use quorate_commands::dump::read_libraries;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, KILL, REVOKE, ScriptCommand};
 use quorate_lua::Sha;
-use quorate_scripting::cache::{LEASE_EXPIRY_WAIT_MS, LEASE_MS, Program};
+use quorate_scripting::cache::{LEASE_EXPIRY_WAIT_MS, LEASE_MS};
 use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, LibraryChange};
+use quorate_scripting::program::Program;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -180,7 +182,7 @@ fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, 
 pub(super) async fn libraries(
     worker: &Rc<WorkerState>,
     budget: &mut RetryBudget,
-) -> Result<(Arc<Libraries>, u64), Refused> {
+) -> Result<(Arc<Libraries>, RecordStamp), Refused> {
     let CatalogReply { version: current, stamp, .. } =
         query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?;
     let is_outdated = worker.scripts.cache.borrow().libraries().1 != current;
@@ -191,7 +193,7 @@ pub(super) async fn libraries(
     };
     let (known, version) = worker.scripts.cache.borrow().libraries();
     if version == current {
-        return Ok((known, stamp.revision));
+        return Ok((known, stamp));
     }
     let answer =
         query_catalog(worker, budget, CatalogQuery::Get(CatalogRecord::Libraries, 0)).await?;
@@ -202,7 +204,7 @@ pub(super) async fn libraries(
     let libraries =
         Arc::new(Libraries::of(compile_all(worker, &texts, Duration::MAX).await?.iter())?);
     worker.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
-    Ok((libraries, answer.stamp.revision))
+    Ok((libraries, answer.stamp))
 }
 
 async fn wait_for_turn<'a>(
@@ -325,12 +327,12 @@ async fn swap(
     added: &[Library],
 ) -> Result<(), Refused> {
     for _ in 0..SWAPS_MAX {
-        let (before, revision) = match change.flushes {
+        let (before, stamp) = match change.flushes {
             // Do not load the libraries: the flush may be meant to remove one that no longer
             // compiles.
             true => (
                 Arc::default(),
-                query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.stamp.revision,
+                query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.stamp,
             ),
             false => libraries(worker, budget).await?,
         };
@@ -341,10 +343,17 @@ async fn swap(
         if !added.is_empty() && after.bytes() > bytes_max {
             return Err(format!("ERR the libraries exceed this node's limit of {bytes_max} bytes: delete some, or add memory").into());
         }
-        let catalog =
-            CatalogClient::until(&worker.router, Instant::now() + worker.node.limits().lock_wait);
-        let swap = catalog.swap(CatalogRecord::Libraries, revision.saturating_add(1), &payload);
-        if swap.await.map_err(CatalogError::text)? {
+        let catalog = CatalogClient::until(
+            &worker.router,
+            Instant::now() + worker.node.limits().failover_wait,
+        );
+        let swap = catalog.swap(
+            CatalogRecord::Libraries,
+            stamp.revision.saturating_add(1),
+            Some(stamp.writer),
+            &payload,
+        );
+        if swap.await.map_err(|error| CommandError::from(error).as_ref().to_vec())? {
             return Ok(());
         }
     }

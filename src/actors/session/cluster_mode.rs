@@ -1,8 +1,7 @@
 //! A Session on the cluster port: redirects, and commands that cover only the node's share of the
 //! keys. [`quorate_commands::cluster_mode`] has the rules.
 
-use super::barrier::Barrier;
-use super::request::Next;
+use super::next::{Barrier, Next};
 use super::{State, place};
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::{NodeId, PartitionId, Slot, TableIndex};

@@ -1,6 +1,7 @@
 //! Access control for a connection: the TLS handshake, the login, and the authorisation of each
 //! request ([`authorise`]).
 
+use super::next::Deferral;
 use super::transaction::forget_watched;
 use super::{Session, State, killed, node_query};
 use crate::actors::worker::{ClientEntry, WorkerState};
@@ -9,10 +10,10 @@ use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::TableIndex;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
-use quorate_commands::gate;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{CLUSTER_MODE, NO_AUTH, RESETS, Spec};
 use quorate_commands::transaction::Queue;
+use quorate_commands::{CommandError, gate};
 use quorate_config::Encryption;
 use quorate_resp::Limits;
 use quorate_transport::stream::Stream;
@@ -63,16 +64,6 @@ pub(super) enum Denied {
     Answered,
     /// The request must wait, and is then authorised again.
     Deferred(Deferral),
-}
-
-/// The event that a deferred request waits for.
-pub(super) enum Deferral {
-    /// This node confirms that its copy of the ACL users is current.
-    UsersConfirmed,
-    /// A `CLIENT PAUSE` ends.
-    PauseEnded,
-    /// The client's subscriptions have been removed, which must precede a `RESET`.
-    Unsubscribed,
 }
 
 impl Guard {
@@ -294,7 +285,7 @@ pub(super) fn check_state(
     argv: Argv<'_>,
     client: &Client,
     worker: &WorkerState,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let checked = gate::check_role((spec, argv), client, worker.node.role(), |table| {
         worker.setup.slot_map.is_eventual(table)
     })
@@ -302,10 +293,12 @@ pub(super) fn check_state(
     if worker.monitors.any() && gate::is_monitored(spec, &checked) {
         worker.monitors.feed(client, argv);
     }
-    checked.map_err(|rejection| {
-        worker.statistics.reject(spec);
-        rejection.error(spec)
-    })
+    checked
+        .map_err(|rejection| {
+            worker.statistics.reject(spec);
+            rejection.error(spec)
+        })
+        .map_err(CommandError::from)
 }
 
 /// Checks a request against the rules of the client's user. A request that may need a majority is

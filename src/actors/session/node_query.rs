@@ -8,6 +8,7 @@ use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use quorate_base::ids::TableIndex;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use quorate_commands::CommandError;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
@@ -145,7 +146,11 @@ impl Session {
     }
 
     /// Applies a JSON list of edits to the cluster map. Returns the new map, or an error reply.
-    async fn edit_map(&self, edits: &[u8], is_dry_run: bool) -> Result<Arc<ClusterMap>, String> {
+    async fn edit_map(
+        &self,
+        edits: &[u8],
+        is_dry_run: bool,
+    ) -> Result<Arc<ClusterMap>, CommandError> {
         let edits: Vec<MapEdit> = serde_json::from_slice(edits).map_err(|error| {
             format!("ERR invalid edits at column {}: use `quorate --role admin`", error.column())
         })?;
@@ -160,13 +165,14 @@ impl Session {
             return Err(format!(
                 "ERR {} edits are too many: the limit is {EDITS_MAX}",
                 edits.len()
-            ));
+            )
+            .into());
         }
         let (reply, outcome) = oneshot::channel();
         self.worker.router.map_store.do_send(Edit { edits, is_dry_run, reply });
         match outcome.await {
             Ok(Ok(map)) => Ok(map),
-            Ok(Err(EditError::Refused(reason))) => Err(format!("ERR {reason}")),
+            Ok(Err(EditError::Refused(reason))) => Err(format!("ERR {reason}").into()),
             Ok(Err(EditError::Unavailable(error))) => Err(error.into()),
             Err(_) => Err("UNKNOWN the node is stopping".into()),
         }

@@ -12,7 +12,7 @@ use crate::actors::messages::bucket::BucketQuery;
 use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::random;
 use quorate_batch::retry::RetryBudget;
-use quorate_cluster::map::repartition::SplitPhase;
+use quorate_cluster::map::pending_split::SplitPhase;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
 use quorate_commands::node_query::WorkerRequest;

@@ -1,6 +1,6 @@
 //! The pub/sub and `CLIENT TRACKING` commands of a Session.
 
-use super::request::Next;
+use super::next::Next;
 use super::{Session, State, killed};
 use crate::actors::messages::bucket::FlushRedirected;
 use crate::actors::worker::WorkerState;

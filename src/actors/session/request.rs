@@ -3,9 +3,9 @@
 //! Nothing here waits. A command is answered at once, joins the [`Executor`]'s round, or
 //! ends the round with the [`Next`] action.
 
-use super::barrier::Barrier;
 use super::executor::{Executor, Finish, TRANSACTIONS_MAX, can_pipeline_exec};
-use super::guard::{Deferral, Denied, authorise};
+use super::guard::{Denied, authorise};
+use super::next::{Barrier, Next};
 use super::pubsub::{forget_topics, note_reads, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
 use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
@@ -38,26 +38,6 @@ pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
 
 /// The size in bytes of a round that the fixed charge of a connection covers.
 pub(super) const UNCHARGED_BYTES_MAX: usize = 4 << 10;
-
-/// The action that follows the execution of the gathered requests.
-pub(super) enum Next {
-    /// Continue with the rest of the input buffer.
-    Flush,
-    /// Read from the socket, because the buffer has no complete request.
-    Read,
-    /// Run a command alone.
-    Run(Barrier),
-    /// Run a blocking command, with its timeout in ms.
-    Block(BlockedCall, u64),
-    /// Wait, and then process the held request again.
-    Defer(Deferral),
-    /// Send this error for a request that follows the gathered calls.
-    Reject(Vec<u8>),
-    /// Send this protocol error, and close the connection.
-    Malformed(Vec<u8>),
-    /// Close the connection.
-    Close,
-}
 
 impl Session {
     /// Parses as many requests from the input as can be executed together.
@@ -545,19 +525,4 @@ fn fail(
 ) -> Option<Next> {
     Reply::new(executor.round.immediate(), false).error(error);
     answered(worker, Some(spec), executor)
-}
-
-impl Next {
-    /// Returns whether the action may read tracked keys, so that invalidations must follow its
-    /// reply.
-    pub(super) fn may_read_keys(&self) -> bool {
-        matches!(
-            self,
-            Next::Run(
-                Barrier::Exec(..)
-                    | Barrier::ScriptedExec(_)
-                    | Barrier::Plan(Plan::MultiPartition { .. } | Plan::FanOut { .. }, _)
-            )
-        )
-    }
 }

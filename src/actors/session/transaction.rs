@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
 
-use super::barrier::Barrier;
+use super::next::Barrier;
 use super::outcome::write_result;
 use super::retry::{begin, may_plan_again, send};
 use super::{Session, State, node_query, place};

@@ -12,6 +12,7 @@ use quorate_acl::lease::Rollout;
 use quorate_acl::users::Users;
 use quorate_base::error::Error;
 use quorate_base::ids::NodeId;
+use quorate_commands::CommandError;
 use quorate_commands::catalog::CatalogRecord;
 use quorate_config::Config;
 use quorate_wal::{NodeDisk, private};
@@ -63,12 +64,12 @@ impl Attempt {
         edit: UsersEdit,
         known: Arc<Users>,
         declared: Option<Arc<Declarations>>,
-    ) -> Result<(Users, usize), String> {
+    ) -> Result<(Users, usize), CommandError> {
         let mut before = Users::clone(&known);
         while !self.catalog.is_late() {
             let later =
                 self.catalog.newer(CatalogRecord::Users, before.revision().number, Users::parse);
-            before = later.await.map_err(CatalogError::text)?.unwrap_or(before);
+            before = later.await?.unwrap_or(before);
             let (after, deleted) = edit.apply(&before, self.node, declared.as_deref())?;
             let revision = after.revision();
             if revision == before.revision() {
@@ -78,15 +79,15 @@ impl Attempt {
                 return Err(UNPROTECTED.into());
             }
             if has_back_door(&self.config, self.node, &after) {
-                return Err(format!("ERR clients would need a password, {BACK_DOOR}"));
+                return Err(format!("ERR clients would need a password, {BACK_DOOR}").into());
             }
             let text = after.text();
-            let swap = self.catalog.swap(CatalogRecord::Users, revision.number, &text.0);
-            if swap.await.map_err(CatalogError::text)? {
+            let swap = self.catalog.swap(CatalogRecord::Users, revision.number, None, &text.0);
+            if swap.await? {
                 return Ok((after, deleted));
             }
         }
-        Err(CatalogError::Unavailable.text().into())
+        Err(CatalogError::Unavailable.into())
     }
 }
 
@@ -128,7 +129,7 @@ impl UserStore {
                     store.acknowledge();
                 }
                 Err(error) => {
-                    store.changes.is_in_doubt |= error == CatalogError::InDoubt.text();
+                    store.changes.is_in_doubt |= error == CatalogError::InDoubt.into();
                     // Here and below, the client may have disconnected.
                     let _ = client.send(Err(error));
                 }
@@ -159,7 +160,9 @@ impl UserStore {
     ) {
         ctx.spawn(self.disk.run(work).into_actor(self).map(|edit, store, ctx| match edit {
             Ok(edit) => store.handle(Change(edit, client), ctx),
-            Err(error) => drop(client.send(Err(format!("ERR {error}. The users are unchanged")))),
+            Err(error) => {
+                drop(client.send(Err(format!("ERR {error}. The users are unchanged").into())))
+            }
         }));
     }
 }

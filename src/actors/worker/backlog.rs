@@ -16,7 +16,7 @@ pub(super) type HeldBytes = Rc<Cell<usize>>;
 
 /// Consecutive bytes of output.
 #[derive(Debug)]
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     bytes: Vec<u8>,
     /// The total that includes these bytes.
     total: HeldBytes,

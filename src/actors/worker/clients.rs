@@ -1,9 +1,12 @@
 //! The registry of a worker thread's clients: their `CLIENT LIST` data, and the signals that close
 //! their Sessions.
 
+pub(super) mod client_memory;
+pub(super) mod output;
+
+use self::output::OutputBuffer;
 use super::clock::TICK;
 use super::login::{Login, UserAccount};
-use super::output::OutputBuffer;
 use super::waker::BlockedWaker;
 use quorate_acl::user::User;
 use quorate_base::ids::{Millis, TableSet};

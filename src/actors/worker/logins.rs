@@ -23,7 +23,7 @@ use quorate_cluster::link::LogRateLimiter;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
 use quorate_commands::settings::Settings;
-use quorate_commands::spec;
+use quorate_commands::{CommandError, spec};
 use quorate_config::Limits;
 use quorate_pubsub::TopicKind;
 use std::cell::{Cell, RefCell};
@@ -228,7 +228,7 @@ impl Logins {
         client: &Client,
         name: &[u8],
         password: PasswordHash,
-    ) -> Result<Arc<User>, String> {
+    ) -> Result<Arc<User>, CommandError> {
         let check = || self.users().authenticate(name, Some(password)).cloned();
         if let Some(user) = self.attempt(client, name, check).await? {
             return Ok(user);
@@ -240,7 +240,7 @@ impl Logins {
         self.refuse(format!("failed login as {shown} from {}", client.address));
         let denial = Denial::new(DenialReason::Auth, b"AUTH");
         self.log_denial(denial.clone(), "toplevel", name, client);
-        Err(denial.error(name))
+        Err(denial.error(name).into())
     }
 
     /// Waits for the login throttle, runs `check`, and records a failure if it returns `None`.
@@ -252,7 +252,7 @@ impl Logins {
         client: &Client,
         name: &[u8],
         check: impl FnOnce() -> Option<T>,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<Option<T>, CommandError> {
         let (source, begun) = (LoginSource::new(network_of(&client.address), name), Instant::now());
         let delay = || self.throttle.borrow().delay(source, (self.clock)().mono);
         while let ms @ 1.. = delay() {

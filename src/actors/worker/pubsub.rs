@@ -10,7 +10,7 @@
 //! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
 
 use super::backlog::Chunk;
-use super::output::{LARGE_MESSAGE_BYTES, OutputBuffer, Outputs};
+use super::clients::output::{LARGE_MESSAGE_BYTES, OutputBuffer, Outputs};
 use super::setup::WorkerSetup;
 use crate::actors::messages::bucket::{BucketAddress, FlushPubSub, PubSubAck};
 use crate::actors::messages::peer::SendPacket;

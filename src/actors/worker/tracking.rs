@@ -9,8 +9,8 @@
 //! of a transaction come from several leaders, so a [`Gatherer`] holds them until all have arrived.
 
 use super::clients::Clients;
+use super::clients::output::OutputBuffer;
 use super::clock::WorkerClock;
-use super::output::OutputBuffer;
 use super::pubsub::PubSub;
 use crate::actors::messages::bucket::Invalidate;
 use crate::actors::router::Router;

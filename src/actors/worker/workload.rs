@@ -8,7 +8,7 @@ use quorate_base::ids::{Millis, NodeId, Slot, TABLES, TableIndex};
 use quorate_base::slots::{SlotRange, slot_of};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Op};
-use quorate_cluster::map::sizing::{RequestSample, RequestSampler};
+use quorate_cluster::map::survey::{RequestSample, RequestSampler};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::Redis;
 use quorate_commands::argv::Argv;

@@ -9,7 +9,7 @@
 //! | A cross-site request to the console's API | The request needs the header [`CONSOLE_HEADER`]. A browser sends it to another site only after a CORS preflight, which this server never grants. |
 //! | DNS rebinding | A browser without credentials must use the node's own host name. |
 
-use super::response::HttpError;
+use super::error::HttpError;
 use super::{HttpState, NodeRequest};
 use crate::net::listen::SocketAddr;
 use axum::Extension;
@@ -119,7 +119,7 @@ pub(super) async fn admit(
         is_busy.store(true, Ordering::Relaxed);
         return Ok(next.run(request).await);
     }
-    if super::console::is_file(path) {
+    if is_file(path) {
         return Ok(next.run(request).await);
     }
     let is_for_console = path.starts_with("/api/");
@@ -190,4 +190,9 @@ fn is_dns_rebinding(headers: &HeaderMap, own: &str) -> bool {
     };
     is_browser(headers)
         && !text(header::HOST).parse::<Authority>().is_ok_and(|authority| is_own(authority.host()))
+}
+
+/// Returns whether a path names a static file. These contain no data, and need no credentials.
+pub(super) fn is_file(path: &str) -> bool {
+    path == "/" || path.starts_with("/assets/")
 }

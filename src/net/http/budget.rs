@@ -3,7 +3,7 @@
 //! A body can stay in memory for as long as its client is slow. All HTTP connections share one limit
 //! on such bodies, above which requests are rejected.
 
-use super::response::HttpError;
+use super::error::HttpError;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use std::sync::Arc;

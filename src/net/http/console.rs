@@ -12,8 +12,8 @@ mod prompt;
 pub(super) use self::connection::SessionPermits;
 pub use self::connection::{SESSIONS_MAX, SessionRequest};
 
+use super::error::HttpError;
 use super::keys::read_query;
-use super::response::HttpError;
 use super::{Caller, HttpState, NodeRequest};
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -62,11 +62,6 @@ pub(super) fn routes() -> Vec<(&'static str, MethodRouter<HttpState>)> {
         ("/api/key", get(browser::show)),
         ("/api/command", post(prompt::run)),
     ]
-}
-
-/// Returns whether a path names a static file. These contain no data, and need no credentials.
-pub(super) fn is_file(path: &str) -> bool {
-    path == "/" || path.starts_with("/assets/")
 }
 
 /// Handles `GET /api/session`, with which the page checks its credentials.

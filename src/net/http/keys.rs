@@ -6,9 +6,10 @@
 //! replaces exactly these values.
 
 use super::budget::BodyReservation;
+use super::error::HttpError;
 use super::percent::{decode, parameters};
-use super::response::{self, HttpError};
-use super::{Caller, HttpState, NodeRequest};
+use super::response::CONTEXT;
+use super::{Caller, HttpState, NodeRequest, response};
 use axum::Extension;
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -21,10 +22,6 @@ use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-
-/// The header that carries a key's causal context, which identifies the versions that the client
-/// has seen.
-pub(super) const CONTEXT: &str = "quorate-context";
 
 /// The base timeout for reading a body. It grows by one second for every `BYTES_PER_SECOND` bytes
 /// received.

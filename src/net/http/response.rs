@@ -1,8 +1,7 @@
 //! Converts command replies to HTTP responses.
 
 use super::budget::BodyReservation;
-use super::keys::CONTEXT;
-use axum::Json;
+use super::error::HttpError;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -14,58 +13,6 @@ use std::hash::{BuildHasher, RandomState};
 pub(super) use quorate_resp::Value;
 
 const MULTIPART: &str = "multipart/mixed";
-
-/// An error response: an HTTP status and a message.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct HttpError {
-    status: StatusCode,
-    text: String,
-}
-
-impl HttpError {
-    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> HttpError {
-        HttpError { status, text: text.into() }
-    }
-
-    /// Returns a 400 Bad Request error.
-    pub(super) fn bad_request(text: impl Into<String>) -> HttpError {
-        HttpError::new(StatusCode::BAD_REQUEST, text)
-    }
-
-    /// Converts a RESP error. Its first word determines the HTTP status.
-    pub(super) fn from_command_error(error: String) -> HttpError {
-        let status = match error.split(' ').next() {
-            Some("WRONGTYPE" | "CONFLICT") => StatusCode::CONFLICT,
-            Some("NOAUTH" | "WRONGPASS") => StatusCode::UNAUTHORIZED,
-            Some("NOPERM") => StatusCode::FORBIDDEN,
-            Some("OOM") => StatusCode::INSUFFICIENT_STORAGE,
-            Some("CLUSTERDOWN" | "TRYAGAIN" | "LOADING") => StatusCode::SERVICE_UNAVAILABLE,
-            // Too few replicas responded. This is 503 only if nothing was executed; a write that
-            // was applied on some replicas is 500.
-            Some("NOREPLICAS") if error.ends_with("nothing was executed") => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            Some("UNKNOWN" | "NOREPLICAS") => StatusCode::INTERNAL_SERVER_ERROR,
-            _ => StatusCode::BAD_REQUEST,
-        };
-        HttpError::new(status, error)
-    }
-
-    /// Returns the error for a reply that has the wrong type or cannot be parsed.
-    pub(super) fn invalid_reply() -> HttpError {
-        HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "invalid reply from the node")
-    }
-}
-
-impl IntoResponse for HttpError {
-    fn into_response(self) -> Response {
-        // Do not offer `Basic`: a browser would cache the password and send it on behalf of any
-        // page.
-        let challenge = (self.status == StatusCode::UNAUTHORIZED)
-            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (self.status, challenge, Json(json!({ "error": self.text }))).into_response()
-    }
-}
 
 /// Parses a command's reply. A RESP error becomes an HTTP error.
 pub(super) fn parse(reply: &[u8]) -> Result<Value, HttpError> {
@@ -163,6 +110,10 @@ fn encode_json(context: &[u8], values: &[Vec<u8>]) -> Vec<u8> {
     let values: Vec<_> = values.iter().map(value).collect();
     json!({ "context": String::from_utf8_lossy(context), "values": values }).to_string().into()
 }
+
+/// The header that carries a key's causal context, which identifies the versions that the client
+/// has seen.
+pub(super) const CONTEXT: &str = "quorate-context";
 
 #[cfg(test)]
 mod tests {

@@ -120,7 +120,7 @@ async fn download(client: &mut Client, reply: &Value) -> Checked<Option<Vec<(Vec
         let decoded = stream.decode(usize::MAX, &mut |item| {
             items.push((item.key.to_vec(), item.value.content().to_vec()));
         });
-        decoded.map_err(damaged)?;
+        decoded.map_err(|problem| damaged(problem.0))?;
         let keys = (items.len() - first) as u64;
         let is_whole = stream.is_complete() && keys == handle.keys;
         ensure!(is_whole, "intact backup", "{handle:?} has {keys} keys");

@@ -33,7 +33,7 @@ pub(super) fn validate(
     hello: &Hello,
 ) -> HelloCheck {
     if let Err(reason) = own.check_compatible(hello) {
-        return HelloCheck::Incompatible(reason);
+        return HelloCheck::Incompatible(reason.0);
     }
     if hello.node != other {
         let reason = format!("node {} responded at the address of node {other}", hello.node);

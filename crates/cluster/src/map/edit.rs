@@ -3,10 +3,12 @@
 //! Every edit is idempotent, so it can be repeated after a conflict or an unknown outcome.
 
 use super::controller::has_quorum;
+use super::pending_split::SplitPhase;
 use super::{ClusterMap, Member, MemberState, planner, repartition, tables};
 use crate::placement::{Assignment, MovePhase};
 use quorate_base::archive::RoleState;
 use quorate_base::class::{Class, REPLICAS};
+use quorate_base::error::Declined;
 use quorate_base::ids::{NodeId, PartitionId, TableSet};
 use quorate_base::node::{NODES_MAX, Node, Service};
 use quorate_base::schema::{Schema, SplitPolicy};
@@ -99,7 +101,7 @@ pub fn apply(
     map: &ClusterMap,
     edits: &[MapEdit],
     reachable: &BTreeSet<NodeId>,
-) -> Result<ClusterMap, String> {
+) -> Result<ClusterMap, Declined> {
     let mut next = map.clone();
     if matches!(edits, [MapEdit::Claim { token, .. }, ..] if map.claim == Some(*token)) {
         return Ok(next);
@@ -126,7 +128,7 @@ fn apply_one(
     map: &mut ClusterMap,
     edit: &MapEdit,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     match edit {
         MapEdit::Join(node) if !map.members.contains_key(&node.id) => add(map, node)?,
         MapEdit::Join(node) | MapEdit::Relocate(node) => {
@@ -139,7 +141,9 @@ fn apply_one(
                 reachable.contains(&node.id) || member(map, node.id)?.is_reached_by_peer;
             if matches!(edit, MapEdit::Join(_)) && has_moved && is_running {
                 let (id, address) = (node.id, old.address(Service::Peer));
-                return Err(format!("node {id} is running at {address}: choose another id"));
+                return Err(Declined(format!(
+                    "node {id} is running at {address}: choose another id"
+                )));
             }
             check_node(map, node)?;
             member(map, node.id)?.node = Node { zone: old.zone, ..node.clone() };
@@ -182,7 +186,7 @@ fn apply_one(
                 return Err("the tables are still changing: wait, and try again".into());
             }
             if !REPLICAS.contains(replicas) {
-                return Err(format!("{replicas} replicas are invalid: use 1, 3, 5 or 7"));
+                return Err(Declined(format!("{replicas} replicas are invalid: use 1, 3, 5 or 7")));
             }
             map.classes[*class].replicas = *replicas;
             map.schema.set_replicas(|range| map.classes[range].replicas);
@@ -209,44 +213,53 @@ fn apply_one(
         }
         MapEdit::SetSplits(policy) => map.splits = *policy,
         MapEdit::SetRate(rate) if !RATES.contains(rate) => {
-            return Err(format!("a rate of {rate} bytes per second is invalid: use 64KiB to 1TiB"));
+            return Err(Declined(format!(
+                "a rate of {rate} bytes per second is invalid: use 64KiB to 1TiB"
+            )));
         }
         MapEdit::SetRate(rate) => map.moves.rate = *rate,
         MapEdit::SetRebuildAfter(ms @ ..1_000) => {
-            return Err(format!("rebuilding after {ms} ms is too early: use at least 1s"));
+            return Err(Declined(format!(
+                "rebuilding after {ms} ms is too early: use at least 1s"
+            )));
         }
         MapEdit::SetRebuildAfter(ms) => map.moves.rebuild_after_ms = *ms,
     }
     Ok(())
 }
 
-fn member(map: &mut ClusterMap, node: NodeId) -> Result<&mut Member, String> {
+fn member(map: &mut ClusterMap, node: NodeId) -> Result<&mut Member, Declined> {
     if map.removed.contains(&node) {
-        return Err(format!("node {node} has been removed from the cluster"));
+        return Err(Declined(format!("node {node} has been removed from the cluster")));
     }
     let ids: Vec<String> = map.members.keys().map(NodeId::to_string).collect();
     let unknown = || format!("unknown node {node}: the nodes are {}", ids.join(", "));
-    map.members.get_mut(&node).ok_or_else(unknown)
+    map.members.get_mut(&node).ok_or_else(unknown).map_err(Declined::from)
 }
 
-fn add(map: &mut ClusterMap, node: &Node) -> Result<(), String> {
+fn add(map: &mut ClusterMap, node: &Node) -> Result<(), Declined> {
     if map.removed.contains(&node.id) {
         let is_free = |id: &NodeId| !map.members.contains_key(id) && !map.removed.contains(id);
         let next = (1..=u16::MAX).map(NodeId).find(is_free).unwrap_or(node.id);
-        return Err(format!(
+        return Err(Declined(format!(
             "node {} has been removed, and ids are never reused: choose a new id, such as {next}",
             node.id
-        ));
+        )));
     }
     if map.members.len() >= NODES_MAX {
-        return Err(format!("the cluster already has the maximum of {NODES_MAX} nodes"));
+        return Err(Declined(format!("the cluster already has the maximum of {NODES_MAX} nodes")));
     }
     if let Some(closed) = map.members.values().find(|member| member.node.peer == 0) {
-        return Err(format!("node {} has no peer port: restart it with one", closed.node.id));
+        return Err(Declined(format!(
+            "node {} has no peer port: restart it with one",
+            closed.node.id
+        )));
     }
     let first = map.members.values().next().map(|member| member.node.cluster_client.is_some());
     if first.is_some_and(|has_port| has_port != node.cluster_client.is_some()) {
-        return Err("either all nodes or none must have a `cluster_client` port".to_owned());
+        return Err(Declined(
+            "either all nodes or none must have a `cluster_client` port".to_owned(),
+        ));
     }
     check_node(map, node)?;
     map.members.insert(node.id, Member::new(node.clone(), MemberState::Joining));
@@ -254,13 +267,13 @@ fn add(map: &mut ClusterMap, node: &Node) -> Result<(), String> {
 }
 
 /// Checks a node's entry, which may come from another process.
-fn check_node(map: &ClusterMap, node: &Node) -> Result<(), String> {
+fn check_node(map: &ClusterMap, node: &Node) -> Result<(), Declined> {
     let others = || map.members.values().map(|member| &member.node).filter(|one| one.id != node.id);
     if node.id.0 == 0 || node.peer == 0 && others().next().is_some() {
-        return Err("a node needs an id and a peer port other than 0".to_owned());
+        return Err(Declined("a node needs an id and a peer port other than 0".to_owned()));
     }
     if node.advertise.ports.len() > node.client_ports().len() {
-        return Err(format!("node {} advertises more ports than it has", node.id));
+        return Err(Declined(format!("node {} advertises more ports than it has", node.id)));
     }
     [&node.host]
         .into_iter()
@@ -269,20 +282,22 @@ fn check_node(map: &ClusterMap, node: &Node) -> Result<(), String> {
     node.zone.iter().try_for_each(|zone| check_name("zone", zone))?;
     match others().find(|other| (&other.host, other.peer) == (&node.host, node.peer)) {
         None => Ok(()),
-        Some(other) => Err(format!(
+        Some(other) => Err(Declined(format!(
             "{} is the peer address of node {}: choose another port, or reuse that id to replace \
              the node",
             node.address(Service::Peer),
             other.id
-        )),
+        ))),
     }
 }
 
-fn check_name(kind: &str, name: &str) -> Result<(), String> {
+fn check_name(kind: &str, name: &str) -> Result<(), Declined> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
     match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_valid) {
         true => Ok(()),
-        false => Err(format!("invalid {kind}: use up to {NAME_BYTES_MAX} letters, digits or -_.:")),
+        false => Err(Declined(format!(
+            "invalid {kind}: use up to {NAME_BYTES_MAX} letters, digits or -_.:"
+        ))),
     }
 }
 
@@ -291,9 +306,9 @@ fn drain(
     node: NodeId,
     force: bool,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     match member(map, node)?.state {
-        MemberState::Joining => return Err(format!("node {node} is still joining")),
+        MemberState::Joining => return Err(Declined(format!("node {node} is still joining"))),
         MemberState::Drained | MemberState::Leaving => return Ok(()),
         MemberState::Active => {}
     }
@@ -309,10 +324,10 @@ fn drain(
             }
             _ => "restart or undrain the other nodes, or pass --force".to_owned(),
         };
-        return Err(format!(
+        return Err(Declined(format!(
             "stopping node {node} would leave {}: {remedy}",
             without_quorum(map, partition, &remaining)
-        ));
+        )));
     }
     member(map, node)?.state = MemberState::Drained;
     Ok(())
@@ -393,7 +408,7 @@ fn abandon(
     node: NodeId,
     reachable: &BTreeSet<NodeId>,
     is_selected: impl Fn(&ClusterMap, PartitionId) -> bool,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (id, _) in map.members.iter().filter(|(id, one)| one.may_hold() && reachable.contains(id)) {
         counts.insert(*id, map.placement.held_by(*id).count());
@@ -408,21 +423,23 @@ fn abandon(
             continue;
         }
         if is_handed_over && map.schema.class_of(id).is_some_and(Class::is_logged) {
-            return Err(format!(
+            return Err(Declined(format!(
                 "node {source} was handing partition {id} over to node {node}: try again in 15 s. If \
                  this error remains, stop node {source}, run `admin recover --node {source} --lost \
                  {node}`, and start it again"
-            ));
+            )));
         }
         if moving.is_some_and(|moving| moving.phase == MovePhase::Switch) {
-            return Err(format!("partition {id} may have reached another node: try again in 10 s"));
+            return Err(Declined(format!(
+                "partition {id} may have reached another node: try again in 10 s"
+            )));
         }
         let has_copy = |other| {
             map.schema.copies_of(id).any(|copy| copy != id && map.placement.holds(copy, other))
         };
         let free = counts.iter_mut().filter(|(other, _)| !has_copy(**other));
         let Some((&to, count)) = free.min_by_key(|(_, count)| **count) else {
-            return Err(format!("no node can take partition {id}: add a node first"));
+            return Err(Declined(format!("no node can take partition {id}: add a node first")));
         };
         *count += 1;
         let (replicas, since) = (vec![to], [(to, map.revision + 1)].into());
@@ -433,7 +450,7 @@ fn abandon(
     Ok(())
 }
 
-fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), String> {
+fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), Declined> {
     if version <= map.version {
         return Ok(());
     }
@@ -442,18 +459,18 @@ fn finalize(map: &mut ClusterMap, version: u32) -> Result<(), String> {
             map.version = version;
             Ok(())
         }
-        Some((node, Member { newest_version: 0, .. })) => Err(format!(
+        Some((node, Member { newest_version: 0, .. })) => Err(Declined(format!(
             "node {node} is unreachable, so its release is unknown: start or decommission it first"
-        )),
+        ))),
         Some((node, _)) => {
-            Err(format!("node {node} does not support version {version}: upgrade it"))
+            Err(Declined(format!("node {node} does not support version {version}: upgrade it")))
         }
     }
 }
 
 fn cancel(map: &mut ClusterMap) {
     map.moves.is_paused = true;
-    map.repartitions.retain(|one| one.phase != repartition::SplitPhase::Gather);
+    map.repartitions.retain(|one| one.phase != SplitPhase::Gather);
     for assignment in map.placement.assignments.values_mut() {
         assignment.moving.take_if(|moving| moving.phase == MovePhase::Copy);
     }
@@ -490,7 +507,7 @@ pub fn check_removal(
     before: &ClusterMap,
     after: &ClusterMap,
     running: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     let state = |map: &ClusterMap, node| map.members.get(&node).map(|member| member.state);
     let is_leaving = |map, node| state(map, node) == Some(MemberState::Leaving);
     let now = complete_with(after, |node| running.contains(&node));
@@ -500,16 +517,16 @@ pub fn check_removal(
     {
         let down = after.members.iter().filter(|(id, one)| one.may_hold() && !running.contains(id));
         let down: Vec<String> = down.map(|(id, _)| format!("node {id}")).collect();
-        return Err(format!(
+        return Err(Declined(format!(
             "the running nodes cannot take all replicas of node {node}: restart or replace {} first",
             down.join(" and ")
-        ));
+        )));
     }
     let [earlier, later] = [before, after].map(|map| complete_with(map, |_| true));
     match zone_with_quorum(&later).filter(|_| zone_with_quorum(&earlier).is_none()) {
-        Some(zone) => {
-            Err(format!("zone {zone} would hold a quorum: add a node in another zone first"))
-        }
+        Some(zone) => Err(Declined(format!(
+            "zone {zone} would hold a quorum: add a node in another zone first"
+        ))),
         None => Ok(()),
     }
 }
@@ -525,7 +542,7 @@ pub fn zone_with_quorum(map: &ClusterMap) -> Option<&str> {
 }
 
 /// Checks that the plan can empty all leaving nodes, and give every partition its replicas.
-fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), String> {
+fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Declined> {
     let planned = complete_with(map, |_| true);
     let holders = planned.members.values().filter(|member| member.may_hold()).count();
     for (partition, assignment) in planned.placement.iter() {
@@ -539,14 +556,14 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
             let replicas = replicas.max(map.schema.copies_of(partition).count());
             let nodes = if replicas == 1 { "node" } else { "nodes" };
             return Err(match holders < replicas {
-                true => format!(
+                true => Declined(format!(
                     "partition {partition} needs {replicas} {nodes}, but only {holders} would be \
                      available: add or replace a node, or lower `replicas`"
-                ),
-                false => format!(
+                )),
+                false => Declined(format!(
                     "no node can take a replica of partition {partition} within its memory, its \
                      disk and the zone rule: add a node first"
-                ),
+                )),
             });
         }
         let current = map.placement.replicas(partition);
@@ -554,16 +571,16 @@ fn check_plan(map: &ClusterMap, reachable: &BTreeSet<NodeId>) -> Result<(), Stri
             && is_leaving(&node)
             && !reachable.contains(node)
         {
-            return Err(format!(
+            return Err(Declined(format!(
                 "only node {node} holds partition {partition}, and it is unreachable: restart it, \
                  or decommission it with --accept-loss to discard the keys that no other node has"
-            ));
+            )));
         }
         if current.iter().any(|node| is_leaving(&node)) && !has_quorum(current, reachable) {
-            return Err(format!(
+            return Err(Declined(format!(
                 "the replicas cannot move with {}: restart or replace the missing nodes first",
                 without_quorum(map, partition, reachable)
-            ));
+            )));
         }
     }
     Ok(())

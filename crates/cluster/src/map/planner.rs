@@ -27,7 +27,7 @@ mod leaders;
 
 pub use self::leaders::choose_leaders;
 
-use super::repartition::SplitPhase;
+use super::pending_split::SplitPhase;
 use super::{ClusterMap, Member, MemberState};
 use crate::placement::Assignment;
 use quorate_base::class::TableMode;

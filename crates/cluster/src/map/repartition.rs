@@ -11,14 +11,15 @@
 //! transactions in progress, and seals all parents or none. A sealed parent keeps its Raft group until no
 //! other partition can ask about its transactions. `docs/internals/splits.md` follows a split step by step.
 
-use super::controller::PollReport;
+use super::pending_split::{Repartition, SplitPhase};
+use super::reports::PollReport;
 use super::{ClusterMap, planner};
 use crate::placement::Assignment;
 use quorate_base::class::Class;
+use quorate_base::error::Declined;
 use quorate_base::ids::{NodeId, PartitionId, ReplicaId};
 use quorate_base::schema::{PARTITIONS_MAX, Stage};
 use quorate_base::slots::{SlotRange, SlotRanges};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most splits and merges that run at once.
@@ -37,49 +38,6 @@ const RETRY_AFTER_MS: u64 = 10_000;
 /// lost a reply can get it meanwhile. Afterwards, it reports an unknown outcome.
 const LINGER_MS: u64 = 10_000;
 
-/// A split or merge in progress.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Repartition {
-    /// The partitions that are replaced, in order of slot.
-    pub parents: Vec<PartitionId>,
-    /// The slots of each child, in order.
-    pub slots: Vec<SlotRange>,
-    /// The children, in the same order. They get their ids when `Gather` ends.
-    pub children: Vec<PartitionId>,
-    /// The nodes of all replicas.
-    pub nodes: Vec<NodeId>,
-    /// The current step.
-    pub phase: SplitPhase,
-    /// The revision that created the children, which numbers the seal. During `Gather`, it is the revision
-    /// that began that phase.
-    pub attempt: u64,
-}
-
-/// A step of a [`Repartition`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SplitPhase {
-    /// The parents move to the same nodes.
-    Gather,
-    /// The nodes create the children, and the parents may be sealed at any moment.
-    Seal,
-    /// The children serve, and write their first snapshots.
-    Settle,
-}
-
-/// One node's progress in the splits and merges.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepartitionReport {
-    /// The partitions that the node leads, whose voters are all up to date, and that run no backup.
-    pub steady: Vec<PartitionId>,
-    /// The children of which the node has a founding replica without a snapshot.
-    pub founding: Vec<PartitionId>,
-    /// The partitions of which the node's replica has a snapshot.
-    pub saved: Vec<PartitionId>,
-    /// The sealed partitions that the node leads, and whose commits all participants have confirmed.
-    pub finished: Vec<PartitionId>,
-}
-
 /// The transactions that end the phase `Seal`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealOrder {
@@ -89,59 +47,6 @@ pub struct SealOrder {
     pub attempt: u64,
     /// Whether to try the seal. In either case, a cancellation follows, and its result is the outcome.
     pub should_seal: bool,
-}
-
-impl Repartition {
-    /// Returns a noun phrase, such as `the split of partition 3 into 2 parts`.
-    pub fn describe(&self) -> String {
-        match &self.parents[..] {
-            [parent] => format!("the split of partition {parent} into {} parts", self.slots.len()),
-            [first, second] => format!("the merge of partitions {first} and {second}"),
-            parents => {
-                format!("the merge of {} partitions with slots {}", parents.len(), self.slots[0])
-            }
-        }
-    }
-
-    /// Returns the free disk space that each node needs. The parents' files stay until the children have snapshots.
-    /// A merged partition also needs room for a log of its own size, or it would soon raise the disk alarm.
-    fn disk_bytes(&self, map: &ClusterMap) -> u64 {
-        let all = self
-            .parents
-            .iter()
-            .chain(&self.children)
-            .filter_map(|id| map.placement.assignment(*id));
-        let bytes = all.map(|one| one.bytes).fold(0, u64::saturating_add);
-        bytes.saturating_mul(if self.parents.len() > 1 { 2 } else { 1 })
-    }
-
-    pub(super) fn is_valid(&self, map: &ClusterMap) -> bool {
-        let (parents, children) = match self.phase {
-            SplitPhase::Settle => (Stage::Sealed, Stage::Serving),
-            SplitPhase::Gather | SplitPhase::Seal => (Stage::Serving, Stage::Planned),
-        };
-        let range = self.parents.first().map(|first| map.schema.range_of(*first));
-        let slots_of = |ids: &[PartitionId], stage| -> Option<Vec<SlotRange>> {
-            let extent = |id| {
-                map.schema.extent(id).filter(|one| (Some(one.range), one.stage) == (range, stage))
-            };
-            ids.iter().map(|id| Some(extent(*id)?.slots)).collect()
-        };
-        let all = SlotRange::join(self.slots.iter().copied());
-        all.is_some()
-            && range.and_then(|range| map.schema.class(range)).is_some_and(Class::uses_raft)
-            && slots_of(&self.parents, parents).and_then(SlotRange::join) == all
-            && self
-                .parents
-                .iter()
-                .all(|id| map.repartition_of(*id).is_some_and(|one| std::ptr::eq(one, self)))
-            && match self.phase {
-                SplitPhase::Gather => self.children.is_empty(),
-                SplitPhase::Seal | SplitPhase::Settle => {
-                    slots_of(&self.children, children).as_ref() == Some(&self.slots)
-                }
-            }
-    }
 }
 
 impl ClusterMap {
@@ -185,7 +90,7 @@ pub(super) fn request(
     mut parents: Vec<PartitionId>,
     cut: Option<u16>,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     parents.sort_by_key(|id| map.schema.extent(*id).map(|extent| extent.slots));
     let is_same = |one: &Repartition| {
         one.parents == parents && one.slots.get(1).map(|second| second.first) == cut
@@ -198,9 +103,9 @@ pub(super) fn request(
         .filter(|id| map.schema.class_of(**id).is_some_and(Class::is_elastic))
         .find_map(|id| map.schema.fixed_count(map.schema.range_of(*id)))
     {
-        return Err(format!(
+        return Err(Declined(format!(
             "`partitions` fixes the count at {count}: change or remove it, and run `admin apply`"
-        ));
+        )));
     }
     begin(map, map.revision + 1, parents, cut.as_slice(), "an operator requested it", reachable)
 }
@@ -216,11 +121,11 @@ pub(super) fn begin(
     cuts: &[u16],
     reason: &str,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     if map.repartitions.len() >= CONCURRENT_MAX {
-        return Err(format!(
+        return Err(Declined(format!(
             "{CONCURRENT_MAX} splits and merges are in progress: wait, and try again"
-        ));
+        )));
     }
     let slots = child_slots(map, &parents, cuts)?;
     let largest =
@@ -249,7 +154,7 @@ fn child_slots(
     map: &ClusterMap,
     parents: &[PartitionId],
     cuts: &[u16],
-) -> Result<Vec<SlotRange>, String> {
+) -> Result<Vec<SlotRange>, Declined> {
     let mut extents = Vec::new();
     for &id in parents {
         let extent = map.schema.extent(id).filter(|one| one.stage == Stage::Serving);
@@ -257,12 +162,15 @@ fn child_slots(
             "partition {id} has no slots: `admin partitions` lists the current ones"
         ))?);
         if !map.schema.class_of(id).is_some_and(Class::is_elastic) {
-            return Err(format!(
+            return Err(Declined(format!(
                 "partition {id} is fixed: only strong, replicated tables split and merge"
-            ));
+            )));
         }
         if let Some(change) = map.repartition_of(id) {
-            return Err(format!("{} is in progress: wait, and try again", change.describe()));
+            return Err(Declined(format!(
+                "{} is in progress: wait, and try again",
+                change.describe()
+            )));
         }
     }
     let all = SlotRange::join(extents.iter().map(|one| one.slots));
@@ -271,13 +179,15 @@ fn child_slots(
     let slots = all.cut(cuts.iter().copied().take(PARTS_MAX - 1));
     match cuts {
         [] if !(2..=PARTS_MAX).contains(&parents.len()) => {
-            Err(format!("a merge needs 2 to {PARTS_MAX} partitions"))
+            Err(Declined(format!("a merge needs 2 to {PARTS_MAX} partitions")))
         }
-        [cut, ..] if slots.len() == 1 => Err(format!("slot {cut} does not divide the slots {all}")),
+        [cut, ..] if slots.len() == 1 => {
+            Err(Declined(format!("slot {cut} does not divide the slots {all}")))
+        }
         _ if map.schema.ids_of(extents[0].range).len() + slots.len() - parents.len()
             > PARTITIONS_MAX.into() =>
         {
-            Err(format!("a table has at most {PARTITIONS_MAX} partitions"))
+            Err(Declined(format!("a table has at most {PARTITIONS_MAX} partitions")))
         }
         _ => Ok(slots),
     }
@@ -298,7 +208,7 @@ fn check_gathering(
     map: &ClusterMap,
     change: &Repartition,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     if usize::from(map.class_of(change.parents[0]).replicas) != change.nodes.len() {
         return Err("the number of replicas is changing".into());
     }
@@ -317,17 +227,17 @@ fn check_gathering(
         let missing = parents.filter(|one| !one.replicas_after_move().contains(node));
         let bytes = missing.map(|one| member.charge(one)).fold(0, u64::saturating_add);
         if bytes > 0 && planner::headroom(map)[node].is_none_or(|room| room < bytes) {
-            return Err(format!("node {node} has no room for the merged partition"));
+            return Err(Declined(format!("node {node} has no room for the merged partition")));
         }
         let others =
             map.repartitions.iter().filter(|one| *one != change && one.nodes.contains(node));
         let needed =
             others.chain([change]).map(|one| one.disk_bytes(map)).fold(bytes, u64::saturating_add);
         if member.free_disk.is_some_and(|free| free < needed) {
-            return Err(format!(
+            return Err(Declined(format!(
                 "node {node} needs {} MiB of free disk space",
                 needed.div_ceil(1 << 20)
-            ));
+            )));
         }
     }
     Ok(())
@@ -429,7 +339,7 @@ impl Repartitioner {
                     .and_then(|()| create_children(map, &change, reports))
                     .err(),
                 SplitPhase::Seal if outcome(&change).is_some() => {
-                    Some("a node, a lock or a backup delayed it".to_owned())
+                    Some("a node, a lock or a backup delayed it".into())
                 }
                 SplitPhase::Seal => {
                     // A backup may have begun since the phase `Gather`.
@@ -509,7 +419,7 @@ fn create_children(
     map: &mut ClusterMap,
     change: &Repartition,
     reports: &BTreeMap<NodeId, PollReport>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     // An older report may predate the last move.
     let details = |node: &NodeId| {
         Some(&reports.get(node).filter(|one| one.revision + 1 >= map.revision)?.details)

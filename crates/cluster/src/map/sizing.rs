@@ -15,21 +15,15 @@
 //!
 //! A slow cluster looks idle, and merging would slow it down further. That is why merges go by the peak.
 
-mod survey;
 #[cfg(test)]
 mod tests;
 
-pub use self::survey::{PartitionSurvey, RequestSample, RequestSampler, Survey};
-
 use super::repartition::{self, PARTS_MAX};
+use super::survey::{PartitionSurvey, SURVEY_INTERVAL_MS, Survey};
 use super::{ClusterMap, Member, MemberState};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_base::slots::SlotRange;
-
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The time between two surveys, in ms.
-pub const SURVEY_INTERVAL_MS: u64 = 5_000;
 
 /// The number of equal parts that [`PartitionSurvey::quantiles`] delimit.
 pub const QUANTILES: usize = 256;

@@ -14,9 +14,10 @@
 //! with all its voters, so the last phase survives the loss of a minority. After its timeout the tables
 //! open anyway, and a partition without a leader affects only its own keys.
 
-use super::controller::PollReport;
+use super::reports::PollReport;
 use super::{ClusterMap, planner, policies};
 use crate::placement::Assignment;
+use quorate_base::error::Declined;
 
 use quorate_base::ids::{NodeId, PartitionId, ReplicaId, TableIndex};
 use quorate_base::schema::{Schema, Stage};
@@ -68,7 +69,7 @@ pub(super) fn begin(
     map: &mut ClusterMap,
     next: &Schema,
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Declined> {
     if !next.is_valid() && next.has_room() {
         return Err("the tables are invalid".into());
     }
@@ -105,7 +106,9 @@ pub(super) fn begin(
         );
     }
     if let Some(node) = map.members.keys().find(|node| !reachable.contains(node)) {
-        return Err(format!("node {node} is unreachable: start or decommission it first"));
+        return Err(Declined(format!(
+            "node {node} is unreachable: start or decommission it first"
+        )));
     }
     check_holders(map, next)?;
     let (phase, revision) = (TablePhase::Closing, map.revision + 1);
@@ -118,11 +121,13 @@ fn holders(map: &ClusterMap) -> Vec<NodeId> {
     map.members.values().filter(|member| member.may_hold()).map(|one| one.node.id).collect()
 }
 
-fn check_holders(map: &ClusterMap, next: &Schema) -> Result<(), String> {
+fn check_holders(map: &ClusterMap, next: &Schema) -> Result<(), Declined> {
     let nodes = holders(map).len();
     let mut replicas = TableIndex::all().map(|table| (table, next.definition(table).0.replicas));
     replicas.find(|(_, count)| usize::from(*count) > nodes).map_or(Ok(()), |(table, count)| {
-        Err(format!("table {table} needs {count} nodes, but {nodes} can hold it: add nodes first"))
+        Err(Declined(format!(
+            "table {table} needs {count} nodes, but {nodes} can hold it: add nodes first"
+        )))
     })
 }
 
@@ -162,10 +167,12 @@ pub(super) fn advance(
                 (Some(table), ..) => Err(format!("table {table} has keys")),
                 (None, Some(id), _) => timed_out(format!("partition {id} is unavailable")),
                 (None, None, Some(node)) => timed_out(format!("node {node} is down")),
-                (None, None, None) => with_schema(map, &change.next, &generations).map(|next| {
-                    *map = next;
-                    Some(TablePhase::Opening)
-                }),
+                (None, None, None) => {
+                    with_schema(map, &change.next, &generations).map_err(String::from).map(|next| {
+                        *map = next;
+                        Some(TablePhase::Opening)
+                    })
+                }
             }
         }
         TablePhase::Opening => {
@@ -192,7 +199,7 @@ fn with_schema(
     map: &ClusterMap,
     next: &Schema,
     generations: &BTreeMap<NodeId, u32>,
-) -> Result<ClusterMap, String> {
+) -> Result<ClusterMap, Declined> {
     check_holders(map, next)?;
     let next = &next.clone().with_partitions_of(&map.schema);
     if !next.has_room() {
@@ -211,10 +218,10 @@ fn with_schema(
     for (id, planned) in planner::complete(&map).placement.iter().skip(first_new) {
         let replicas = planned.replicas.clone();
         if replicas.len() < map.class_of(id).replicas.into() {
-            return Err(format!(
+            return Err(Declined(format!(
                 "too few nodes can take a replica of partition {id} within their memory, their disks \
                  and the zone rule"
-            ));
+            )));
         }
         let since = replicas.iter().map(|node| (*node, map.revision)).collect();
         let founder = |node: &NodeId| ReplicaId::new(*node, generations[node]);

@@ -1,5 +1,6 @@
-use super::controller::{Controller, ControllerAction, LeaderReport, ReportDetails};
+use super::controller::{Controller, ControllerAction};
 use super::edit::{self, MapEdit};
+use super::reports::{LeaderReport, ReportDetails};
 use super::*;
 use crate::placement::{MovePhase, MoveResult};
 use quorate_base::class::TableMode;

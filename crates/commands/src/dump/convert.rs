@@ -4,7 +4,7 @@ use super::code;
 use super::input::VALKEY_VERSION;
 use super::part::decode;
 use super::payload::PayloadWriter;
-use super::read_file::RdbError;
+use super::rdb_error::RdbError;
 use super::target::RdbTarget;
 use super::write::{dump_with, write_value};
 use quorate_base::ids::Millis;

@@ -3,11 +3,13 @@
 //! `RESTORE` decodes a value whole. An import decodes a large value in *parts* of bounded size,
 //! each of which is a smaller value of the same type.
 
+pub(super) mod read_stream;
+
+use self::read_stream::{StreamLayout, read_stream};
 use super::input::{PayloadReader, RESTORED_BYTES_MAX, StringHead};
 use super::intset::read_intset;
 use super::legacy::{read_ziplist, read_zipmap};
 use super::listpack::{EntryVisitor, PackedEntry, read_listpack};
-use super::read_stream::{StreamLayout, read_stream};
 use super::stream::DumpedStream;
 use super::strings::Strings;
 use super::{code, foreign};

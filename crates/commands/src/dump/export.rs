@@ -241,7 +241,7 @@ impl Export {
                 self.held_bytes = 0;
             }
         });
-        decoded.map_err(damaged)?;
+        decoded.map_err(|problem| damaged(problem.0))?;
         if !is_valid {
             return Err(damaged("invalid record".into()));
         }
@@ -284,7 +284,9 @@ impl UnreadImage {
             let mut stream = ImageStream::default();
             stream.push(chunk);
             let partition = self.handle.partition;
-            stream.decode(1, &mut |_| {}).map_err(|defect| DamagedImage { partition, defect })?;
+            stream
+                .decode(1, &mut |_| {})
+                .map_err(|defect| DamagedImage { partition, defect: defect.0 })?;
             self.group = stream.watermark().map(|mark| mark.group);
         }
         Ok(())

@@ -5,7 +5,7 @@ use super::build::{build, build_large};
 use super::dumped::{DecodeLimits, Dumped, ValueDecoder};
 use super::input::PayloadReader;
 use super::native::{PIECE, STREAM_PART, payload, positioned_payload};
-use super::read_file::{RdbError, RdbProblem};
+use super::rdb_error::{RdbError, RdbProblem};
 use super::{code, foreign};
 use quorate_store::large::Large;
 use quorate_store::tables::{KeyHasher, Tables};

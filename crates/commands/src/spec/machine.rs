@@ -1,6 +1,6 @@
 //! The state machine, which runs operations in a partition and estimates their cost.
 
-use super::{CODES, WRITE, by_code, effects, spec_of, traits_of};
+use super::{CODES, Redis, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
 use crate::command::{COPIES_VALUE, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES};
 use crate::error::refusal_text;
@@ -14,10 +14,6 @@ use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
-
-/// The state machine that runs Redis commands in a partition.
-#[derive(Debug)]
-pub struct Redis;
 
 impl StateMachine for Redis {
     #[inline]

@@ -130,7 +130,7 @@ fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
         }
     };
     put(b"entries-read", info.read.map(|read| read as i64));
-    put(b"lag", log.lag(info));
+    put(b"lag", log.lag(info.last, info.read));
 }
 
 pub(super) fn groups(call: &mut Call<'_>) -> CommandResult {

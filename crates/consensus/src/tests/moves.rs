@@ -95,7 +95,7 @@ fn successor_leaves_the_joint_configuration_of_a_move() {
     let mut cluster = Cluster::with_leader(3);
     cluster.run(300);
     let new = begin_switch(&mut cluster, 1, 3, 4);
-    cluster.deliver_until(|cluster| cluster[1].latest_members().is_joint());
+    cluster.deliver_until(|cluster| cluster[1].members().is_joint());
     cluster.isolate(1);
     let members = Members::of([replica_id(1), replica_id(2), new]);
     assert!(cluster.run_until(5_000, |cluster| *cluster[2].members() == members));
@@ -110,7 +110,7 @@ fn sole_replica_moves_although_its_node_dies_after_the_handover() {
     cluster.run(1_000);
     assert!(cluster[1].is_serving() && cluster[1].members().is_joint());
     assert!(cluster[1].knows_members(new) && cluster[1].transfer(new));
-    cluster.deliver_until(|cluster| !cluster[2].latest_members().is_joint());
+    cluster.deliver_until(|cluster| !cluster[2].members().is_joint());
     cluster.isolate(1);
     cluster.run(3_000);
     assert!(cluster[2].is_serving());

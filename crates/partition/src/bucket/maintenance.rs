@@ -1,6 +1,7 @@
 //! The periodic work on a Bucket's tables, and the settings that control it: snapshots, backups, expiry, and the
 //! incremental growing and freeing of tables.
 
+use super::partition_set::TICKS_A_SECOND;
 use super::{Outbox, PartitionSet};
 use crate::Partition;
 use crate::sweep::Sweep;
@@ -17,9 +18,6 @@ pub(super) const EXPIRE_SHARED_STEPS_MAX: usize = 64;
 
 /// The time in which active expiry tries to visit all keys.
 const EXPIRE_ROUND_SECONDS: usize = 30;
-
-/// The number of calls to [`Bucket::tick`](super::Bucket::tick) per second.
-pub(super) const TICKS_A_SECOND: usize = 10;
 
 /// The number of items that a step of active expiry must remove for another step to follow in the
 /// same tick. As in Redis, the work scales with the number of expired keys, up to a limit.

@@ -20,7 +20,7 @@ use crate::proposals::{Completion, ProposalPipeline};
 use crate::replica::Mutation;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet};
 use quorate_batch::machine::StateMachine;
-use quorate_cluster::map::controller::{LeaderReport, PollReport, ReportDetails};
+use quorate_cluster::map::reports::{LeaderReport, PollReport, ReportDetails};
 use quorate_cluster::placement::{
     Assignment, Move, MovePhase, MoveResult, Placement, is_safe_switch,
 };

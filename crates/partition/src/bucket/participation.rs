@@ -8,6 +8,7 @@ use super::{Outbox, PartitionSet};
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use bytes::Bytes;
+use quorate_base::error::{Damaged, InvalidMessage};
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::GroupConfig;
@@ -77,7 +78,7 @@ impl Participation {
         partitions: &mut PartitionSet<M>,
         id: PartitionId,
         setup: Option<&GroupConfig>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let Some(pipeline) = partitions.get_mut(id).and_then(Partition::pipeline_mut) else {
             return Ok(());
         };
@@ -136,7 +137,7 @@ impl Participation {
         to: PartitionId,
         message: &Bytes,
         now: Now,
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidMessage> {
         if let Some(buffered) = &mut self.paused_messages {
             // Raft resends any message that is dropped here.
             if buffered.len() < PAUSED_MESSAGES_MAX {

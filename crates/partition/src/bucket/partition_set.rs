@@ -9,7 +9,6 @@
 //! Every partition is still visited every five seconds. That suffices for the slow timers, such as
 //! the expiry of watches and the snapshot of a mostly obsolete log.
 
-use super::maintenance::TICKS_A_SECOND;
 use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use quorate_base::ids::PartitionId;
@@ -239,3 +238,6 @@ impl<M: StateMachine> PartitionSet<M> {
         !self.held.iter().any(|one| one.is_active)
     }
 }
+
+/// The number of calls to [`Bucket::tick`](super::Bucket::tick) per second.
+pub(super) const TICKS_A_SECOND: usize = 10;

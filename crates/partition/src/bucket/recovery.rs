@@ -2,6 +2,7 @@
 
 use super::Bucket;
 use crate::replica::ApplyResults;
+use quorate_base::error::Damaged;
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{Committed, Group};
@@ -12,7 +13,7 @@ impl<M: StateMachine> Bucket<M> {
     ///
     /// # Errors
     /// Returns a description if an entry cannot be read.
-    pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), String> {
+    pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), Damaged> {
         let Some(partition) = self.partitions.get_mut(id) else { return Ok(()) };
         partition.local.replica.set_thresholds(self.maintenance.thresholds);
         // No client or transaction waits for these entries, so they have no output.

@@ -10,9 +10,12 @@
 //! pending transaction. A sender that knows a post-flush address has therefore applied the flush
 //! itself.
 
+pub mod anti_entropy;
+pub mod tombstones;
+
+use self::anti_entropy::RepairRound;
+use self::tombstones::TombstoneCollector;
 use super::PartitionSet;
-use super::anti_entropy::RepairRound;
-use super::tombstones::TombstoneCollector;
 use crate::Partition;
 use quorate_base::class::Conflict;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex};

@@ -22,7 +22,7 @@ use quorate_base::schema::Stage;
 use quorate_base::slots::SlotRange;
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::map::repartition::RepartitionReport;
+use quorate_cluster::map::reports::RepartitionReport;
 use std::collections::BTreeMap;
 
 /// The splits and merges in which a Bucket takes part.

@@ -4,7 +4,8 @@ use super::Bucket;
 use crate::partition::Partition;
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
-use quorate_cluster::map::sizing::{PartitionSurvey, QUANTILES, Survey};
+use quorate_cluster::map::sizing::QUANTILES;
+use quorate_cluster::map::survey::{PartitionSurvey, Survey};
 use std::collections::BTreeMap;
 
 /// The assumed operations per millisecond of CPU time, where the platform does not measure it.

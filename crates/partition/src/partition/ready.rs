@@ -9,6 +9,7 @@ use crate::proposals::{Completion, Completions, ProposalPipeline, ProposedEntry}
 use crate::record::OutcomeMarker;
 use crate::replica::{Applied, ApplyResults};
 use crate::snapshots::ToSnapshotStore;
+use quorate_base::error::Damaged;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, TableIndex, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::OpResult;
@@ -58,7 +59,7 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let timestamp = match self.is_led_here() {
             true => {
                 self.local.warn_of_clock_jump(now);
@@ -102,7 +103,7 @@ impl<M: StateMachine> Partition<M> {
         output: &mut Output,
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
         pipeline.group_mut().set_clock_reading(self.local.clock.known());
         pipeline.drive(now, output);
@@ -175,7 +176,7 @@ impl<M: StateMachine> Partition<M> {
         Committed { index, term, data }: &Committed,
         own: Option<&ProposedEntry>,
         results: &mut ApplyResults,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         self.snapshots.applied(data.len());
 
         let replica = &mut self.local.replica;
@@ -188,7 +189,9 @@ impl<M: StateMachine> Partition<M> {
             None => replica.apply_entry(data, own.is_some(), results),
         };
         self.local.tail.push(self.local.position_at(*index, *term), data);
-        applied.map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))
+        applied
+            .map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))
+            .map_err(Damaged::from)
     }
 
     /// Applies a committed entry, and completes the proposals that it resolves.
@@ -198,7 +201,7 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let ReadyOutput { answers, replies, outcomes, .. } = turn;
         let position = Position { term: entry.term, index: entry.index };
         let own =

@@ -77,7 +77,7 @@ fn sample(writer: &mut EntryWriter) -> Bytes {
 }
 
 /// Decodes an entry into one line per mutation. Fails if the entry is corrupt.
-fn decoded(entry: &[u8]) -> Result<Vec<String>, Damaged> {
+fn decoded(entry: &[u8]) -> Result<Vec<String>, DamagedAt> {
     let mut entry = Entry::read(entry)?;
     let mut layout = Layout::default();
     let mut decoded = vec![format!("at {}", entry.timestamp().0)];

@@ -4,6 +4,7 @@
 use super::finished::CoordinatorHistory;
 use super::intents::{Write, Writes};
 use super::{Intent, Outcome, Replica};
+use quorate_base::error::Damaged;
 use quorate_base::ids::{
     CoordinatorId, Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId,
 };
@@ -126,7 +127,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    pub(crate) fn restore_intent(&mut self, content: &[u8]) -> Result<(), String> {
+    pub(crate) fn restore_intent(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let (txn, intent): (TxnId, Intent) = pages::read_value(content)?;
         let known = match &intent.writes {
             Writes::Part(bytes) => {
@@ -141,30 +142,30 @@ impl<M: StateMachine> Replica<M> {
             }),
         };
         if !known || self.intents.contains_key(&txn) {
-            return Err(format!("invalid or duplicate intent of {txn}"));
+            return Err(Damaged(format!("invalid or duplicate intent of {txn}")));
         }
         self.add_intent(txn, intent);
         Ok(())
     }
 
-    pub(crate) fn restore_outcome(&mut self, content: &[u8]) -> Result<(), String> {
+    pub(crate) fn restore_outcome(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let (txn, outcome): (TxnId, Outcome) = pages::read_value(content)?;
         if self.outcomes.contains(txn) {
-            return Err(format!("duplicate outcome of {txn}"));
+            return Err(Damaged(format!("duplicate outcome of {txn}")));
         }
         self.outcomes.insert(txn, &outcome);
         Ok(())
     }
 
-    pub(crate) fn restore_finished(&mut self, content: &[u8]) -> Result<(), String> {
+    pub(crate) fn restore_finished(&mut self, content: &[u8]) -> Result<(), Damaged> {
         let (node, ends): (NodeId, CoordinatorHistory) = pages::read_value(content)?;
         match self.finished.by_coordinator.insert(CoordinatorId::of(node, ends.below), ends) {
             None => Ok(()),
-            Some(_) => Err(format!("duplicate finished transactions of node {node}")),
+            Some(_) => Err(Damaged(format!("duplicate finished transactions of node {node}"))),
         }
     }
 
-    pub(crate) fn restore_progress(&mut self, content: &[u8]) -> Result<(), String> {
+    pub(crate) fn restore_progress(&mut self, content: &[u8]) -> Result<(), Damaged> {
         self.restored_progress = Some(pages::read_value(content)?);
         Ok(())
     }

@@ -9,7 +9,7 @@ use quorate_store::tables::CopyPurpose;
 /// An upper bound in bytes on the streams in these tests.
 const LENGTH: u64 = 1 << 30;
 
-fn restore(stream: &[u8], generator: &mut LogGenerator) -> Result<Replica<Redis>, Damaged> {
+fn restore(stream: &[u8], generator: &mut LogGenerator) -> Result<Replica<Redis>, DamagedAt> {
     let mut restorer = Restorer::new(ID, hasher(), LENGTH);
     let longest = [2, 20, 1_000, 100_000][generator.rng.below(4)];
     let mut rest = stream;

@@ -1,6 +1,5 @@
 //! Dots, which identify writes, and contexts, which are version vectors of dots.
 
-use super::record::TIMESTAMP_SHIFT;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -162,3 +161,7 @@ impl fmt::Display for Dot {
         write!(f, "{}:{}", self.replica, self.number)
     }
 }
+
+/// The number of bits by which a timestamp is shifted in a dot's number. A replica can write a key
+/// 4096 times per millisecond before the numbers run ahead of the clock.
+pub(super) const TIMESTAMP_SHIFT: u32 = 12;

@@ -1,6 +1,6 @@
 //! The record that a key of an eventual table holds: the writes that no later write has replaced.
 
-use super::context::{Context, Dot};
+use super::context::{Context, Dot, TIMESTAMP_SHIFT};
 use crate::key::KeyHasher;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, ReplicaId};
@@ -11,10 +11,6 @@ use std::collections::BTreeSet;
 /// The maximum number of siblings per key. Every write without a prior read adds a sibling, so the
 /// count needs a limit.
 pub const SIBLINGS_MAX: usize = 64;
-
-/// The number of bits by which a timestamp is shifted in a dot's number. A replica can write a key
-/// 4096 times per millisecond before the numbers run ahead of the clock.
-pub(super) const TIMESTAMP_SHIFT: u32 = 12;
 
 /// The exclusive upper bound on write times in milliseconds, which falls in the year 10889.
 const TIME_MAX: u64 = 1 << 48;

@@ -27,9 +27,8 @@
 //!
 //! - When a leaf id needs more bits, the affected segment shortens its tags.
 
-use super::leaf::ScoredMember;
+use super::leaf::{LeafSlab, ScoredMember};
 use super::slab::Rows;
-use super::tree::Tree;
 use crate::cursor::{Cursor, PREFIX_BITS, TAG_BITS};
 use crate::key::KeyHasher;
 use crate::memory::{class, prefetch};
@@ -146,7 +145,7 @@ impl Index {
     }
 
     /// Indexes a member that has already been inserted into `leaf`.
-    pub(super) fn insert(&mut self, hash: u64, leaf: u32, tree: &Tree) {
+    pub(super) fn insert(&mut self, hash: u64, leaf: u32, leaves: &LeafSlab) {
         let mut at = self.route(hash);
         while self.segments[at].is_full() {
             let segment = &self.segments[at];
@@ -154,7 +153,7 @@ impl Index {
                 || segment.depth < PREFIX_BITS
                     && self.directory.len() * 2 <= self.segments.len() * DIRECTORY_SLACK;
             if segment.cells.len() >= self.cells_split && may_split {
-                self.split(at, (hash, leaf), tree);
+                self.split(at, (hash, leaf), leaves);
                 at = self.route(hash);
             } else {
                 let capacity = segment.cells.len();
@@ -227,7 +226,7 @@ impl Index {
 
     /// Splits a segment on the next hash bit. `newcomer` is the hash and leaf of a member that is
     /// already in the tree but not yet indexed.
-    fn split(&mut self, left: usize, newcomer: (u64, u32), tree: &Tree) {
+    fn split(&mut self, left: usize, newcomer: (u64, u32), leaves: &LeafSlab) {
         let right = self.segments.len();
         let IndexSegment { depth, prefix, .. } = self.segments[left];
         if depth == self.depth {
@@ -242,7 +241,7 @@ impl Index {
         self.heap -= old.cells.heap();
         let mut parts = [Vec::new(), Vec::new()];
         let mut met = false;
-        for (leaf, hash) in self.members(tree, &old) {
+        for (leaf, hash) in self.members(leaves, &old) {
             // Skip only one match, because an indexed member may have the same hash and leaf.
             if (hash, leaf) == newcomer && !std::mem::replace(&mut met, true) {
                 continue;
@@ -320,23 +319,23 @@ impl Index {
 
     /// Returns the leaf and hash of each member of a segment. Makes separate passes over the leaf
     /// headers, fingerprints and members, so that the cache misses in each pass overlap.
-    fn members(&self, tree: &Tree, segment: &IndexSegment) -> Vec<(u32, u64)> {
+    fn members(&self, leaves: &LeafSlab, segment: &IndexSegment) -> Vec<(u32, u64)> {
         let mut cells: Vec<u32> = segment.cells_from(0).collect();
         // Equal cells refer to members of the same leaf, and one search finds them all.
         cells.sort_unstable();
         cells.dedup();
         for &cell in &cells {
-            prefetch((&raw const tree.leaves[segment.leaf(cell)]).cast());
+            prefetch((&raw const leaves[segment.leaf(cell)]).cast());
         }
         let mut candidates = Vec::with_capacity(cells.len() * 2);
         for (at, &cell) in cells.iter().enumerate() {
             if let Some(&ahead) = cells.get(at + PREFETCH_DISTANCE) {
-                let prints = tree.leaves[segment.leaf(ahead)].fingerprints_address();
+                let prints = leaves[segment.leaf(ahead)].fingerprints_address();
                 prefetch(prints);
                 prefetch(prints.wrapping_add(64));
                 prefetch(prints.wrapping_add(128));
             }
-            let leaf = &tree.leaves[segment.leaf(cell)];
+            let leaf = &leaves[segment.leaf(cell)];
             let (fingerprint, mask) = segment.fingerprint(cell);
             leaf.each_fingerprint_match(fingerprint, mask, |at| {
                 let offset = leaf.offset(at);
@@ -347,7 +346,7 @@ impl Index {
         let mut members = Vec::with_capacity(cells.len());
         for (cell, at, offset) in candidates {
             let leaf = segment.leaf(cell);
-            let hash = self.hash(tree.leaves[leaf].member_from(at, offset));
+            let hash = self.hash(leaves[leaf].member_from(at, offset));
             if segment.matches_hash(cell, hash) {
                 members.push((leaf, hash));
             }
@@ -358,12 +357,12 @@ impl Index {
     /// Visits all members that match `cell`, with their hashes.
     fn each_member<'a>(
         &self,
-        tree: &'a Tree,
+        leaves: &'a LeafSlab,
         segment: &IndexSegment,
         cell: u32,
         mut visit: impl FnMut(u64, ScoredMember<'a>),
     ) {
-        let leaf = &tree.leaves[segment.leaf(cell)];
+        let leaf = &leaves[segment.leaf(cell)];
         let (fingerprint, mask) = segment.fingerprint(cell);
         leaf.each_fingerprint_match(fingerprint, mask, |at| {
             let entry = leaf.entry(at);
@@ -384,7 +383,7 @@ impl Index {
     /// position (prefix, tag) only increases.
     pub(super) fn scan<'a>(
         &'a self,
-        tree: &'a Tree,
+        leaves: &'a LeafSlab,
         cursor: u64,
         budget: usize,
         visit: &mut dyn FnMut(ScoredMember<'a>),
@@ -405,7 +404,7 @@ impl Index {
                 if left == 0 && last != Some(tag) {
                     return Cursor { prefix, depth, tag }.encode();
                 }
-                self.each_member(tree, segment, equal[0], |hash, entry| {
+                self.each_member(leaves, segment, equal[0], |hash, entry| {
                     if window(hash) == 0 {
                         visit(entry);
                         left = left.saturating_sub(1);
@@ -446,7 +445,7 @@ impl Index {
 
     /// Asserts the index's invariants and returns the number of members.
     #[cfg(test)]
-    pub(super) fn check(&self, tree: &Tree) -> usize {
+    pub(super) fn check(&self, leaves: &LeafSlab) -> usize {
         assert_eq!(self.directory.len(), 1 << self.depth);
         let (mut len, mut heap, mut covered) = (0, 0, 0);
         let mut depths = [0; PREFIX_BITS as usize + 1];
@@ -463,7 +462,7 @@ impl Index {
             cells.sort_unstable();
             for equal in cells.chunk_by(|a, b| a == b) {
                 let mut found = 0;
-                self.each_member(tree, segment, equal[0], |_, _| found += 1);
+                self.each_member(leaves, segment, equal[0], |_, _| found += 1);
                 assert_eq!(found, equal.len());
             }
         }

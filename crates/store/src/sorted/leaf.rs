@@ -14,6 +14,7 @@
 //!
 //! Clones of a leaf share the allocation until one of them is modified ([`SharedSlice`]).
 
+use super::slab::Slab;
 use crate::memory::{class, prefetch};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use std::cmp::Ordering;
@@ -552,3 +553,11 @@ impl Leaf {
         }
     }
 }
+
+/// The number of leaves per slab chunk; `INNERS_PER_CHUNK` is the equivalent for inner nodes. The
+/// first write after a clone copies one chunk of leaf headers and one chunk of inner nodes per
+/// level.
+const LEAVES_PER_CHUNK: usize = 256;
+
+/// All leaves of a set, by number.
+pub(super) type LeafSlab = Slab<Leaf, LEAVES_PER_CHUNK>;

@@ -12,7 +12,7 @@
 
 use super::TreeShape;
 use super::index::{Index, fingerprint};
-use super::leaf::{Leaf, NONE, OrderBoundary, ScoredMember, Tie};
+use super::leaf::{Leaf, LeafSlab, NONE, OrderBoundary, ScoredMember, Tie};
 use super::slab::Slab;
 use crate::shared::SharedSlice;
 use smallvec::SmallVec;
@@ -39,16 +39,12 @@ pub(super) struct LeafPosition {
 /// `leaf_bytes / REDISTRIBUTE_DIVISOR` bytes to a sibling, which keeps redistribution infrequent.
 const REDISTRIBUTE_DIVISOR: usize = 64;
 
-/// The number of leaves per slab chunk; `INNERS_PER_CHUNK` is the equivalent for inner nodes. The
-/// first write after a clone copies one chunk of leaf headers and one chunk of inner nodes per
-/// level.
-const LEAVES_PER_CHUNK: usize = 256;
 const INNERS_PER_CHUNK: usize = 4;
 
 /// A counted B+tree of entries, ordered by score and then by member.
 #[derive(Clone)]
 pub(super) struct Tree {
-    pub(super) leaves: Slab<Leaf, LEAVES_PER_CHUNK>,
+    pub(super) leaves: LeafSlab,
     inners: Slab<Inner, INNERS_PER_CHUNK>,
     /// The id of the root: a leaf if the height is 0, otherwise an inner node.
     root: u32,

@@ -2,7 +2,7 @@
 
 use super::block::{BlockEntries, BlockSize, EntryBlock};
 use super::tree::SharedTree;
-use super::{COUNTER_MAX, ConsumerGroup, EntryId, StreamEntry, increment};
+use super::{COUNTER_MAX, EntryId, StreamEntry, increment};
 
 /// A stream's entries, and the ids and counters that outlive deleted entries.
 #[derive(Clone, Default)]
@@ -231,15 +231,15 @@ impl EntryLog {
     }
 
     /// Returns the number of entries not yet delivered to a group, or `None` if deletions make it
-    /// unknown. The rules are those of Redis 8.
-    pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
+    /// unknown. The group has `read` entries, up to the id `last`. The rules follow Redis 8.
+    pub fn lag(&self, last: EntryId, read: Option<u64>) -> Option<i64> {
         let Some(first) = self.first().map(|entry| entry.id) else { return Some(0) };
         // The group's counter does not include entries that were trimmed before it read them.
-        if group.last < first && self.removed < first {
+        if last < first && self.removed < first {
             return Some(self.len as i64);
         }
-        let counted = group.read.filter(|_| !self.has_gap_from(group.last));
-        let read = counted.or_else(|| self.count_up_to(group.last))?;
+        let counted = read.filter(|_| !self.has_gap_from(last));
+        let read = counted.or_else(|| self.count_up_to(last))?;
         Some(self.added as i64 - read as i64)
     }
 

@@ -323,7 +323,7 @@ proptest! {
             act(&mut stream, &mut plain, 0, next);
             for group in stream.groups() {
                 let undelivered = plain.entries.keys().filter(|id| **id > group.state().last).count();
-                let lag = stream.log().lag(group.state());
+                let lag = stream.log().lag(group.state().last, group.state().read);
                 prop_assert!(lag.is_none_or(|lag| lag == undelivered as i64), "{lag:?}, not {undelivered}");
             }
         }

@@ -33,6 +33,8 @@ mod topology;
 
 use super::progress::{Progress, Unit};
 use super::source::SourceOptions;
+pub(super) use super::tables::first_tables;
+use super::tables::strong_classes;
 use super::{Cluster, show};
 use crate::client::link::Link;
 use crate::output;
@@ -52,8 +54,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 use stream::Commands;
-pub(super) use target::first_tables;
-use target::{HOLD, Swap, Target, strong_classes};
+use target::{HOLD, Swap, Target};
 use tokio::time::Instant;
 use topology::{Head, REQUEST_TIMEOUT, Topology};
 

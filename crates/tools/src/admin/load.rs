@@ -16,11 +16,10 @@
 //! Keys that have expired are written like all others. The cluster's clock decides, not the tool's.
 
 use super::report::Report;
-use super::restore::{PIECE_BYTES, piece_bytes};
 use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::tables::ClusterTables;
-use super::writer::{KEY_EXISTS, Writer};
+use super::writer::{KEY_EXISTS, PIECE_BYTES, Writer, piece_bytes};
 use super::{Cluster, show, show_key, unexpected_reply};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_commands::dump::{

@@ -7,7 +7,8 @@ use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
-use quorate_cluster::map::repartition::{SplitPhase, unreached_counts};
+use quorate_cluster::map::pending_split::SplitPhase;
+use quorate_cluster::map::repartition::unreached_counts;
 use quorate_console::health::numbered;
 
 /// The subcommands of `admin partitions`.

@@ -11,20 +11,17 @@
 //! The functions of `output` print above the bars, so other code needs no special care.
 
 use crate::output;
+use crate::output::BARS;
 use indicatif::{
     HumanBytes, HumanCount, HumanDuration, MultiProgress, ProgressBar, ProgressFinish,
     ProgressState, ProgressStyle,
 };
 use std::fmt::Write;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The interval at which a bar is redrawn while its position does not change.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The bars on the terminal. Unset until a command reports progress.
-static BARS: OnceLock<MultiProgress> = OnceLock::new();
 
 /// The quantity that a progress report counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,14 +123,6 @@ pub fn reporter(action: &str, unit: Unit) -> impl FnMut(u64, u64) {
 /// Formats a size, such as "3.00 MiB".
 pub(super) fn human_bytes(bytes: u64) -> String {
     HumanBytes(bytes).to_string()
-}
-
-/// Erases the bars while `print` writes to the terminal.
-pub(crate) fn suspend<T>(print: impl FnOnce() -> T) -> T {
-    match BARS.get().filter(|bars| !bars.is_hidden()) {
-        Some(bars) => bars.suspend(print),
-        None => print(),
-    }
 }
 
 impl Unit {

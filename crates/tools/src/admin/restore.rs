@@ -11,7 +11,7 @@ use super::progress::{Progress, Unit};
 use super::retry::{RetryingClient, is_transient};
 use super::selection::Selection;
 use super::tables::{ClusterTables, TablesNeeded};
-use super::writer::Writer;
+use super::writer::{Writer, piece_bytes};
 use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
 use clap::Args;
 use quorate_archive::manifest::{Catalog, Metadata};
@@ -25,11 +25,6 @@ use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value as StoredValue};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
-/// takes precedence. Chunking is needed because appends can grow a value beyond the limit for one
-/// argument.
-pub(super) const PIECE_BYTES: usize = 1 << 20;
 
 /// The limits on the short strings that are sent together: the bytes of one key and value, the keys that are collected, and the keys of one
 /// command.
@@ -329,18 +324,6 @@ pub(super) fn report_remaining(
         )),
         Err(reason) => show(&format!("the keys in the cluster could not be counted: {reason}")),
     }
-}
-
-/// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
-/// account.
-pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
-    let reply = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
-    let Value::Array(reply) = reply else { return Err(unexpected_reply(&reply)) };
-    let taken = reply.get(1).and_then(|value| match value {
-        Value::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse::<usize>().ok(),
-        _ => None,
-    });
-    Ok(taken.map_or(PIECE_BYTES, |taken| taken.clamp(1, PIECE_BYTES)))
 }
 
 /// Deletes all keys. No fence revokes `FLUSHALL`, so it is not repeated if a node may still hold

@@ -238,7 +238,7 @@ fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleSt
         // A standalone server may have no HTTP port.
         if printed.elapsed() >= PROGRESS_INTERVAL && cluster.map().is_some() {
             cluster.refresh_statuses();
-            show::describe_archive(cluster)
+            super::status::describe_archive(cluster)
                 .iter()
                 .for_each(|line| output::eprint_line(line.trim()));
             printed = Instant::now();

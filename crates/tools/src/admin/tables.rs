@@ -145,3 +145,14 @@ impl ClusterTables {
         self.kind(table).is_some_and(|kind| kind != TableKind::Strong)
     }
 }
+
+/// Returns the storage classes of strong tables, as `/status` describes them.
+pub(crate) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &ClassStatus> {
+    let classes = cluster.statuses().take(1).flat_map(|status| &status.tables);
+    classes.filter(|class| class.mode == ClassMode::Strong)
+}
+
+/// Returns one table of each strong storage class. A hold covers a whole class.
+pub(in crate::admin) fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
+    strong_classes(cluster).filter_map(|class| class.tables.first().copied().map(u64::from))
+}

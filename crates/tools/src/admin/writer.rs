@@ -533,6 +533,23 @@ fn key_of(request: &[u8]) -> String {
     }
 }
 
+/// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
+/// takes precedence. Chunking is needed because appends can grow a value beyond the limit for one
+/// argument.
+pub(super) const PIECE_BYTES: usize = 1 << 20;
+
+/// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
+/// account.
+pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
+    let reply = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
+    let Value::Array(reply) = reply else { return Err(unexpected_reply(&reply)) };
+    let taken = reply.get(1).and_then(|value| match value {
+        Value::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse::<usize>().ok(),
+        _ => None,
+    });
+    Ok(taken.map_or(PIECE_BYTES, |taken| taken.clamp(1, PIECE_BYTES)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

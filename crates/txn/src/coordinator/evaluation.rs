@@ -1,7 +1,7 @@
 //! Computes the next step of an interactive transaction from [`TxnRequest::coordinator_ops`] and
 //! the data that was read under its locks.
 
-use super::interactive::{LockedRead, NextStep, PartitionWrites};
+use super::steps::{LockedRead, NextStep, PartitionWrites};
 use crate::protocol::{LockKey, LockRequest, Prepared, TxnPart, TxnRequest};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_base::meter;

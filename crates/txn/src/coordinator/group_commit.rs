@@ -130,8 +130,11 @@ impl<M: StateMachine> Transactions<M> {
             }
             // A TTL needs an extra lock round, so such writes are grouped only with each other.
             let uses_clock = super::timestamp::uses_clock::<M>(&work);
-            let kind =
-                (self.durability_level(work.parts[0].0), self.replica_sets(&work), uses_clock);
+            let kind = (
+                self.routes.durability_level(work.parts[0].0),
+                self.replica_sets(&work),
+                uses_clock,
+            );
             let members = open.entry(kind).or_default();
             members.push((client, work));
             if members.len() >= self.group_commit.members_max {
@@ -153,7 +156,7 @@ impl<M: StateMachine> Transactions<M> {
     fn can_join_group(&self, work: &TxnRequest) -> bool {
         let [(first, _), _, ..] = work.parts[..] else { return false };
         let is_plain = |(id, part): &(PartitionId, TxnPart)| {
-            self.durability_level(*id) == self.durability_level(first)
+            self.routes.durability_level(*id) == self.routes.durability_level(first)
                 && part.watched.is_empty()
                 && part.locks.is_empty()
                 && part
@@ -165,7 +168,7 @@ impl<M: StateMachine> Transactions<M> {
         work.mode == Mode::Write
             && !work.is_all_or_nothing
             && bytes <= MEMBER_BYTES_MAX
-            && self.durability_level(first).is_logged()
+            && self.routes.durability_level(first).is_logged()
             && work.parts.iter().all(is_plain)
             && !first_keys(work).any(|hash| self.group_commit.busy_keys.contains_key(&hash))
     }
@@ -179,7 +182,7 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn begin_group(&mut self, members: Vec<ClientTxn>, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(work) = join(&members).filter(|work| !self.is_outdated(work)) else {
+        let Some(work) = join(&members).filter(|work| !self.routes.is_outdated(work)) else {
             return self.begin_each(members, now, effects);
         };
         let Some(txn) = self.admit(members[0].0, work, now, effects) else { return };

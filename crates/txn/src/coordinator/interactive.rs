@@ -11,66 +11,15 @@
 //! prevents deadlock. An aborted attempt restarts with all keys requested so far. The client
 //! detects the restart by the new attempt id.
 
+use super::steps::{LockedRead, NextStep};
 use super::timestamp::Round;
 use super::{Phase, Transactions, Txn, TxnEffect, evaluation};
-use crate::protocol::{LockKey, Mode, Prepared, ReadKind, ToPartition, TxnPart};
-use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
+use crate::protocol::{LockKey, Mode, ReadKind, ToPartition, TxnPart};
+use quorate_base::ids::{Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, Replies};
-use quorate_store::key_state::KeyState;
 use std::collections::BTreeMap;
-
-/// The writes of an interactive transaction. A partition that it only reads has no entry.
-pub(super) type PartitionWrites = BTreeMap<PartitionId, Prepared>;
-
-/// One partition's response to the latest lock request of an interactive transaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LockedRead {
-    /// The partition that granted the locks.
-    pub partition: PartitionId,
-    /// Whether the whole partition is locked.
-    pub is_whole: bool,
-    /// The timestamp at which the keys were read.
-    pub timestamp: Millis,
-    /// The time at which the Coordinator received the grant, on its monotonic clock.
-    pub received_at: u64,
-    /// False if a key from an earlier read may have expired since, so that all keys must be read
-    /// again.
-    pub is_consistent: bool,
-    /// Whether the partition has a hold, so that nothing expires.
-    pub is_held: bool,
-    /// Snapshots of the keys.
-    pub snapshots: Vec<KeyState>,
-    /// The replies to the operations in the request.
-    pub replies: Replies,
-}
-
-/// The next step of an interactive transaction, after it has read the locked keys.
-#[derive(Debug)]
-pub enum NextStep {
-    /// Lock and read these keys too. A part may contain operations only if its whole partition is
-    /// already locked.
-    Extend(BTreeMap<PartitionId, TxnPart>),
-    /// Read all locked keys again, at the current time.
-    Refresh,
-    /// Commit these writes to locked keys, and then return these replies. The map is empty for a
-    /// read-only transaction.
-    Commit(PartitionWrites, Replies),
-    /// The script is running long: reject other requests for its keys instead of queueing them.
-    Busy,
-    /// Abort for this reason, without any effect.
-    Abort(Refusal),
-}
-
-impl NextStep {
-    /// Returns the step that commits these operations, and then returns `replies`.
-    pub fn commit(batches: BTreeMap<PartitionId, Batch>, replies: Replies) -> NextStep {
-        let writes = batches.into_iter().map(|(id, batch)| (id, Prepared::Part(batch.into())));
-        NextStep::Commit(writes.collect(), replies)
-    }
-}
 
 impl Txn {
     /// Returns whether the transaction holds all requested locks and is waiting for its client.
@@ -178,11 +127,11 @@ impl<M: StateMachine> Transactions<M> {
             parts[at].1.locks.extend_from_slice(&part.locks);
         }
         let Some(work) = self.active.get(&id.sequence).map(|txn| &txn.request) else { return };
-        if let Some(refusal) = self.fail_fast_reason(work) {
+        if let Some(refusal) = self.routes.fail_fast_reason(work) {
             return self.refuse(id.sequence, refusal, effects);
         }
         // Key locks cannot be upgraded to a partition lock, so restart and take all locks again.
-        if more.values().any(is_whole) || self.first_leaderless(work).is_some() {
+        if more.values().any(is_whole) || self.routes.first_leaderless(work).is_some() {
             self.abort(id.sequence, effects);
             return self.attempt(id.sequence, now, effects);
         }

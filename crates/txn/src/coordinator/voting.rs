@@ -89,20 +89,6 @@ impl VoteState {
 }
 
 impl<M: StateMachine> Transactions<M> {
-    /// Returns whether a participant is a voter: it has a log and as many replicas as the primary.
-    /// The outcome can then be determined whenever the most durable tables are available.
-    ///
-    /// A partition without a log votes only if it is the sole participant and is led by this node,
-    /// so that it cannot fail independently of the Coordinator.
-    pub(super) fn is_voter(&self, txn: &Txn, primary: PartitionId, id: PartitionId) -> bool {
-        let durability = self.durability_level(id);
-        match durability.is_logged() {
-            _ if txn.may_abort => false,
-            true => durability.replicas == self.durability_level(primary).replicas,
-            false => txn.request.parts.len() == 1 && self.leader(id) == Some(self.node),
-        }
-    }
-
     fn vote_state(&mut self, id: TxnId) -> Option<&mut VoteState> {
         match &mut self.current(id)?.phase {
             Phase::Voting(votes) => Some(votes),
@@ -152,7 +138,7 @@ impl<M: StateMachine> Transactions<M> {
         let cause = cause.or(votes.poll.as_ref().map(|poll| poll.reason));
         let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.active.get(&id.sequence) else { return };
-        if let Some(refusal) = self.fail_fast_reason(&txn.request) {
+        if let Some(refusal) = self.routes.fail_fast_reason(&txn.request) {
             return self.refuse(id.sequence, refusal, effects);
         }
         match cause {
@@ -229,9 +215,12 @@ impl<M: StateMachine> Transactions<M> {
             }
             return;
         };
-        let answers = |node| self.reachable.contains_key(&node) && !self.suspected.contains(&node);
+        let answers = |node| {
+            self.routes.reachable.contains_key(&node) && !self.routes.suspected.contains(&node)
+        };
         let may_arrive = |voter: &PartitionId| {
-            votes.waiting.contains(voter) && self.topology.leader(*voter).is_some_and(answers)
+            votes.waiting.contains(voter)
+                && self.routes.topology.leader(*voter).is_some_and(answers)
         };
         if poll.unreached.iter().any(may_arrive) {
             poll.until = waited + DECIDE_MAX_MS;

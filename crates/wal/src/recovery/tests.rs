@@ -3,7 +3,8 @@
 
 use super::*;
 use crate::faulty::FaultyDisk;
-use crate::log::{Options, SegmentLog, remove_dropped};
+use crate::log::{SegmentLog, remove_dropped};
+use crate::options::Options;
 use crate::record::{Kind, Record, Records};
 use crate::segment::END;
 use crate::tests::with_entries;

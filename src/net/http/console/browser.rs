@@ -5,8 +5,9 @@
 
 use super::connection::{Connection, reply_too_large};
 use super::{ApiResult, Site, number};
+use crate::net::http::error::HttpError;
 use crate::net::http::keys::{TableKind, read_query};
-use crate::net::http::response::{HttpError, Value};
+use crate::net::http::response::Value;
 use crate::net::http::{Caller, HttpState};
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};

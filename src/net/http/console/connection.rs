@@ -1,7 +1,8 @@
 //! The console's connection to a Session of this node, which lasts for one HTTP request.
 
 use super::silent;
-use crate::net::http::response::{HttpError, Value};
+use crate::net::http::error::HttpError;
+use crate::net::http::response::Value;
 use crate::net::http::{Caller, HttpState, NodeRequest};
 use crate::net::listen::{LooseStream, TcpStream};
 use axum::http::StatusCode;

@@ -3,8 +3,9 @@
 use super::connection::Connection;
 use super::{ApiResult, Site};
 use crate::net::http::Caller;
+use crate::net::http::error::HttpError;
 use crate::net::http::keys::read;
-use crate::net::http::response::{HttpError, Value};
+use crate::net::http::response::Value;
 use axum::body::Body;
 use axum::extract::State;
 use axum::{Extension, Json};

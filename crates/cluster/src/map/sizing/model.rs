@@ -1,10 +1,12 @@
 //! A cluster that consists only of its controller. Its nodes finish each step as soon as they are polled,
 //! and their measurements follow from a given load. The tests and `bench/micro.rs` share this file.
 
-use super::map::controller::{Controller, ControllerAction, LeaderReport, PollReport};
-use super::map::sizing::{PartitionSurvey, QUANTILES, RequestSample, Survey};
+use super::map::sizing::QUANTILES;
 use super::map::{ClusterMap, MovePolicy};
 use super::placement::{MovePhase, MoveResult, Placement};
+use crate::map::controller::{Controller, ControllerAction};
+use crate::map::reports::{LeaderReport, PollReport};
+use crate::map::survey::{PartitionSurvey, RequestSample, Survey};
 use quorate_base::class::Class;
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_base::node::{Advertise, Node};

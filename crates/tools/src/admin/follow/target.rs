@@ -5,10 +5,10 @@ use super::Stop;
 use super::checkpoint::Checkpoint;
 use super::stream::Commands;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
+use crate::admin::tables::first_tables;
 use crate::admin::{Cluster, unexpected_reply};
 use quorate_commands::checkpoint::STALE;
 use quorate_commands::settings::READ_ONLY;
-use quorate_console::status_page::{ClassMode, ClassStatus};
 use quorate_resp::{Limits, Value};
 use std::time::Duration;
 
@@ -206,17 +206,6 @@ impl<'a> Target<'a> {
             )),
         }
     }
-}
-
-/// Returns the storage classes of strong tables, as `/status` describes them.
-pub(super) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &ClassStatus> {
-    let classes = cluster.statuses().take(1).flat_map(|status| &status.tables);
-    classes.filter(|class| class.mode == ClassMode::Strong)
-}
-
-/// Returns one table of each strong storage class. A hold covers a whole class.
-pub(in crate::admin) fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
-    strong_classes(cluster).filter_map(|class| class.tables.first().copied().map(u64::from))
 }
 
 fn select(table: u64) -> Request {

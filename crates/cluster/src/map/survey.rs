@@ -1,6 +1,5 @@
 //! The measurements that each node takes for the decisions on splits and merges.
 
-use super::SURVEY_INTERVAL_MS;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_base::slots::SlotRange;
 use serde::{Deserialize, Serialize};
@@ -81,3 +80,6 @@ impl RequestSampler {
         self.samples.iter().map(sample).collect()
     }
 }
+
+/// The time between two surveys, in ms.
+pub const SURVEY_INTERVAL_MS: u64 = 5_000;

@@ -8,10 +8,10 @@
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
 //! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
 
-use super::backlog::{Backlog, Chunk};
 use super::client_memory::ClientMemory;
-use super::clients::{ClientEntry, Clients};
-use super::setup::WorkerSetup;
+use super::{ClientEntry, Clients};
+use crate::actors::worker::backlog::{Backlog, Chunk};
+use crate::actors::worker::setup::WorkerSetup;
 use quorate_base::ids::Millis;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
@@ -37,7 +37,7 @@ pub struct Outputs {
 
 /// The size in bytes above which a client's messages are sent before the end of the turn, and above
 /// which a message is shared by its receivers.
-pub(super) const LARGE_MESSAGE_BYTES: usize = 32 << 10;
+pub(crate) const LARGE_MESSAGE_BYTES: usize = 32 << 10;
 
 /// The most bytes that a bulk string's length line and terminator add to its payload.
 const BULK_FRAME_BYTES: usize = 32;
@@ -120,24 +120,24 @@ impl OutputLimit {
 
 impl Outputs {
     /// Creates the state for one of the node's worker `threads`.
-    pub(super) fn new(setup: Rc<WorkerSetup>, clients: &Rc<Clients>, threads: usize) -> Outputs {
+    pub(crate) fn new(setup: Rc<WorkerSetup>, clients: &Rc<Clients>, threads: usize) -> Outputs {
         let memory = ClientMemory::new(setup.clone(), clients, threads);
         Outputs { setup, subscriber_limit: Cell::default(), pushed: Cell::default(), memory }
     }
 
-    pub(super) fn configure(&self, settings: &Settings) {
+    pub(crate) fn configure(&self, settings: &Settings) {
         self.memory.configured.set(settings.size("maxmemory-clients"));
         let [hard, soft, seconds] = settings.pubsub_output_limits();
         self.subscriber_limit.set(OutputLimit { hard, soft, soft_ms: seconds as u64 * 1000 });
     }
 
     /// Returns the total bytes of push messages that were sent.
-    pub(super) fn pushed(&self) -> u64 {
+    pub(crate) fn pushed(&self) -> u64 {
         self.pushed.get()
     }
 
     /// Encodes a large payload for [`OutputBuffer::push_shared`].
-    pub(super) fn share(&self, payload: &[u8]) -> Rc<Chunk> {
+    pub(crate) fn share(&self, payload: &[u8]) -> Rc<Chunk> {
         let mut bytes = Vec::with_capacity(payload.len() + BULK_FRAME_BYTES);
         Reply::new(&mut bytes, false).bulk(payload);
         Chunk::new(bytes, &self.memory.held)
@@ -174,7 +174,7 @@ impl OutputBuffer {
 
     /// Returns the bytes of the buffered and held output, and their weight in the choice of a client to disconnect.
     /// Size alone would blame a fast reader that has just been sent a large message.
-    pub(super) fn unread(&self, now: Millis) -> (usize, usize) {
+    pub(crate) fn unread(&self, now: Millis) -> (usize, usize) {
         let bytes = self.backlog.borrow().bytes() + self.messages.held.borrow().bytes();
         let behind_ms = now.0.saturating_sub(self.behind_since.get().0).min(1_000) as usize;
         (bytes, bytes + bytes / 100 * behind_ms)
@@ -239,7 +239,7 @@ impl OutputBuffer {
     }
 
     /// Returns whether the client connected to the cluster port.
-    pub(super) fn is_cluster_mode(&self) -> bool {
+    pub(crate) fn is_cluster_mode(&self) -> bool {
         self.entry.info.borrow().is_cluster_mode
     }
 
@@ -262,14 +262,14 @@ impl OutputBuffer {
     }
 
     /// Sets whether the client has enabled tracking.
-    pub(super) fn set_tracking(&self, is_on: bool) {
+    pub(crate) fn set_tracking(&self, is_on: bool) {
         self.messages.expects_invalidations.set(is_on || self.is_redirect_target());
         // The Session's task flushes the push messages that the socket does not accept.
         self.messages.has_task.set(true);
     }
 
     /// Records that another client redirects its invalidations to this client.
-    pub(super) fn mark_redirect_target(&self) {
+    pub(crate) fn mark_redirect_target(&self) {
         self.messages.is_redirect_target.set(true);
         self.set_tracking(true);
     }
@@ -334,7 +334,7 @@ impl OutputBuffer {
     }
 
     /// Sends a message whose large `payload` other clients receive too. It needs no flush.
-    pub(super) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) {
+    pub(crate) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) {
         self.push(head);
         self.check_limit(payload.bytes().len() + self.waiting() + self.unsent.get());
         self.send_messages();
@@ -383,7 +383,7 @@ impl OutputBuffer {
     }
 
     /// Frees the output of a client that is being closed.
-    pub(super) fn discard(&self) {
+    pub(crate) fn discard(&self) {
         self.messages.waiting.take();
         self.messages.held.take();
         self.fail(io::ErrorKind::ConnectionAborted);

@@ -7,9 +7,9 @@
 //! For example, 3,000 connections of one user hold 20 KiB each, and another user is sending a value of 1 MiB.
 //! That request is the largest, but the first user loses connections.
 
-use super::backlog::HeldBytes;
-use super::clients::{ClientEntry, Clients};
-use super::setup::WorkerSetup;
+use super::{ClientEntry, Clients};
+use crate::actors::worker::backlog::HeldBytes;
+use crate::actors::worker::setup::WorkerSetup;
 use quorate_base::governor::victims;
 use quorate_base::meter;
 use quorate_sys::process::{queued_bytes, reset_on_close};
@@ -33,11 +33,11 @@ pub struct ClientMemory {
     setup: Rc<WorkerSetup>,
     clients: Weak<Clients>,
     threads: usize,
-    pub(super) held: HeldBytes,
+    pub(crate) held: HeldBytes,
     /// The value of `held` that the node's total includes.
     published: Cell<usize>,
     /// The value of `maxmemory-clients`, or 0.
-    pub(super) configured: Cell<usize>,
+    pub(crate) configured: Cell<usize>,
     /// The bytes of the disconnected clients whose Sessions have not ended yet.
     leaving: Cell<usize>,
     /// The last sample of the node's socket buffers, in bytes.
@@ -46,7 +46,7 @@ pub struct ClientMemory {
 
 impl ClientMemory {
     /// Creates the account for one of the node's worker `threads`.
-    pub(super) fn new(
+    pub(crate) fn new(
         setup: Rc<WorkerSetup>,
         clients: &Rc<Clients>,
         threads: usize,
@@ -93,7 +93,7 @@ impl ClientMemory {
 
     /// Enforces the limit if the clients' memory has changed noticeably.
     #[inline]
-    pub(super) fn check(&self) {
+    pub(crate) fn check(&self) {
         if self.held.get().abs_diff(self.published.get()) > STEP_BYTES {
             self.enforce();
         }
@@ -101,7 +101,7 @@ impl ClientMemory {
 
     /// Updates the node's total, and disconnects clients if it is too high.
     #[cold]
-    pub(super) fn enforce(&self) {
+    pub(crate) fn enforce(&self) {
         let (memory, held) = (&self.setup.memory, self.held.get());
         let change = held.wrapping_sub(self.published.replace(held));
         let total = memory.clients.fetch_add(change, Relaxed).wrapping_add(change);

@@ -12,8 +12,8 @@
 //! Any failure abandons the round. Rounds must complete under constant writes too, because
 //! tombstones are collected only below the watermark.
 
-use super::replication::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
-use super::{EventualReplicas, PartitionSet};
+use super::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
+use crate::bucket::{EventualReplicas, PartitionSet};
 use crate::budget::MemoryBudget;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
@@ -38,20 +38,20 @@ const LEAVES_TOGETHER: usize = 4;
 
 /// An anti-entropy round in progress, which finds and repairs differences between two replicas.
 #[derive(Debug)]
-pub(super) struct RepairRound {
+pub(crate) struct RepairRound {
     number: u64,
     /// The sender's watermark, retired writers and timestamp when the round began. The receiver
     /// adopts them once the round is complete.
-    pub(super) summary: RoundSummary,
+    pub(crate) summary: RoundSummary,
     /// The receiver's address, once its leaves have arrived.
-    pub(super) receiver: Option<ReplicaAddress>,
+    pub(crate) receiver: Option<ReplicaAddress>,
     /// Hash tree nodes that differ between the replicas, and whose keys have not been requested
     /// yet.
     nodes: Vec<u64>,
     /// Hash tree nodes whose keys have been requested but have not arrived.
     requested: BTreeSet<u64>,
     /// Keys whose records are not sent yet.
-    pub(super) repairs: BTreeSet<OwnedKey>,
+    pub(crate) repairs: BTreeSet<OwnedKey>,
     /// The monotonic time in ms of the last request or reply. A waiting round is abandoned
     /// `REPLY_TIMEOUT_MS` after it.
     active_at: u64,
@@ -59,7 +59,7 @@ pub(super) struct RepairRound {
 
 impl RepairRound {
     /// Returns whether every difference has been found and sent.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.receiver.is_some()
             && self.nodes.is_empty()
             && self.requested.is_empty()

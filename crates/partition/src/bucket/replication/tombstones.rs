@@ -8,9 +8,9 @@
 //! the record stays until it has expired by the clocks of all replicas. Its values are freed
 //! earlier.
 
-use super::replication::ReplicaMessage;
-use super::{EventualReplicas, PartitionSet};
+use super::ReplicaMessage;
 use crate::Liveness;
+use crate::bucket::{EventualReplicas, PartitionSet};
 use crate::budget::MemoryBudget;
 use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
@@ -43,7 +43,7 @@ const ADOPTED_WRITERS_MAX: usize = 256;
 
 /// The garbage collection state of one local replica.
 #[derive(Debug, Default)]
-pub(super) struct TombstoneCollector {
+pub(crate) struct TombstoneCollector {
     /// The earliest monotonic time for the next watermark operation.
     advance_at: u64,
     /// Writers that are known to have a successor, and may not be retired in the log yet.
@@ -53,16 +53,16 @@ pub(super) struct TombstoneCollector {
     unknown: BTreeSet<ReplicaId>,
     /// The latest expiry time of a CRDT value whose removal waits for anti-entropy rounds from the
     /// other replicas.
-    pub(super) awaited: Millis,
+    pub(crate) awaited: Millis,
     /// The monotonic time in ms at which the replica last removed a tombstone. With a memory limit,
     /// a recent removal makes anti-entropy rounds more frequent.
-    pub(super) collected_at: Option<u64>,
+    pub(crate) collected_at: Option<u64>,
 }
 
 impl TombstoneCollector {
     /// Schedules the retirement of `writers`, which have been replaced by successors. Messages from
     /// a retired writer are rejected.
-    pub(super) fn retire(&mut self, writers: impl Iterator<Item = ReplicaId>) {
+    pub(crate) fn retire(&mut self, writers: impl Iterator<Item = ReplicaId>) {
         self.retiring.extend(writers);
     }
 
@@ -135,7 +135,7 @@ impl EventualReplicas {
 
     /// Returns whether the node is close to its memory limit, relative to the size of the local
     /// replicas.
-    pub(super) fn is_short_of_memory<M: StateMachine>(
+    pub(crate) fn is_short_of_memory<M: StateMachine>(
         &self,
         partitions: &PartitionSet<M>,
         budget: &MemoryBudget,

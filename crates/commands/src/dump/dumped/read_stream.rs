@@ -5,14 +5,14 @@
 //! group spans several parts, each pending entry therefore appears twice: without an owner, and
 //! later with its owner but without its delivery time and count.
 
-use super::dumped::{Dumped, ValueDecoder};
-use super::input::PayloadReader;
-use super::listpack::ListpackEntries;
-use super::stream::{
+use super::{Dumped, ValueDecoder};
+use crate::dump::input::PayloadReader;
+use crate::dump::listpack::ListpackEntries;
+use crate::dump::stream::{
     DELETED, DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream, SAME_FIELDS, UNKNOWN,
     UNOWNED, element_count,
 };
-use super::strings::STRING_COST;
+use crate::dump::strings::STRING_COST;
 use crate::streams::NAME_BYTES_MAX;
 use quorate_store::stream::EntryId;
 
@@ -25,7 +25,7 @@ const RELEASED_NOTE: &str = "entries released by XNACK stay pending for a consum
 
 /// The version of the stream format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum StreamLayout {
+pub(crate) enum StreamLayout {
     /// The original format of Redis 5.
     First,
     /// The Redis 7.0 format, which adds the entries-added and entries-read counters.
@@ -39,7 +39,7 @@ pub(super) enum StreamLayout {
 }
 
 /// Decodes a stream and returns its last part, or `None` if it is malformed.
-pub(super) fn read_stream(
+pub(crate) fn read_stream(
     decoder: &mut ValueDecoder<'_, '_>,
     layout: StreamLayout,
 ) -> Option<DumpedStream> {

@@ -1,0 +1,65 @@
+//! The state that only a leader has.
+//!
+//! It is created when the replica wins an election, and dropped when it steps down. A follower
+//! therefore cannot hold a lease, and no fetch or timer of term 4 can act in term 6.
+
+use crate::catch_up::Fetches;
+use crate::lease::Lease;
+use crate::log::{Log, entry_size};
+use crate::spare::Speeds;
+use raft::Raft;
+
+/// How long a leader waits for its followers to acknowledge an entry, in ms beyond an election
+/// timeout. A node waits equally long for its own disk before it exits.
+const COMMIT_WAIT_MS_MAX: u64 = 20_000;
+
+/// The slowest replication for which a leader keeps waiting, in bytes per ms: about 2 Mbit/s.
+const REPLICATION_RATE_MIN: u64 = 256;
+
+pub(crate) struct Leading {
+    pub lease: Lease,
+    pub speeds: Speeds,
+    pub fetches: Fetches,
+    /// Whether the next drive must send newly appended entries to the followers.
+    pub has_unsent_entries: bool,
+    /// Whether a transfer was attempted for the current disk stall. If it fails, the leader steps down.
+    pub has_tried_transfer: bool,
+    /// The commit index that has not advanced, and for how many ms.
+    commit_wait: (u64, u64),
+}
+
+impl Leading {
+    pub(crate) fn new(lease: Lease) -> Leading {
+        Leading {
+            lease,
+            speeds: Speeds::default(),
+            fetches: Fetches::default(),
+            has_unsent_entries: false,
+            has_tried_transfer: false,
+            commit_wait: (0, 0),
+        }
+    }
+
+    pub(crate) fn restart_commit_wait(&mut self) {
+        self.commit_wait.1 = 0;
+    }
+
+    /// Counts a tick of `tick_ms`. Returns the time waited in ms, once the next commit is overdue.
+    ///
+    /// A leader that has not committed in its term has no waiting writes, so nothing is overdue.
+    /// Otherwise a long snapshot transfer to the only other voter would be restarted forever.
+    pub(crate) fn overdue_commit(
+        &mut self,
+        raft: &Raft<Log>,
+        tick_ms: u64,
+        election_ms: u64,
+    ) -> Option<u64> {
+        let (committed, (index, waited_ms)) = (raft.raft_log.committed, self.commit_wait);
+        let is_waiting = committed < raft.raft_log.persisted && raft.commit_to_current_term();
+        let waited_ms = if is_waiting && index == committed { waited_ms + tick_ms } else { 0 };
+        self.commit_wait = (committed, waited_ms);
+        let overdue_ms = waited_ms.checked_sub(COMMIT_WAIT_MS_MAX + election_ms)?;
+        let next_bytes = raft.store().since(committed + 1).next().map_or(0, entry_size);
+        (overdue_ms >= next_bytes / REPLICATION_RATE_MIN).then_some(waited_ms)
+    }
+}

@@ -1,0 +1,72 @@
+//! The steps that a Session can take after it has parsed its requests.
+
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::blocked::BlockedCall;
+use quorate_commands::node_query::NodeQuery;
+use quorate_commands::plan::Plan;
+use quorate_commands::scan::ClusterScan;
+use quorate_commands::spec::Spec;
+use quorate_commands::transaction::{ExecReplyPlan, Queue};
+use quorate_txn::protocol::TxnRequest;
+
+/// A command that waits for all earlier replies, and delays all later commands.
+pub(super) enum Barrier {
+    /// A command that needs nothing but its plan and its arguments.
+    Plan(Plan, ArgvBuf),
+    /// A command about the whole node.
+    Query(NodeQuery),
+    /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
+    Scan(ClusterScan),
+    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
+    /// changes the connection.
+    Exec(TxnRequest, ExecReplyPlan),
+    /// `EXEC` of a transaction that calls scripts.
+    ScriptedExec(Queue),
+    /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
+    Ping(&'static Spec, ArgvBuf),
+}
+
+/// The event that a deferred request waits for.
+pub(super) enum Deferral {
+    /// This node confirms that its copy of the ACL users is current.
+    UsersConfirmed,
+    /// A `CLIENT PAUSE` ends.
+    PauseEnded,
+    /// The client's subscriptions have been removed, which must precede a `RESET`.
+    Unsubscribed,
+}
+
+/// The action that follows the execution of the gathered requests.
+pub(super) enum Next {
+    /// Continue with the rest of the input buffer.
+    Flush,
+    /// Read from the socket, because the buffer has no complete request.
+    Read,
+    /// Run a command alone.
+    Run(Barrier),
+    /// Run a blocking command, with its timeout in ms.
+    Block(BlockedCall, u64),
+    /// Wait, and then process the held request again.
+    Defer(Deferral),
+    /// Send this error for a request that follows the gathered calls.
+    Reject(Vec<u8>),
+    /// Send this protocol error, and close the connection.
+    Malformed(Vec<u8>),
+    /// Close the connection.
+    Close,
+}
+
+impl Next {
+    /// Returns whether the action may read tracked keys, so that invalidations must follow its
+    /// reply.
+    pub(super) fn may_read_keys(&self) -> bool {
+        matches!(
+            self,
+            Next::Run(
+                Barrier::Exec(..)
+                    | Barrier::ScriptedExec(_)
+                    | Barrier::Plan(Plan::MultiPartition { .. } | Plan::FanOut { .. }, _)
+            )
+        )
+    }
+}
