@@ -17,6 +17,8 @@
 //!                v             v                          +----------------+
 //!           WAL thread   snapshot thread                  | listeners, HTTP|
 //!                                                         | UserStore      |
+//!                                                         | MapStore       |
+//!                                                         | ReplicaManager |
 //! Runner threads: long-running Lua scripts                | Metrics        |
 //! Exporter thread: an RDB file, during a SYNC             +----------------+
 //! ```
@@ -35,8 +37,8 @@
 //!    to the followers.
 //! 4. Once a majority has persisted the entry, the Bucket replies and the Session writes `+OK`.
 //!
-//! A transaction that spans partitions goes to the Coordinator instead, which runs two-phase
-//! commit.
+//! A transaction that spans partitions goes to the Coordinator instead, which locks the keys and
+//! commits on all partitions atomically.
 //!
 //! Actors batch their output. The Bucket, the Coordinator and the WAL writer drain their mailboxes
 //! before they flush, so requests that arrive together share log writes, syncs and packets.
@@ -46,15 +48,16 @@
 //! | Module | Role |
 //! | --- | --- |
 //! | [`node`], [`recovery`] | Startup, recovery from disk, and shutdown. |
-//! | [`thread`], [`mod@env`] | The handle of a thread that runs actors, and the process's clocks and hooks. |
+//! | [`thread`], [`mod@env`] | Thread handles, and the process's clocks and hooks. |
 //! | [`messages`] | The messages between actors, and their addresses. |
 //! | [`session`] | One task per client connection. |
-//! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
+//! | [`worker`], [`submission`] | The state and queue shared by a thread's Sessions and Bucket. |
 //! | [`archiver`] | The task that copies the cluster into its archive. |
 //! | [`budgets`] | The node's budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
 //! | [`replica_manager`] | The node's identity, links and replicas. |
+//! | [`map_store`], [`maps`] | The node's copy of the cluster map, and its file. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | A worker thread's connections to another node. |
 //! | [`mod@link`] | The handshake with another node, and its liveness. |
@@ -63,7 +66,7 @@
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
 //! | [`users`] | The node's copy of the ACL users and the stored settings. |
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
-//! | [`time_slice`], [`runner`] | Scripts on a worker thread, and the thread pool for long-running ones. |
+//! | [`time_slice`], [`runner`] | Short scripts on a worker thread, and long ones in a pool. |
 //! | [`metrics`] | Statistics, health and status. |
 //! | [`console`] | The history and the collection of reports for the web console. |
 //! | [`governor`] | The node's memory, and the limits that follow from it. |

@@ -1,6 +1,11 @@
-//! The task that acts on the cluster's [role](ClusterRole) while this node leads the catalog. It runs the
-//! [archiver](quorate_archive::archiver) or the [standby](quorate_archive::standby), and moves the cluster to its next role. It has a thread of
-//! its own, because it compresses and encrypts.
+//! The Archiver: the task that keeps a cluster and its archive in object storage in step.
+//!
+//! A primary cluster writes the archive ([archiver](quorate_archive::archiver)), and a
+//! [standby](quorate_archive::standby) applies it. Two nodes that did so at once would conflict, so
+//! the task works only on the catalog's leader. It starts again whenever the cluster's
+//! [role](ClusterRole) changes.
+//!
+//! The task has its own thread, because compression and encryption would stall a worker.
 
 mod duty;
 

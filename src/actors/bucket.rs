@@ -219,8 +219,8 @@ impl Bucket {
         self.core.maintenance.set_events_enabled(&mut self.core.partitions, needs_events);
     }
 
-    /// Wakes the blocked clients of this thread whose turn has come, and returns whether there were any. The
-    /// flush wakes the clients of other threads.
+    /// Wakes the blocked clients of this thread whose turn has come, and returns whether there were
+    /// any. The flush wakes the clients of other threads.
     fn wake_own_clients(&mut self) -> bool {
         let Some(worker) = self.worker.as_ref().filter(|worker| worker.blocked.waiting() > 0)
         else {
@@ -399,11 +399,13 @@ impl Handler<Execute> for Bucket {
     }
 }
 
-/// Handles another node's request whose serving lease has expired. A request of at most
-/// `PIECE_BYTES` is answered as not executed, and its sender retries.
+/// Handles a request from another node that has outlived its serving lease, and that the sender may
+/// therefore have abandoned. A request of at most `PIECE_BYTES` is answered as not executed, and
+/// its sender retries.
 ///
-/// A larger request waits: it is resubmitted if the lease is renewed, and rejected if the lease is
-/// revoked. Copying the request can itself outlast the lease, so every retry might be rejected too.
+/// Receiving a larger request can itself outlast the lease, so every retry might fail too. Such a
+/// request waits instead: it runs if a ping renews the lease, and is rejected if the lease is
+/// revoked.
 async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Bucket>) {
     let lease = execute.answer.lease().filter(|_| execute.batch.bytes() > PIECE_BYTES).cloned();
     if let Some(mut lease) = lease
@@ -416,7 +418,8 @@ async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Buck
 }
 
 impl Bucket {
-    /// Executes the batches that this thread's Sessions have submitted. The next submission wakes `task`.
+    /// Executes the batches that this thread's Sessions have submitted. The next submission wakes
+    /// `task`.
     fn serve_submissions(&mut self, task: &std::task::Context<'_>) {
         let worker = self.worker.as_ref().filter(|worker| worker.submissions.poll(task).is_ready());
         let Some(worker) = worker.cloned() else { return };

@@ -1,4 +1,8 @@
 //! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
+//!
+//! A *share* reserves bytes of a budget, so that many large commands cannot exhaust the memory
+//! together. A share expires after 250 ms, or up to 2 s while memory is short. A client that stops
+//! halfway through a large `SET` therefore cannot block the other clients.
 
 use super::governor::NodeMemory;
 use quorate_batch::admission::{BufferBudgets, ShareSize};

@@ -1,15 +1,20 @@
-//! Reading, replacing and installing the [records of the catalog](quorate_commands::catalog).
+//! Reading, replacing and installing the [records of the catalog](quorate_commands::catalog), the
+//! partition that stores the users, the function libraries and the cluster map.
 //!
-//! The users, the cluster map and the function libraries all change through [`CatalogClient::swap`].
-//! They differ in how fresh a node's copy must be:
+//! Any node may edit a record, so each write is a compare-and-swap ([`CatalogClient::swap`]). If
+//! nodes 1 and 2 both edit revision 4, only one stores revision 5. The other node applies its edit
+//! to revision 5, so neither edit is lost.
 //!
-//! | Record | A stale copy would | The change is acknowledged | Without the catalog, a node |
-//! | --- | --- | --- | --- |
-//! | Users | honour a revoked permission | once no lease on an old copy is left | renews its lease with a majority |
-//! | Libraries | run a deleted function | once no lease on an old copy is left | still runs cached scripts |
-//! | Map | cost a request a retry | at once | gets new revisions from its peers |
+//! Each node works from its own copies, which differ in how fresh they must be:
 //!
-//! A node needs the users and the map before it can reach the catalog, so each has a [`DurableCopy`].
+//! - Stale users would honour a revoked permission. A copy is valid only under a lease, and a
+//!   change is acknowledged once no old copy has one. A majority of the nodes can renew a lease.
+//! - Stale libraries would run a deleted function, so they have leases too. Cached scripts still
+//!   run while the catalog is unavailable.
+//! - A stale map only costs a request a retry, so a change is acknowledged at once.
+//!
+//! A node needs the users and the map before it can reach the catalog, so it keeps both on disk
+//! ([`DurableCopy`]).
 
 use crate::actors::messages::execute::Failure;
 use crate::actors::router::Router;
@@ -93,8 +98,8 @@ impl CatalogClient {
         content.map(|text| parse(&text).ok_or(CatalogError::Unavailable)).transpose()
     }
 
-    /// Stores a revision of a record. Returns false if another writer has stored that revision first.
-    /// The caller may then apply its edit to the newer record.
+    /// Stores a revision of a record. Returns false if another writer has stored that revision
+    /// first. The caller may then apply its edit to the newer record.
     pub(super) async fn swap(
         &self,
         record: CatalogRecord,
@@ -106,8 +111,8 @@ impl CatalogClient {
         let stamp = RecordStamp { revision, writer };
         let (reply, is_in_doubt) =
             self.retry(CatalogQuery::Put(record, stamp, after, text)).await?;
-        // Suppose the reply for revision 5 is lost, and the retry finds revision 6. That may be built
-        // on this write, so applying the edit again could repeat it.
+        // Suppose the reply for revision 5 is lost, and the retry finds revision 6. That may be
+        // built on this write, so applying the edit again could repeat it.
         if is_in_doubt && reply.stamp.revision > revision {
             return Err(CatalogError::InDoubt);
         }
@@ -186,8 +191,9 @@ pub(super) trait DurableCopy: Actor<Context = Context<Self>> {
     /// Acts on a revision that is now on disk.
     fn on_installed(&mut self, record: &Arc<Self::Record>, ctx: &mut Context<Self>);
 
-    /// Writes revisions one at a time, so that an older one never overwrites a newer one. If 6 and 7
-    /// arrive while 5 is being written, 6 is skipped. The actor's next round retries a failed write.
+    /// Writes revisions one at a time, so that an older one never overwrites a newer one. If 6 and
+    /// 7 arrive while 5 is being written, 6 is skipped. The actor's next round retries a failed
+    /// write.
     fn install(&mut self, ctx: &mut Context<Self>) {
         let Some(record) = self.uninstalled().filter(|_| !*self.is_installing()) else { return };
         *self.is_installing() = true;

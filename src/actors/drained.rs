@@ -8,8 +8,8 @@ use std::task::{self, Poll};
 
 /// Calls `hook` after each run of messages, and whenever the actor's task is woken.
 ///
-/// An actor's futures are polled in the order of their creation. Call this after starting the timers,
-/// so that the hook sees their effects in the same turn.
+/// An actor's futures are polled in the order of their creation. Call this after starting the
+/// timers, so that the hook sees their effects in the same turn.
 pub(super) fn run_when_drained<A: Actor<Context = Context<A>>>(
     context: &mut Context<A>,
     hook: impl FnMut(&mut A, &mut Context<A>, &mut task::Context<'_>) + Unpin + 'static,

@@ -19,8 +19,8 @@ pub struct NodeEnv {
     pub usage: fn() -> Option<Usage>,
     /// Returns the free and the total bytes of a directory's file system. Blocks if the disk hangs.
     pub disk_space: fn(&Path) -> Option<(u64, u64)>,
-    /// Returns the bytes that the files under a directory occupy, and the size of the unfinished snapshots
-    /// among them. Blocks if the disk hangs.
+    /// Returns the bytes that the files under a directory occupy, and the size of the unfinished
+    /// snapshots among them. Blocks if the disk hangs.
     pub occupied_bytes: fn(&Path) -> (u64, u64),
     /// Opens the object store with this URL for writing.
     pub open_store: fn(&str) -> Result<Box<dyn Store>, ArchiveError>,

@@ -240,7 +240,8 @@ pub struct Failpoint {
 #[cfg(feature = "simulation")]
 #[derive(Clone, Copy, Debug)]
 pub struct Observer {
-    /// Records that the running node has reached a point. Returns whether the node must crash there.
+    /// Records that the running node has reached a point. Returns whether the node must crash
+    /// there.
     pub reach: fn(Point) -> bool,
     /// Crashes the running node. The call returns, but the node can no longer write to its sockets
     /// or its disk.

@@ -1,11 +1,12 @@
-//! The memory governor: the task that samples the resident memory, and the counters that the node's threads
-//! share. [`quorate_base::governor`] has the policy.
+//! The memory governor: the task that samples the resident memory, and the counters that the node's
+//! threads share. [`quorate_base::governor`] has the policy.
 //!
 //! Each thread enforces the limits itself, because a burst can fill a node between two samples.
 //!
-//! Each Bucket adds the change in its tables to the counters. A reader may see part of an update,
-//! so the bytes that cannot be evicted have their own counters: a cache that grows must not make the
-//! node look full for an instant.
+//! The counters hold the size of the node's tables, and Buckets update them one at a time, without
+//! a lock. The bytes that cannot be evicted are therefore counted directly, not as the total minus
+//! the evictable bytes. Otherwise, when a cache grows by 1 MiB, a reader could see the new total
+//! with the old evictable count, and take that MiB for data that fills the node.
 
 use super::env::NodeEnv;
 use quorate_base::governor::{Governor, Memory, MemoryUses};
@@ -25,7 +26,8 @@ use std::time::Duration;
 /// all bytes that are neither garbage nor evictable.
 const COUNTERS: usize = 2 * TABLES + 2;
 
-/// The fastest growth of the resident memory that is expected, in bytes per ms. It sets the sampling interval.
+/// The fastest growth of the resident memory that is expected, in bytes per ms. It sets the
+/// sampling interval.
 const GROWTH_PER_MS: isize = 4 << 20;
 
 /// The counters that a node's Buckets share.
@@ -51,7 +53,8 @@ pub struct NodeMemory {
     pub evicted_clients: AtomicU64,
     /// The number of Buckets whose tables have reached a node's capacity.
     alarms: AtomicUsize,
-    /// The tables that are short of disk space, with one bit for each. They reject the same writes as full ones.
+    /// The tables that are short of disk space, with one bit for each. They reject the same writes
+    /// as full ones.
     disk: AtomicU64,
 }
 
@@ -78,7 +81,8 @@ impl NodeMemory {
 
     /// Samples the resident memory for as long as the node runs, if the platform reports it.
     pub(super) async fn govern(self: Arc<NodeMemory>, env: NodeEnv) {
-        // Reading the resident memory takes a while. Of the two sizes of the heap, the lower is the safer one.
+        // Reading the resident memory takes a while. Of the two sizes of the heap, the lower is the
+        // safer one.
         let measure = || {
             let before = meter::heap();
             (env.usage)().map(|usage| (usage.resident as usize, before.min(meter::heap())))
@@ -96,7 +100,8 @@ impl NodeMemory {
                 sample = measure();
             }
             if std::mem::replace(&mut second, mono / 1_000) != second {
-                // A process can be moved to another group. A much larger group has the sockets of other programs.
+                // A process can be moved to another group. A much larger group has the sockets of
+                // other programs.
                 group = cgroup(&read_file)
                     .or(group)
                     .filter(|(limit, _)| limit / 2 < self.process.0 as u64);

@@ -21,8 +21,8 @@ pub(super) fn run_interval<A: Actor<Context = Context<A>>>(
 }
 
 /// Like [`run_interval`], but the timer stops while `has_work` is false, so that an idle actor does
-/// not wake its thread. The condition is checked after each tick, and whenever the actor has handled
-/// its messages.
+/// not wake its thread. The condition is checked after each tick, and whenever the actor has
+/// handled its messages.
 pub(super) fn run_interval_while<A: Actor<Context = Context<A>>>(
     context: &mut Context<A>,
     period: Duration,

@@ -21,7 +21,8 @@ pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout>
         match layouts.iter_mut().find(|(other, layout)| (*other, layout.kind) == (class, kind)) {
             Some((_, layout)) => layout.tables.push(table.index.into()),
             None => {
-                // A sealed partition still needs its quorum, for the catalog or for earlier transactions.
+                // A sealed partition still needs its quorum, for the catalog or for earlier
+                // transactions.
                 let sealed = config
                     .schema()
                     .extents()

@@ -1,17 +1,20 @@
 //! The PeerLink: the actor that manages the link to one other node.
 //!
-//! [`quorate_cluster::link`] decides the state of the link; the PeerLink does the I/O. It runs on the
-//! control thread, so pings never wait for a command.
+//! [`quorate_cluster::link`] decides the state of the link; the PeerLink does the I/O. It runs on
+//! the control thread, so pings never wait for a command.
 //!
 //! | Connection | Packets | Owner |
 //! | --- | --- | --- |
 //! | Control | Pings, and packets that concern the whole node | The PeerLink |
 //! | Snapshot | Snapshot transfers | The PeerLink |
-//! | Data, one per worker | Requests, raft messages, commits and pub/sub | The [Peers](super::peer) |
+//! | Data, one per worker | Requests, raft, commits and pub/sub | The [Peers](super::peer) |
 //!
-//! The other actors see a link's packets only between its `NodeUp` and its `NodeDown`. The commit
-//! protocol relies on that ([`UndecidedIsLast`](quorate_base::rules::Rule::UndecidedIsLast)). So the
-//! Peers get their sockets after `NodeUp`, and `NodeDown` waits until all of them have disconnected.
+//! The other actors see a link's packets only between its `NodeUp` and its `NodeDown`. So the Peers
+//! get their sockets after `NodeUp`, and `NodeDown` waits until all of them have disconnected.
+//!
+//! The commit protocol relies on this order. Otherwise a participant could learn that node 1 is
+//! down, report the outcome of node 1's transaction as unknown, and then still receive its commit
+//! ([`UndecidedIsLast`](quorate_base::rules::Rule::UndecidedIsLast)).
 
 mod first_packet;
 mod handshake;
@@ -71,8 +74,8 @@ pub struct PeerLink {
     is_retired: bool,
     /// The link's pending effects.
     effects: Vec<LinkEffect>,
-    /// Whether the Peers of a lost link are still disconnecting. All effects wait meanwhile, because
-    /// actix can run a timer once more after a handler has suspended the actor.
+    /// Whether the Peers of a lost link are still disconnecting. All effects wait meanwhile,
+    /// because actix can run a timer once more after a handler has suspended the actor.
     is_disconnecting: bool,
     /// The number of links so far. It identifies late reports about a lost one.
     number: u64,

@@ -1,9 +1,13 @@
 //! The MapStore: a node's copy of the cluster map.
 //!
-//! It exchanges revisions with the other nodes. It persists each new one, and only then passes it to
-//! the node's other actors. [`changes`] creates new revisions, and [`joins`] admits nodes.
-//! [`disk_alarm`] uses the map to decide which tables are short of disk space. [`seals`] runs the transactions of
-//! splits and merges.
+//! The MapStore exchanges revisions with the other nodes, and persists each new one before the
+//! node's other actors receive it. Otherwise a node could create a replica for revision 8, crash,
+//! and restart with revision 7, under which that replica must not exist.
+//!
+//! - [`changes`] creates new revisions.
+//! - [`joins`] admits nodes.
+//! - [`disk_alarm`] decides which tables are short of disk space.
+//! - [`seals`] runs the transactions of splits and merges.
 
 mod changes;
 mod disk_alarm;
@@ -194,7 +198,8 @@ impl MapStore {
         self.install(ctx);
     }
 
-    /// Notifies the ReplicaManager once the map is current. Either the catalog or all members can prove that.
+    /// Notifies the ReplicaManager once the map includes every revision from before this process.
+    /// The proof is a read of the catalog, or the announced revisions of all other members.
     fn check_current(&mut self) {
         let Some(router) = self.router.as_ref().filter(|_| !self.is_current) else { return };
         let is_published =

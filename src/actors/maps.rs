@@ -67,8 +67,8 @@ pub fn shared_digest(config: &Config, map: &ClusterMap) -> u64 {
 /// Reads the map in a node's data directory. Returns `None` if there is none.
 ///
 /// # Errors
-/// When the directory has an unsupported format, the file is damaged, or the node has been removed from
-/// its cluster.
+/// When the directory has an unsupported format, the file is damaged, or the node has been removed
+/// from its cluster.
 pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
     let dir = config.data_dir(node);
     check_format(&NodeDisk, &dir)?;
@@ -78,8 +78,10 @@ pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
     private::read_checksummed(&NodeDisk, &dir.join(MAP), ClusterMap::parse)
 }
 
-/// Replaces the map in the data directory `dir`, atomically and durably. On a full disk, gives up the
-/// reserved space: the map changes when a node fails, which must not stop a second node.
+/// Replaces the map in the data directory `dir`, atomically and durably.
+///
+/// On a full disk, frees the node's reserved space and retries. Another node's failure can change
+/// the map, and a failed write would then stop this node too.
 ///
 /// # Errors
 /// Any I/O error.

@@ -6,8 +6,8 @@
 //! module, and only the code that starts a node sees both actors.
 //!
 //! To add a message, define it in the receiver's submodule and list it in that `address!`. The
-//! compiler then requires a `Handler`. Messages that an actor sends only to itself, or receives only
-//! at startup, stay with the actor.
+//! compiler then requires a `Handler`. Messages that an actor sends only to itself, or receives
+//! only at startup, stay with the actor.
 
 /// Declares the address type of an actor that handles the listed messages, and its conversion from
 /// that actor's `Addr`.

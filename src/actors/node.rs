@@ -37,8 +37,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
-/// The time for which a node keeps running after its handover. Other nodes may have forwarded commands
-/// before they learned of the new leaders, and an exit would leave their outcome unknown.
+/// The time for which a node keeps running after its handover. Other nodes may have forwarded
+/// commands before they learned of the new leaders, and an exit would leave their outcome unknown.
 const HAND_OVER_GRACE: Duration = Duration::from_millis(200);
 
 /// The longest wait for the last writes to reach the archive.
@@ -107,7 +107,8 @@ impl Node {
         }
         self.clients.abort();
         if cluster_stays_up {
-            // The peers then choose other replicas of the eventual tables, which are not handed over.
+            // The peers then choose other replicas of the eventual tables, which are not handed
+            // over.
             self.router.broadcast(&Packet::Available(AvailabilityReport::default()));
             self.hand_over().await;
             sleep(HAND_OVER_GRACE).await;
@@ -117,7 +118,8 @@ impl Node {
         while self.connected.load(Ordering::Relaxed) > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             sleep(Duration::from_millis(5)).await;
         }
-        // If no other node has taken over the archive, the last writes would reach it only after a restart.
+        // If no other node has taken over the archive, the last writes would reach it only after a
+        // restart.
         let (now, mut archive) = ((self.clock)().wall, self.router.archive.subscribe());
         let _ = tokio::time::timeout(
             ARCHIVE_TIMEOUT,

@@ -1,5 +1,9 @@
 //! Startup recovery: opens the data directory, and rebuilds the partitions from snapshots and the
 //! log.
+//!
+//! A replica with a snapshot at entry 100 and a log up to 150 may have a *checkpoint* of 140: the
+//! last entry that is recorded as committed. Recovery applies 101 to 140 in chunks, so a long log
+//! need not fit in memory. It leaves 141 to 150 to raft, because a leader may overwrite them.
 
 use crate::actors::maps::{self, new_placement};
 use crate::actors::replica_manager::{LoggedReplica, ReplicaFactory};
@@ -36,8 +40,8 @@ use tokio::time::Instant;
 /// The number of raft ticks between heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
 
-/// The number of bytes by which a segment is preallocated at a time. Writes wait meanwhile, and all replicas
-/// reach the end of a step together.
+/// The number of bytes by which a segment is preallocated at a time. Writes wait meanwhile, and all
+/// replicas reach the end of a step together.
 const STEP_BYTES: u64 = 256 << 10;
 
 /// The number of bytes of log that are read and applied at a time.
@@ -60,7 +64,8 @@ pub struct RecoveredState {
     pub incarnation: Incarnation,
     groups: BTreeMap<PartitionId, GroupLog>,
     latest: BTreeMap<PartitionId, Snapshot>,
-    /// The children of splits and merges that have entries but no snapshot, each with its parents' keys so far.
+    /// The children of splits and merges that have entries but no snapshot, each with its parents'
+    /// keys so far.
     unsaved: BTreeMap<PartitionId, Vec<Inheritance>>,
     /// The keys for the children that have neither.
     inheritances: Vec<Inheritance>,
@@ -274,7 +279,8 @@ fn plan_forced_replicas<D: Disk + Clone>(
         map.placement.holds(*id, node)
             && (map.placement.is_replicated(*id) || is_moving && config.class_of(*id).is_logged())
     });
-    // A split or merge must be completed if the map or a child proves its seal. Otherwise it may have been cancelled.
+    // A split or merge must be completed if the map or a child proves its seal. Otherwise it may
+    // have been cancelled.
     let has_begun = |id: &PartitionId| {
         map.schema.is_in(*id, Stage::Serving)
             || latest.contains_key(id)
@@ -329,8 +335,8 @@ pub fn open_record(
     Ok((directory, incarnation))
 }
 
-/// Checks that the node's data directory matches the configuration, without changing it. Returns the
-/// directory's state, and the map with which the node would start.
+/// Checks that the node's data directory matches the configuration, without changing it. Returns
+/// the directory's state, and the map with which the node would start.
 ///
 /// # Errors
 /// The errors of [`open`] that do not require reading the log or the snapshots.
@@ -355,8 +361,9 @@ fn check_version(config: &Config, node: NodeId, map: &ClusterMap, newest: u32) -
     )))
 }
 
-/// Returns the map in a node's data directory, and true. If there is none, returns the cluster's first
-/// map with this `version`, and false. `placement` is the first placement that the directory records.
+/// Returns the map in a node's data directory, and true. If there is none, returns the cluster's
+/// first map with this `version`, and false. `placement` is the first placement that the directory
+/// records.
 fn load_map(
     config: &Config,
     node: NodeId,
@@ -391,8 +398,8 @@ fn load_map(
     Err(Error::Corrupt(Corrupt { file: config.data_dir(node).join(MAP), offset: 0, problem }))
 }
 
-/// Returns the replicas in a data directory. Until the directory belongs to a cluster, these are the
-/// node's founding replicas, or none if the node is joining.
+/// Returns the replicas in a data directory. Until the directory belongs to a cluster, these are
+/// the node's founding replicas, or none if the node is joining.
 fn held_replicas<D: Disk>(
     config: &Config,
     node: NodeId,
@@ -425,11 +432,13 @@ fn held_replicas<D: Disk>(
     }
 }
 
-/// Returns the in-memory partitions whose log is of no use: their move has ended, or the log lacks the
-/// keys from before the move because no snapshot has been taken yet.
+/// Returns the partitions whose log must be discarded at startup:
 ///
-/// Also returns the replicas that the map no longer has, if they cannot be rebuilt: the partition is deleted, or
-/// may be a child whose parents are.
+/// - A partition that the map no longer has.
+/// - An in-memory partition, which has a log only for a move. Either the move has ended, or no
+///   snapshot holds the keys from before the log began.
+/// - A replica that the map no longer assigns to this node, and that may be the child of a split or
+///   merge without a snapshot. Its log needs the keys of its parents, which may be gone.
 fn obsolete_logs(
     map: &ClusterMap,
     node: NodeId,
@@ -467,7 +476,8 @@ fn describe<D: Disk>(
     }
 }
 
-/// Removes the log records of deleted replicas. They remain if the node crashed during the deletion.
+/// Removes the log records of deleted replicas. They remain if the node crashed during the
+/// deletion.
 fn drop_remains(
     held: &BTreeMap<PartitionId, HeldReplica>,
     groups: &mut BTreeMap<PartitionId, GroupLog>,
@@ -627,8 +637,8 @@ pub fn restore<D: Disk>(
 
 impl RecoveredState {
     /// Rebuilds a replica from its snapshot and log, and places it in `bucket`. The log is applied
-    /// up to its checkpoint, so only its last entries remain in memory. Call this in order of id, so that
-    /// the parents of a split or merge precede their children.
+    /// up to its checkpoint, so only its last entries remain in memory. Call this in order of id,
+    /// so that the parents of a split or merge precede their children.
     ///
     /// # Errors
     /// When the snapshot cannot be restored or the log is not a valid raft log.
@@ -690,10 +700,12 @@ impl RecoveredState {
         Ok(())
     }
 
-    /// Takes the keys from a replayed partition if it is sealed, and retains the parts that its children need.
+    /// Takes the keys from a replayed partition that a split or merge has sealed, and retains them
+    /// for its children that have no snapshot.
     ///
-    /// A child's entry proves that this node had applied the seal. All entries up to the seal are then committed, even
-    /// beyond the checkpoint.
+    /// Replay normally stops at the last entry recorded as committed, say 140, and would miss a
+    /// seal at 143. But a child logs entries only after this node has applied the seal. If a child
+    /// has entries, 141 to 143 are therefore committed, and are replayed here.
     fn pass_keys_on(
         &mut self,
         bucket: &mut Bucket<Redis>,
@@ -803,11 +815,11 @@ impl ReplicaFactory for Factory {
     }
 }
 
-/// Returns the partitions in which other nodes may rely on writes that this node acknowledged before
-/// syncing them. These replicas become unverified after a machine crash.
+/// Returns the partitions in which other nodes may rely on writes that this node acknowledged
+/// before syncing them. These replicas become unverified after a machine crash.
 ///
-/// Smaller groups and replicas that are still being copied have synced every entry that another node
-/// depends on.
+/// That takes `durability: interval` and at least three replicas. A replica in a smaller group, or
+/// one that is still being copied, has synced every entry that another node depends on.
 fn unsynced(
     config: &Config,
     placement: &Placement,
@@ -833,7 +845,8 @@ fn setup(
     hasher: KeyHasher,
 ) -> GroupConfig {
     let (id, voters) = (replica.id, replica.held.founders.clone());
-    // A new group must exceed the terms of the partition's earlier ones, which other nodes remember.
+    // A new group must exceed the terms of the partition's earlier ones, which other nodes
+    // remember.
     let first_term = match voters[..] {
         [_] if !map.schema.class_of(id).is_some_and(Class::is_logged) => replica.held.since << 16,
         [only] if only.generation() > 1 => only.generation().into(),

@@ -1,10 +1,10 @@
 //! The router: maps a partition to the address of the actor that serves it.
 //!
 //! Each worker thread has a router, which leads to that worker's own Coordinator, LockManager and
-//! Peers. Actors on other threads use the first worker's. Callers route by partition id and need not
-//! know whether the destination is a local Bucket or the Peer of another node. Replica
-//! placement and current leaders come from the [`Topology`]. It changes at run time, as do the cluster
-//! map and the [other nodes](remotes).
+//! Peers. Actors on other threads use the first worker's. Callers route by partition id and need
+//! not know whether the destination is a local Bucket or the Peer of another node. Replica
+//! placement and current leaders come from the [`Topology`]. It changes at run time, as do the
+//! cluster map and the [other nodes](remotes).
 
 mod remotes;
 
@@ -244,7 +244,8 @@ impl Router {
         self.map.load().1.clone()
     }
 
-    /// Puts a persisted map into force, and passes it to the actors that keep state derived from it.
+    /// Puts a persisted map into force, and passes it to the actors that keep state derived from
+    /// it.
     pub fn set_map(&self, map: &Arc<ClusterMap>, config: Config) {
         let (placement, config) = (Arc::new(map.placement.clone()), Arc::new(config));
         if map.schema.range_count() != self.map().schema.range_count() {
@@ -381,7 +382,8 @@ impl Router {
         outcome
     }
 
-    /// Records a report of a partition's leader, and notifies the Coordinators if the report is new.
+    /// Records a report of a partition's leader, and notifies the Coordinators if the report is
+    /// new.
     pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
         let has_moved = self.topology.leader(partition) != Some(node);
         if self.topology.learn(partition, node, term) {
@@ -394,8 +396,8 @@ impl Router {
         }
     }
 
-    /// Records another node's report of a partition's leader. This node learns of its own leadership
-    /// only from its own replica.
+    /// Records another node's report of a partition's leader. This node learns of its own
+    /// leadership only from its own replica.
     pub fn record_reported_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
         if node != self.node {
             self.record_leader(partition, node, term);
@@ -409,8 +411,8 @@ impl Router {
         }
     }
 
-    /// Notifies the Buckets and the Coordinators that a node is busy with long-running work, so that
-    /// they extend their timeouts. An actor with a full mailbox is skipped.
+    /// Notifies the Buckets and the Coordinators that a node is busy with long-running work, so
+    /// that they extend their timeouts. An actor with a full mailbox is skipped.
     pub fn notify_busy(&self, node: NodeId) {
         // A stalled actor's mailbox must not grow, and its timers are not running.
         self.buckets.iter().for_each(|bucket| drop(bucket.try_send(NodeBusy(node))));

@@ -3,10 +3,10 @@
 //! Such a script holds only the locks of its keys. The node keeps serving all other keys, and can
 //! process `SCRIPT KILL`.
 //!
-//! A Runner runs one script at a time. Users [take turns](RunnerTurns) at the free Runners,
-//! and each connection has at most one waiting call. One Runner is reserved for the first second of
-//! each call, so a script that needs less than a second completes even if runaway scripts occupy
-//! all other Runners.
+//! A Runner runs one script at a time, and users [take turns](RunnerTurns) at the free Runners.
+//! Four Runners accept any script. The fifth gives a call at most one second, after which the call
+//! starts again on one of the four. A script of 200 ms therefore completes even while four endless
+//! loops are running.
 
 use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
 use futures::future::select_all;
@@ -64,11 +64,11 @@ struct RunnerLink {
     time_max: Duration,
 }
 
-/// One user's places in the queues for a Runner, on one worker thread: one for a new call, and one for a call
-/// that is too long for the reserved Runner. The user's further calls wait for one of these places.
+/// The limit on one user's calls that queue for a Runner, on one worker thread.
 ///
-/// Users therefore take turns. A script does not wait behind 100 runaway scripts of another user, but behind one
-/// from each thread.
+/// The user may queue one call that has run for less than a second, and one that has run for
+/// longer. Further calls wait outside the queue. If Alice submits 100 runaway scripts, Bob's script
+/// therefore queues behind at most two of them per thread.
 #[derive(Debug)]
 pub struct RunnerTurns([Semaphore; 2]);
 

@@ -5,15 +5,17 @@
 //! | Step | Work | Module |
 //! | --- | --- | --- |
 //! | Parse | Splits the input into requests, and looks up each command. | [`input`], [`request`] |
-//! | Authorise | Checks the user's rules, and the state of the connection and the node. | [`guard`] |
+//! | Authorise | Checks the user's rules, and the connection's and node's state. | [`guard`] |
 //! | Plan | Adds the command to the round, or ends the round with it. | [`request`] |
-//! | Execute | Runs the round's commands, and then the command that ended it. | [`executor`], [`barrier`] |
+//! | Execute | Runs the round, then the command that ended it. | [`executor`], [`barrier`] |
 //! | Reply | Writes the replies in request order. | [`reply`] |
 //!
-//! A round has one batch per destination. Its transactions run concurrently with each other and
-//! with plain operations, unless they share keys. A command that involves more than keys is a
-//! *barrier*: it waits for earlier replies and delays later commands. A connection's commands
-//! therefore take effect in the order sent.
+//! A round holds the pipelined commands that run together, in one batch per destination (a local
+//! Bucket or another node). Commands on the same key keep their order, and the rest may overlap.
+//!
+//! A command that involves more than individual keys is a *barrier*: it ends the round and runs
+//! alone. In the pipeline `SET a 1`, `SET b 2`, `DBSIZE`, `DEL a`, both `SET`s form one round.
+//! `DBSIZE` waits for them and delays the `DEL`, or it could miss a key.
 
 mod acl;
 mod barrier;
@@ -169,8 +171,8 @@ struct Session {
     mute: bool,
     /// The version of the thread's settings from which the input's limits were derived.
     settings: u64,
-    /// Whether an authenticated client is closed for a malformed or oversized request, whose rest may still
-    /// be on its way.
+    /// Whether an authenticated client is closed for a malformed or oversized request, whose rest
+    /// may still be on its way.
     has_unparsed_input: bool,
     /// The number of cluster scans so far, which gives each a different random seed.
     scans: u64,
@@ -352,8 +354,8 @@ impl Session {
         if self.entry.signal.is_killed() { Err(killed()) } else { Ok(()) }
     }
 
-    /// Returns whether the client has probably sent nothing that is still unanswered. Some clients repeat
-    /// a whole pipeline if the connection closes in the middle of it.
+    /// Returns whether the client has probably sent nothing that is still unanswered. Some clients
+    /// repeat a whole pipeline if the connection closes in the middle of it.
     fn is_between_requests(&self) -> bool {
         self.input.is_drained() && self.state.queue.is_none()
     }

@@ -6,10 +6,11 @@
 //!
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
 //! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
-//! slows down on a busy disk or machine. It does not pause while the log is too long, or while writes
-//! outrun the snapshot.
+//! slows down on a busy disk or machine. It does not pause while the log is too long, or while
+//! writes outrun the snapshot.
 //!
-//! A snapshot that a follower is waiting for goes first, and has the rate limit of its transfer instead.
+//! A snapshot that a follower is waiting for goes first. Instead of these pauses, it obeys the rate
+//! limit of its transfer, if there is one.
 
 mod transfer;
 mod upload;
@@ -49,7 +50,8 @@ pub struct SnapshotStore {
     router: Option<Arc<Router>>,
     /// The partitions waiting for a snapshot, in request order.
     due: VecDeque<PartitionId>,
-    /// The partitions whose due or active snapshot a follower is waiting for, each with those followers.
+    /// The partitions whose due or active snapshot a follower is waiting for, each with those
+    /// followers.
     awaited: BTreeMap<PartitionId, BTreeSet<ReplicaId>>,
     /// The snapshot being written.
     active: Option<ActiveSnapshot>,
@@ -235,8 +237,9 @@ impl SnapshotStore {
         ctx.run_later(self.throttle.pause(began), |snapshot_store, _| snapshot_store.start_next());
     }
 
-    /// Returns whether a restart would rebuild a child from this sealed partition's snapshot and log. A snapshot without
-    /// the keys must not replace them until then.
+    /// Returns whether a child of this sealed partition has no snapshot yet. A restart would
+    /// rebuild that child from the parent's files, so a snapshot without the keys must not replace
+    /// them.
     fn needs_keys_of(&self, parent: PartitionId) -> bool {
         let Some((node, map)) = self.router.as_ref().map(|router| (router.node, router.map()))
         else {

@@ -65,8 +65,8 @@ impl SubmissionQueue {
         }
     }
 
-    /// Returns whether a batch is queued. Only the Bucket may call this, because the first caller's task is the
-    /// one that all submissions wake.
+    /// Returns whether a batch is queued. Only the Bucket may call this, because the first caller's
+    /// task is the one that all submissions wake.
     #[inline]
     pub fn poll(&self, context: &Context<'_>) -> Poll<()> {
         self.bucket.get_or_init(|| context.waker().clone());

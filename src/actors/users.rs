@@ -62,8 +62,8 @@ pub struct UserStore {
     changes: Changes,
     /// Whether the node listens beyond loopback without `insecure: true`.
     is_exposed: bool,
-    /// Whether the node began without stored users, and has yet to store a revision with its declarations.
-    /// The file [`JOINING`] keeps this state across a restart.
+    /// Whether the node began without stored users, and has yet to store a revision with its
+    /// declarations. The file [`JOINING`] keeps this state across a restart.
     is_joining: bool,
     is_formed: bool,
     is_installing: bool,
@@ -157,7 +157,8 @@ impl UserStore {
             self.update_settings();
         }
         self.declared.iter().for_each(|declared| declared.apply(self.node, &mut users));
-        // A joining node must replace the declarations of its predecessor, which it may not know yet.
+        // A joining node must replace the declarations of its predecessor, which it may not know
+        // yet.
         self.declared.take_if(|declared| !declared.is_joining && users == *self.known);
         self.effective = Arc::new(users);
     }
@@ -222,8 +223,8 @@ impl UserStore {
         self.finish_joining(ctx);
     }
 
-    /// Deletes the file [`JOINING`] once a revision with this node's declarations is on its disk. Later
-    /// edits of the configuration then take effect at a restart.
+    /// Deletes the file [`JOINING`] once a revision with this node's declarations is on its disk.
+    /// Later edits of the configuration then take effect at a restart.
     fn finish_joining(&mut self, ctx: &mut Context<Self>) {
         let is_stored = self.lease.durable_revision() >= self.known.revision();
         if self.declared.is_some() || !is_stored || !std::mem::take(&mut self.is_joining) {
@@ -294,7 +295,7 @@ impl UserStore {
     }
 }
 
-/// Returns whether these users would let anyone who can connect administer the node.
+/// Returns whether these users would let any client administer the node.
 fn is_open(config: &Config, node: NodeId, users: &Users) -> bool {
     config.node(node).is_some_and(|own| !config.missing_protection(own, users.all()).is_empty())
 }
@@ -331,9 +332,10 @@ impl DurableCopy for UserStore {
         (is_newer && self.router.is_some()).then(|| self.known.clone())
     }
 
-    /// Also waits until all worker threads enforce the revision.
+    /// Writes the revision, and waits until all worker threads enforce it.
     fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, Result<()>> {
-        // This message carries no lease, because it may be overtaken while it waits for mailbox space.
+        // This message carries no lease, because it may be overtaken while it waits for mailbox
+        // space.
         let buckets = self.router.iter().flat_map(|router| &router.buckets);
         let applied = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
         let (dir, is_joining) = (self.config.data_dir(self.node), self.is_joining);

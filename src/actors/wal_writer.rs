@@ -192,8 +192,8 @@ pub struct ResetReplicas {
     pub seen: u32,
 }
 
-/// Records that the replicas of these partitions are deleted, first in the data directory and then in
-/// the log. Returns false if that failed and the node must stop.
+/// Records that the replicas of these partitions are deleted, first in the data directory and then
+/// in the log. Returns false if that failed and the node must stop.
 #[derive(Message)]
 #[rtype(result = "bool")]
 pub struct ReleaseReplicas(pub Vec<PartitionId>, pub Arc<ClusterMap>);
@@ -219,8 +219,8 @@ pub struct NewReplica {
     pub since: u64,
     /// Whether the replica starts a new group, because the partition has no other.
     pub is_alone: bool,
-    /// The first voters of a new group with several. The replica is one of them if the list names the
-    /// generation of this data directory. Otherwise it waits for a snapshot.
+    /// The first voters of a new group with several. The replica is one of them if the list names
+    /// the generation of this data directory. Otherwise it waits for a snapshot.
     pub founders: Vec<ReplicaId>,
 }
 
@@ -339,8 +339,8 @@ impl WalWriter {
         self.acknowledge(|waiting| &mut waiting.synced);
     }
 
-    /// Runs a write, and repeats it in the reserved space if the disk is full. That space lasts until the
-    /// disk alarm rejects further data, and then for the deletions.
+    /// Runs a write, and repeats it in the reserved space if the disk is full. That space lasts
+    /// until the disk alarm rejects further data, and then for the deletions.
     fn with_reserve(&mut self, write: impl Fn(&mut WalWriter) -> Result<()>) -> Result<()> {
         match write(self) {
             Err(error @ Error::DiskFull(_)) if self.directory.release_reserve() => {
@@ -760,9 +760,12 @@ impl WalHandle {
         handle
     }
 
-    /// Puts the durability of each partition into force. A partition syncs every write as soon as it is
-    /// about to become `sync`. It also does so during a move, which a replica that has lost unsynced
-    /// entries could block, and from just before a seal, which must never be lost.
+    /// Puts the durability of each partition into force. Whatever its setting, a partition syncs
+    /// every write:
+    ///
+    /// - while its table is being changed to `durability: sync`;
+    /// - during a move, because a replica that has lost unsynced entries could block the move;
+    /// - during a split or merge, because the entry that seals the partition must never be lost.
     pub fn set_map(&mut self, map: &ClusterMap) {
         let next = map.table_change.as_ref().map_or(&map.schema, |change| &change.next);
         let in_force = |(id, assignment): (PartitionId, &Assignment)| {
@@ -827,7 +830,7 @@ impl WalHandle {
         }
     }
 
-    /// Stops the whole node, with `reason` as the reason.
+    /// Stops the whole node.
     pub fn stop(&self, reason: &str) {
         (self.stop)(reason);
     }
@@ -893,8 +896,8 @@ mod tests {
         (log, move || open().1)
     }
 
-    /// The simulator rarely notices a forgotten vote, which matters only if the replica restarts and
-    /// votes again within one election.
+    /// The simulator rarely notices a forgotten vote, which matters only if the replica restarts
+    /// and votes again within one election.
     #[test]
     fn vote_is_synced_even_with_relaxed_durability() {
         let dir = tempfile::tempdir().expect("a directory");

@@ -99,7 +99,8 @@ pub struct WorkerState {
     logged: RefCell<PartitionMap<bool>>,
     /// The last revision of the cluster map in which each table was closed, or 0.
     pub closed_at: RefCell<[u64; quorate_base::ids::TABLES]>,
-    /// Limits the concurrent commands such as `INFO` and `CLIENT LIST`. Each collects data from all threads.
+    /// Limits the concurrent commands such as `INFO` and `CLIENT LIST`. Each collects data from all
+    /// threads.
     pub node_queries: Semaphore,
     /// The cached time.
     pub clock: WorkerClock,

@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 /// The empty object whose envelope has the archive's id.
 pub(crate) const OWNER: &str = "owner";
 
-/// The number of segments in one directory. A week has 600,000 segments, yet two listings find the newest.
+/// The number of segments in one directory. A week has 600,000 segments, yet two listings find the
+/// newest.
 pub(crate) const DIRECTORY_SEGMENTS: u64 = 1_000;
 
 /// The usual size in bytes of a part of a [`Blob`].
@@ -31,7 +32,8 @@ pub(crate) fn number_of(name: &str) -> Option<u64> {
 }
 
 impl Blob {
-    /// Names an empty blob that is begun at a segment. `attempt` must differ between the attempts to store it.
+    /// Names an empty blob that is begun at a segment. `attempt` must differ between the attempts
+    /// to store it.
     pub fn new(sequence: u64, partition: PartitionId, attempt: u64) -> Blob {
         Blob {
             directory: format!("{SNAPSHOTS}/{sequence:010}-{partition}-{attempt}"),
@@ -80,7 +82,8 @@ fn decode_segment(mut content: &[u8]) -> std::result::Result<Segment, DecodeErro
     Ok(segment)
 }
 
-/// An open archive or backup. All methods fail if the store does, or if an object is missing or damaged.
+/// An open archive or backup. All methods fail if the store does, or if an object is missing or
+/// damaged.
 pub struct Archive {
     pub(crate) store: Box<dyn Store>,
     pub(crate) codec: Codec,
@@ -111,8 +114,8 @@ impl Archive {
         Archive { store, codec }
     }
 
-    /// Prepares to continue an archive, or to create it with the id in `codec`. Returns its newest manifest, which names the cluster
-    /// that may write.
+    /// Prepares to continue an archive, or to create it with the id in `codec`. Returns its newest
+    /// manifest, which names the cluster that may write.
     pub async fn resume(
         store: Box<dyn Store>,
         codec: Codec,
@@ -130,7 +133,8 @@ impl Archive {
 
     /// Marks the location as this archive's, unless it belongs to another cluster or backup.
     pub async fn claim(&self) -> Result<()> {
-        // The object exists by the second attempt, which shows whether the store refuses to overwrite it.
+        // The object exists by the second attempt, which shows whether the store refuses to
+        // overwrite it.
         for _ in 0..2 {
             match self.store.create(OWNER, self.codec.seal(OWNER, &[])?).await {
                 Err(ArchiveError::Exists(_)) => {
@@ -202,7 +206,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Returns the first readable manifest in a range, even if all of the oldest objects have been deleted.
+    /// Returns the first readable manifest in a range, even if all of the oldest objects have been
+    /// deleted.
     pub(crate) async fn oldest_manifest(&self, first: u64, last: u64) -> Result<Manifest> {
         let directory = self
             .store
@@ -244,7 +249,8 @@ impl Archive {
         Ok(self.segment(sequence).await?.manifest)
     }
 
-    /// Returns the last manifest from `low` up to the segment `high` that `is_early`, by binary search.
+    /// Returns the last manifest from `low` up to the segment `high` that `is_early`, by binary
+    /// search.
     pub(crate) async fn search(
         &self,
         mut low: Manifest,
@@ -292,7 +298,8 @@ impl Archive {
         self.codec.seal(&name, content).map(|object| (name, object))
     }
 
-    /// Stores a new object. Succeeds if the same bytes are there already, because an earlier reply may have been lost.
+    /// Stores a new object. Succeeds if the same bytes are there already, because an earlier reply
+    /// may have been lost.
     pub async fn create(&self, (name, object): &(String, Bytes)) -> Result<()> {
         match self.store.create(name, object.clone()).await {
             Err(ArchiveError::Exists(_)) if self.store.get(name).await? == object => Ok(()),

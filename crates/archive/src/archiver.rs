@@ -1,11 +1,17 @@
 //! The archiver, which copies a running cluster into its archive.
 //!
-//! Five loops share one task. They store a segment about once a second, store snapshots, check and delete
-//! objects, renew the writer's token, and watch for another writer.
-//! A slow snapshot therefore never delays the log.
+//! Five concurrent loops share one task, so that a slow snapshot never delays the log. They:
 //!
-//! The newest segment is the archiver's only durable state, so any node can take over. If a deposed archiver still
-//! runs, both try to create the same segment. Either version is correct, and the loser starts again from the winner's.
+//! - store the new log entries as a *segment*, about once a second;
+//! - store snapshots;
+//! - check for missing objects, and delete expired ones;
+//! - renew the [token](Source::renew_token) that keeps copies of the cluster from writing;
+//! - watch for another writer.
+//!
+//! The newest segment is the archiver's only durable state, so any node can take over. Suppose that
+//! node 2 takes over after segment 7 while node 1 still runs. Both try to create segment 8, and the
+//! store accepts only one. Either version is correct, because both have only committed entries. The
+//! loser must start again from the stored segment.
 
 use crate::archive::{Archive, OWNER, PART_BYTES, PackedRuns, foreign, segment_name};
 use crate::error::{ArchiveError, Result};
@@ -28,8 +34,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 /// The interval between two cuts.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest and the longest wait for the locks of a cut. Writers queue behind a waiting cut, so the wait doubles
-/// only if cuts keep failing, for example on slow disks. The attempts then become rarer by the same factor.
+/// The shortest and the longest wait for the locks of a cut. Writers queue behind a waiting cut, so
+/// the wait doubles only if cuts keep failing, for example on slow disks. The attempts then become
+/// rarer by the same factor.
 const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(800);
 
@@ -37,8 +44,8 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(800);
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a leader may report a log that ends before the archive's. A deposed leader does so briefly. Any other has lost
-/// committed entries.
+/// How long a leader may report a log that ends before the archive's. A deposed leader does so
+/// briefly. Any other has lost committed entries.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
 
 /// The number of partitions whose entries are requested at once.
@@ -50,13 +57,15 @@ const SNAPSHOT_SPAN_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The longest interval between two searches for objects to delete.
 const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// The number of cleanups between two checks for missing objects, which take a request for each snapshot.
+/// The number of cleanups between two checks for missing objects, which take a request for each
+/// snapshot.
 const CLEANUPS_PER_CHECK: u64 = 6;
 
 /// The interval between two tokens while the cluster has writes.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The interval at which an idle primary notices a promotion. A busy one notices it at its next segment.
+/// The interval at which an idle primary notices a promotion. A busy one notices it at its next
+/// segment.
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The fixed inputs of an archiver.
@@ -78,12 +87,15 @@ pub struct ArchiverSetup {
     pub segment_bytes: usize,
 }
 
-/// Continues an archive after its `head`. Returns the cluster's next role after a final cut, or if a standby has been promoted.
+/// Continues an archive after `head`, its newest manifest. Runs until the cluster's role must
+/// change, and returns the new role: `Standby` once a demoted cluster has stored its last writes,
+/// or `Fenced` if another cluster has taken over the archive.
 ///
 /// The store should [retry](crate::store::RetryingStore) by itself.
 ///
 /// # Errors
-/// Fails if the archive cannot be opened, or if another archiver has advanced it. The caller should then start again.
+/// Fails if the archive cannot be opened, or if another archiver has advanced it. The caller should
+/// then start again.
 pub async fn run(
     archive: &Archive,
     head: Option<Manifest>,
@@ -210,7 +222,8 @@ impl Archiver<'_> {
         }
     }
 
-    /// Copies a snapshot that includes the entry `index` from the leader's disk. Returns `None` if that node fails.
+    /// Copies a snapshot that includes the entry `index` from the leader's disk. Returns `None` if
+    /// that node fails.
     async fn store_snapshot(
         &self,
         id: PartitionId,
@@ -269,7 +282,8 @@ impl Archiver<'_> {
             let previous = self.draft.borrow().token;
             if let Ok(token) = self.source.renew_token(previous).await {
                 self.edit(|draft| draft.token = token);
-                // The catalog keeps only the last few tokens, and must not forget the one in the newest segment.
+                // The catalog keeps only the last few tokens, and must not forget the one in the
+                // newest segment.
                 let next = self.draft.borrow().mark.sequence;
                 while self.stored.get().is_none_or(|(_, last)| last < next) {
                     sleep(INTERVAL).await;
@@ -316,7 +330,8 @@ impl Archiver<'_> {
         Ok(())
     }
 
-    /// Deletes the objects before the stored oldest cut, unless that cut is `cleaned`, and proposes a later one.
+    /// Deletes the objects before the stored oldest cut, unless that cut is `cleaned`, and proposes
+    /// a later one.
     async fn expire(&self, cleaned: &mut Option<u64>) -> Result<()> {
         let (Some((sequence, last)), now) = (self.stored.get(), self.draft.borrow().mark) else {
             return Ok(());
@@ -345,10 +360,11 @@ struct LogWriter<'a> {
     archiver: &'a Archiver<'a>,
     /// The entries of the next segment.
     runs: PackedRuns,
-    /// The partitions whose leaders report a shorter log than the archive has, each with the time of the first report.
+    /// The partitions whose leaders report a shorter log than the archive has, each with the time
+    /// of the first report.
     behind: BTreeMap<PartitionId, Instant>,
-    /// The chains that have lost the entries after an index. The warning waits until the segment is stored, because a
-    /// deposed archiver also misses the entries that its successor has released.
+    /// The chains that have lost the entries after an index. The warning waits until the segment is
+    /// stored, because a deposed archiver also misses the entries that its successor has released.
     skipped: BTreeMap<PartitionId, u64>,
     /// The partitions of the last cut, or none if the chains have moved on since.
     scope: Scope,
@@ -376,13 +392,15 @@ impl LogWriter<'_> {
         }
     }
 
-    /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing has changed.
+    /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing
+    /// has changed.
     async fn round(&mut self) -> Result<()> {
         let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
         let (scope, is_demoting) = (source.scope(), self.archiver.setup.is_demoting);
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
         let (mut time, mut ends) = (source.now(), self.poll(&strong).await);
-        // The logs of unchanged partitions still end at the last cut, and a lone partition is always at a cut.
+        // The logs of unchanged partitions still end at the last cut, and a lone partition is
+        // always at a cut.
         let is_unchanged = scope == self.scope && self.has_reached(&ends);
         let mut is_cut = is_unchanged
             || scope.values().filter(|one| one.is_serving).count() == 1
@@ -422,8 +440,9 @@ impl LogWriter<'_> {
         let mut awaited = None;
         if has_work {
             let reached = ends.into_keys().collect();
-            // A replica of an eventual table may have writes that no other has. Only Sessions reject these, so the last ones get one more round
-            // to arrive.
+            // A demotion waits until two consecutive rounds have reached every replica of an
+            // eventual table, because each may have writes that no other has. Only Sessions reject
+            // new writes to such a table, so writes in flight need the extra round to arrive.
             let lacks = |id: &&PartitionId| {
                 scope[id].is_serving
                     && !(self.reached.contains(id) && BTreeSet::contains(&reached, id))
@@ -543,8 +562,8 @@ impl LogWriter<'_> {
         Ok(())
     }
 
-    /// Requests a chain's next entries from each replica in turn, because a new leader may have started from a snapshot.
-    /// Returns `None` if the leader is unreachable.
+    /// Requests a chain's next entries from each replica in turn, because a new leader may have
+    /// started from a snapshot. Returns `None` if the leader is unreachable.
     async fn read(&self, id: PartitionId, end: &LogEnd) -> Option<Response> {
         let (source, start) =
             (self.archiver.source, self.archiver.draft.borrow().chains.0.get(&id)?.end.position);
@@ -568,7 +587,8 @@ impl LogWriter<'_> {
         Some(Response::Nothing)
     }
 
-    /// Adds a response to a chain. Returns whether the chain has reached `end`, or `None` if it cannot in this round.
+    /// Adds a response to a chain. Returns whether the chain has reached `end`, or `None` if it
+    /// cannot in this round.
     fn accept(&mut self, id: PartitionId, response: Response, end: &LogEnd) -> Option<bool> {
         let mut draft = self.archiver.draft.borrow_mut();
         let chain = draft.chains.0.get_mut(&id)?;

@@ -1,14 +1,17 @@
 //! The envelope of every object: compression, a checksum, and optional encryption.
 //!
 //! ```text
-//! | "QRAR" | version, 1 | is encrypted, 1 | archive id, 8 | salt, 16 | blocks | tag, 16 | CRC-32, 4 |
-//!                                                                    '-- AES-256-GCM ---'
-//! block: | compressed length, 4 | length, 4 | LZ4 |
+//! object: | header | blocks | tag, 16 | CRC-32, 4 |
+//! header: | "QRAR" | version, 1 | is encrypted, 1 | archive id, 8 | salt, 16 |
+//!  block: | compressed length, 4 | length, 4 | LZ4 |
 //! ```
 //!
-//! Only an encrypted object has a tag, and a salt that is not zero. Its key is derived from the operator's key and the
-//! random salt with HKDF (RFC 5869), so no nonce repeats under one key. The checksum and the tag also cover the object's name.
-//! An object that was copied to another name, or from another archive, is therefore rejected.
+//! The numbers are sizes in bytes. Only an encrypted object has a tag, and a salt that is not zero.
+//! Its blocks are encrypted with AES-256-GCM. HKDF (RFC 5869) derives a key for each object from
+//! the operator's key and the random salt, so no nonce repeats under one key.
+//!
+//! The checksum and the tag also cover the object's name. An object that was copied to another name
+//! is therefore rejected, as is one with another archive's id.
 
 use crate::error::{ArchiveError, Result};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
@@ -58,7 +61,8 @@ impl ArchiveKey {
     }
 }
 
-/// Compressed bytes. An object's content can thus be compressed piece by piece, while each piece is in the CPU's cache.
+/// Compressed bytes. An object's content can thus be compressed piece by piece, while each piece is
+/// in the CPU's cache.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks(Vec<Vec<u8>>);
 

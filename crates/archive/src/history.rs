@@ -10,8 +10,8 @@ use quorate_partition::tail::LogEnd;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// How much closer to the wanted time, in ms, an older era's cut must be. If two eras cover the time, the newer one has the
-/// corrected clock.
+/// How much closer to the wanted time, in ms, an older era's cut must be. If two eras cover the
+/// time, the newer one has the corrected clock.
 const ERA_MARGIN_MS: u64 = 2_000;
 
 /// One state of the cluster, with the recipe for it.
@@ -23,7 +23,8 @@ pub struct Moment {
     pub landmark: Option<(u64, String)>,
     /// The tables that can be restored.
     pub tables: TableSet,
-    /// The tables that the archive had at that time. A landmark such as `FLUSHDB` may cover only some of them.
+    /// The tables that the archive had at that time. A landmark such as `FLUSHDB` may cover only
+    /// some of them.
     pub archived: TableSet,
     /// The manifest of the last segment that is needed, with chains that end at the moment.
     pub manifest: Manifest,
@@ -80,7 +81,8 @@ impl Moment {
     }
 }
 
-/// An archive as of its newest readable segment. All methods fail if an object that they need is lost.
+/// An archive as of its newest readable segment. All methods fail if an object that they need is
+/// lost.
 pub struct History<'a> {
     pub(crate) archive: &'a Archive,
     pub(crate) head: Manifest,
@@ -109,7 +111,8 @@ impl<'a> History<'a> {
         self.archive.oldest_manifest(self.head.oldest, self.head.mark.sequence).await
     }
 
-    /// Returns the last cut at or before a time. If the clock has gone back, each era may have one, and the closest is used.
+    /// Returns the last cut at or before a time. If the clock has gone back, each era may have one,
+    /// and the closest is used.
     pub async fn at(&self, time: Millis) -> Result<Moment> {
         if time > time_of(&self.head) {
             self.loss.clone().map_or(Ok(()), Err)?;
@@ -164,7 +167,8 @@ impl<'a> History<'a> {
 
     /// Returns the state just before a landmark, given its number or the name of its command.
     ///
-    /// A name must be unambiguous. "The latest `FLUSHALL`" could be that of `restore --force`, or one that a gap has hidden.
+    /// A name is accepted only if it can mean just one landmark. Choosing the latest `FLUSHALL`
+    /// would be unsafe: `restore --force` runs one itself, and a gap in the log may hide another.
     pub async fn before(&self, name: &str) -> Result<Moment> {
         let (mut found, mut may_be_hidden, wanted) =
             (Vec::new(), self.loss.is_some(), name.parse::<u64>().ok());
@@ -206,8 +210,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Visits the retained manifests that have events, newest first, until `visit` breaks. Skips lost ones, and returns the first
-    /// such loss.
+    /// Visits the retained manifests that have events, newest first, until `visit` breaks. Skips
+    /// lost ones, and returns the first such loss.
     pub async fn visit_events(
         &self,
         mut visit: impl FnMut(&Manifest) -> ControlFlow<()>,

@@ -1,12 +1,15 @@
 //! Landmarks: commands such as `FLUSHALL`, before which an operator may want to restore.
 //!
-//! The cut before a flush can be a second older than the flush. But the flush locks all of its partitions, so its
-//! place in their logs is itself a cut. A restore to that place has every write that was acknowledged before the flush.
+//! A restore needs a *cut*: positions in all partitions' logs that belong to one instant. The
+//! archiver takes one per second, so restoring the cut before an accidental flush could lose a
+//! second of writes. But a flush locks all of its partitions, so its place in their logs is itself
+//! a cut, with every write that was acknowledged before the flush.
 //!
-//! | The command runs in | Its place is |
-//! | --- | --- |
-//! | One partition | Inside its entry, just before the command, or before the transaction or script that contains it. |
-//! | Several partitions | Just after each prepare, where it holds the lock and has changed nothing. It must commit later, because an aborted attempt may not have held all locks at once. |
+//! - For a command in one partition, that place is inside its entry: just before the command, or
+//!   before the transaction or script that contains it.
+//! - For a command in several partitions, it is just after each prepare, where the command holds
+//!   the lock and has changed nothing. Only a committed attempt counts, because an aborted one may
+//!   not have held all locks at once.
 
 use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_batch::{BatchRef, Layout};
@@ -19,7 +22,8 @@ use quorate_txn::protocol::{Decision, Prepared};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most landmarks between two cuts. The first ones are kept, because they precede the most data.
+/// The most landmarks between two cuts. The first ones are kept, because they precede the most
+/// data.
 const LANDMARKS_MAX: usize = 64;
 
 /// A load raises the fence many times. Only the first after this many quiet ms is a landmark.
@@ -40,7 +44,8 @@ pub struct Landmark {
     is_committed: bool,
 }
 
-/// The first part of an entry: its sections before a byte offset, and the first operations of the next section.
+/// The first part of an entry: its sections before a byte offset, and the first operations of the
+/// next section.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct EntryPrefix {
     offset: usize,
@@ -79,7 +84,8 @@ pub struct LandmarkFinder {
 }
 
 impl LandmarkFinder {
-    /// Searches the entry that leads from the position `before` to `after`. Returns `None` if it has no sections.
+    /// Searches the entry that leads from the position `before` to `after`. Returns `None` if it
+    /// has no sections.
     pub(crate) fn scan(
         &mut self,
         id: PartitionId,
@@ -151,7 +157,8 @@ impl LandmarkFinder {
         });
     }
 
-    /// Returns the committed landmarks, oldest first. At a cut, no other one can still hold its locks.
+    /// Returns the committed landmarks, oldest first. At a cut, no other one can still hold its
+    /// locks.
     pub(crate) fn take(&mut self) -> Vec<Landmark> {
         self.open.sort_by_key(|landmark| landmark.time);
         let mut is_repeated = |one: &Landmark| {

@@ -1,25 +1,27 @@
 //! Backups and the continuous archive: snapshots and the log between them, in object storage.
 //!
-//! About once a second, one node takes a *cut*: the ends of all partitions' logs at one instant. It stores the new
-//! entries in a *segment*, together with a *manifest* that tells how to rebuild each partition at that cut.
+//! About once a second, one node takes a *cut*: the ends of all partitions' logs at one instant. It
+//! stores the new entries in a *segment*, together with a *manifest* that describes how to rebuild
+//! each partition at that cut.
 //!
 //! ```text
 //! owner                              the id of the cluster that has created the archive
 //! snapshots/0000000007-4-17990/0     partition 4 at entry 90, in parts
-//! log/0000000/0000000007             entries 81 to 95 of partition 4, and those of the other partitions
-//! log/0000000/0000000008             entries 96 to 99; manifest: "partition 4 is that snapshot, then up to entry 99"
+//! log/0000000/0000000007             entries 81 to 95 of partition 4, and others' entries
+//! log/0000000/0000000008             entries 96 to 99; manifest: "that snapshot, then up to 99"
 //! ```
 //!
-//! A restore picks a manifest, loads the snapshots and replays the entries. A manual backup is an archive with one
-//! segment and no entries. No object is ever overwritten, so two writers cannot both continue from the same segment.
+//! A restore picks a manifest, loads the snapshots and replays the entries. A manual backup is an
+//! archive with one segment and no entries. No object is ever overwritten, so two writers cannot
+//! both continue from the same segment.
 //!
 //! | Task | Module |
 //! | --- | --- |
 //! | Reaching S3, Google, Azure or a directory | [`store`] |
 //! | Names, compression, checksums and encryption | [`archive`], [`codec`] |
-//! | Deciding what a segment contains | [`manifest`], [`landmarks`] |
-//! | Writing continuously, and deleting old objects | [`archiver`], [`source`], [`retention`] |
-//! | Choosing a moment, rebuilding it, and checking all objects | [`history`], [`replay`], [`verify`] |
+//! | Deciding the contents of a segment | [`manifest`], [`landmarks`] |
+//! | Writing continuously, and deleting old objects | [`archiver`], [`source`], `retention` |
+//! | Choosing and rebuilding a moment, and checking objects | [`history`], [`replay`], [`verify`] |
 //! | Following the archive, and taking it over | [`standby`] |
 
 #![forbid(unsafe_code)]

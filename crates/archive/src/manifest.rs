@@ -1,8 +1,9 @@
-//! The manifest, which describes the archive as of one segment. This module makes the archiver's decisions, and
-//! does no I/O.
+//! The manifest, which describes the archive as of one segment. This module makes the archiver's
+//! decisions, and does no I/O.
 //!
-//! Each partition has a *chain*: a base, and the unbroken log from that base to the chain's end. A partition that a
-//! split or merge has created needs no snapshot at first, because its parents' chains are its base:
+//! Each partition has a *chain*: a base, and the unbroken log from that base to the chain's end. A
+//! partition that a split or merge has created needs no snapshot at first, because its parents'
+//! chains are its base:
 //!
 //! ```text
 //! partition 0    snapshot at 90 ── entries 91..130, with the seal ─┬─▶ partition 1    entries 1..7
@@ -22,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time in ms between a write and the next cut from which that period counts as a gap.
 const GAP_MS: u64 = 10_000;
 
-/// A restore replays at most about this many bytes of log, or twice the size of the snapshots if that is more.
+/// A restore replays at most about this many bytes of log, or twice the size of the snapshots if
+/// that is more.
 const REPLAY_BYTES: u64 = 1 << 30;
 
 /// The contents of an object in the directory `log`.
@@ -39,7 +41,8 @@ pub struct Segment {
 pub struct Mark {
     /// The number of the segment.
     pub sequence: u64,
-    /// The time in ms for which archivers have run. Retention uses it, so that a wrong date deletes nothing.
+    /// The time in ms for which archivers have run. Retention uses it, so that a wrong date deletes
+    /// nothing.
     pub uptime: u64,
     /// The bytes of all entries so far.
     pub volume: u64,
@@ -58,7 +61,8 @@ pub struct Manifest {
     pub mark: Mark,
     /// The segment and the time of the newest restorable cut.
     pub newest: Option<(u64, Millis)>,
-    /// The first segment since the archiver's clock last went back. The times of cuts increase from there on.
+    /// The first segment since the archiver's clock last went back. The times of cuts increase from
+    /// there on.
     pub era: u64,
     /// The writer's [token](crate::source::Source::renew_token), or 0.
     pub token: u64,
@@ -74,11 +78,13 @@ pub struct Manifest {
     pub table_moves: u64,
     /// The latest change of these classes.
     pub table_move: Option<TableMove>,
-    /// The segment at which the oldest unused snapshot was begun. Retention must spare it and the log after it.
+    /// The segment at which the oldest unused snapshot was begun. Retention must spare it and the
+    /// log after it.
     pub uploading_since: Option<u64>,
     /// The landmarks and the gap that this segment's cut has completed.
     pub events: Events,
-    /// The latest earlier segment with events. These links let a reader list them without reading every segment.
+    /// The latest earlier segment with events. These links let a reader list them without reading
+    /// every segment.
     pub earlier_events: Option<u64>,
     /// The number of landmarks so far.
     pub landmarks: u64,
@@ -90,7 +96,8 @@ pub struct Manifest {
     pub backlog: Backlog,
 }
 
-/// A change of storage class between two restorable cuts. The moved tables were empty at that instant.
+/// A change of storage class between two restorable cuts. The moved tables were empty at that
+/// instant.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct TableMove {
     /// The segment of the cut before the change.
@@ -118,7 +125,8 @@ pub struct ArchiveWriter {
     pub timeline: u64,
     /// The time at which it took over, or 0 for the first writer.
     pub promoted_at: Millis,
-    /// The clusters that have been replaced, each with the segment that did it. They must stop accepting writes.
+    /// The clusters that have been replaced, each with the segment that did it. They must stop
+    /// accepting writes.
     pub former: BTreeMap<u64, u64>,
     /// Whether the writer had stopped accepting writes before this cut.
     pub is_final: bool,
@@ -150,7 +158,8 @@ impl Backlog {
     /// Returns the gap that a cut at the time `to` ends, if there is one.
     fn gap(self, to: Millis) -> Option<Gap> {
         let Backlog { confirmed, first_write, has_lost_entries } = self;
-        // An archiver that has just taken over does not know that the cluster was idle. The first write shows that.
+        // An archiver that has just taken over does not know that the cluster was idle. The first
+        // write shows that.
         let from = if has_lost_entries || first_write? > to {
             confirmed
         } else {
@@ -169,7 +178,8 @@ impl Backlog {
 pub struct Events {
     /// The landmarks, each with its number.
     pub landmarks: Vec<(u64, Landmark)>,
-    /// The chains from which the landmarks are restored. The cut's own may start with later snapshots.
+    /// The chains from which the landmarks are restored. The cut's own may start with later
+    /// snapshots.
     pub chains: Chains,
     /// The gap that the cut has ended.
     pub gap: Option<Gap>,
@@ -216,11 +226,13 @@ pub struct Blob {
 pub enum Base {
     /// Entries were lost, and no later snapshot is stored yet.
     Missing,
-    /// The keys of these sealed partitions, which have lower ids. A partition without parents starts empty.
+    /// The keys of these sealed partitions, which have lower ids. A partition without parents
+    /// starts empty.
     Parents(Vec<PartitionId>),
     /// A replica's snapshot at this log index.
     Snapshot(Blob, u64),
-    /// The [image](quorate_store::image) of a manual backup, with this number of keys. No log follows.
+    /// The [image](quorate_store::image) of a manual backup, with this number of keys. No log
+    /// follows.
     Image(Blob, u64),
 }
 
@@ -240,7 +252,8 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Describes an image that was taken at `time`. The images of a backup always belong together, so each claims all slots.
+    /// Describes an image that was taken at `time`. The images of a backup always belong together,
+    /// so each claims all slots.
     pub fn of_image(blob: Blob, keys: u64, tables: TableSet, time: Millis) -> Chain {
         let mut end = LogEnd::default();
         end.position.timestamp = time;
@@ -286,7 +299,8 @@ impl Chains {
             .collect()
     }
 
-    /// Returns the tables for which these partitions have every slot. One replica of an eventual partition suffices.
+    /// Returns the tables for which these partitions have every slot. One replica of an eventual
+    /// partition suffices.
     pub fn tables_of(&self, partitions: &BTreeSet<PartitionId>) -> TableSet {
         let is_covered = |table: &TableIndex| {
             let chains = partitions
@@ -334,7 +348,8 @@ impl Chains {
 /// A snapshot that is being stored, or that waits to become a base.
 #[derive(Clone, Debug)]
 pub(crate) struct Upload {
-    /// The open segment when the snapshot was requested. The snapshot includes all earlier segments.
+    /// The open segment when the snapshot was requested. The snapshot includes all earlier
+    /// segments.
     pub(crate) since: Mark,
     /// The snapshot and its log index, once it is stored.
     pub(crate) stored: Option<(Blob, u64)>,
@@ -355,8 +370,8 @@ impl Manifest {
         self.mark.sequence = self.mark.sequence.saturating_add(1);
     }
 
-    /// Turns the newest manifest into the one with which the cluster `id` takes over. A writer that cancels its own demotion keeps
-    /// its chains, unless it `is_forced`.
+    /// Turns the newest manifest into the one with which the cluster `id` takes over. A writer that
+    /// cancels its own demotion keeps its chains, unless it `is_forced`.
     pub(crate) fn take_over(&mut self, id: u64, is_forced: bool) {
         self.advance();
         let (writer, is_own) = (&self.writer, self.writer.id == id);
@@ -394,15 +409,17 @@ impl Manifest {
         }
     }
 
-    /// Moves a chain to `end`, although the entries up to there are lost. The chain then needs a snapshot.
+    /// Moves a chain to `end`, although the entries up to there are lost. The chain then needs a
+    /// snapshot.
     pub(crate) fn skip(&mut self, id: PartitionId, end: &LogEnd) {
         let Some(chain) = self.chains.0.get_mut(&id) else { return };
         (chain.base, chain.since, chain.end) = (Base::Missing, None, end.clone());
         self.backlog.has_lost_entries |= end.eventual.is_none();
     }
 
-    /// Records that the chains end at a cut. It is restorable if they can rebuild the whole `scope`.
-    /// Only the `reached` chains are up to date. The others are unreachable replicas of eventual tables.
+    /// Records that the chains end at a cut, which is restorable if they can rebuild all of
+    /// `scope`. The chains outside `reached` belong to unreachable replicas of eventual tables, and
+    /// may be out of date.
     pub(crate) fn cut(
         &mut self,
         time: Millis,
@@ -479,8 +496,9 @@ impl Manifest {
         (self.classes, self.table_moves) = (classes, table_moves);
     }
 
-    /// Gives up the unreachable eventual replicas whose log spans more than `span_ms`, if another replica has their keys. They
-    /// can take no snapshot, so they would keep retention from deleting any later segment.
+    /// Gives up the unreachable eventual replicas whose log spans more than `span_ms`, if another
+    /// replica has their keys. They can take no snapshot, so they would keep retention from
+    /// deleting any later segment.
     pub(crate) fn drop_stale_replicas(&mut self, reached: &BTreeSet<PartitionId>, span_ms: u64) {
         let (current, uptime) = (self.chains.current_groups(reached), self.mark.uptime);
         self.chains.0.retain(|id, chain| {
@@ -490,7 +508,8 @@ impl Manifest {
         });
     }
 
-    /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload is finished with.
+    /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload
+    /// is finished with.
     fn rebase(&mut self, id: PartitionId, upload: &Upload) -> bool {
         // A sealed partition's snapshot may lack the keys that its children still need.
         let has_children = self.chains.has_children(id);
@@ -507,8 +526,9 @@ impl Manifest {
         true
     }
 
-    /// Returns the partitions that need a new snapshot, starting with those that cannot be restored. No chain's log
-    /// should span more than `span_ms`, because retention cannot delete a segment that a chain needs.
+    /// Returns the partitions that need a new snapshot, starting with those that cannot be
+    /// restored. No chain's log should span more than `span_ms`, because retention cannot delete a
+    /// segment that a chain needs.
     pub(crate) fn due_snapshots(&self, span_ms: u64) -> Vec<PartitionId> {
         let stored = self
             .chains

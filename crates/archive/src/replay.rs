@@ -1,8 +1,9 @@
 //! Rebuilds the keys of a [`Moment`], without a cluster.
 //!
-//! The segments mix the entries of all partitions, so the entries are first sorted into a temporary file. Each partition
-//! is then replayed by the code that its replicas run, and saved in that file as an [image](quorate_store::image). The
-//! memory thus holds one partition at a time, or the few that a recent split or merge connects.
+//! The segments mix the entries of all partitions, so the entries are first sorted into a temporary
+//! file. Each partition is then replayed by the code that its replicas run, and saved in that file
+//! as an [image](quorate_store::image). The memory thus holds one partition at a time, or the few
+//! that a recent split or merge connects.
 
 use crate::archive::{Archive, segment_name};
 use crate::error::{ArchiveError, Result};
@@ -57,7 +58,8 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Downloads and replays a moment. `progress` receives the number of objects read, and the total.
+    /// Downloads and replays a moment. `progress` receives the number of objects read, and the
+    /// total.
     ///
     /// # Errors
     /// Fails if the store or the temporary directory does, or if an object is missing or damaged.
@@ -187,7 +189,8 @@ impl Contents {
         }
     }
 
-    /// Takes a replica from the entry `index` towards the end of its chain. Returns the index and the time that it reaches.
+    /// Takes a replica from the entry `index` towards the end of its chain. Returns the index and
+    /// the time that it reaches.
     fn replay(
         &self,
         archive: &Archive,

@@ -1,7 +1,9 @@
-//! The deletion of the objects that only expired moments need, and the check that the newest moment still has its own.
+//! The deletion of expired objects, and the check that no object of the newest state is missing.
 //!
-//! It takes two steps, so that a crash never leaves a manifest that promises deleted data. The archiver first stores a
-//! manifest with a later [`oldest`](Manifest::oldest) cut. Only then does it delete anything.
+//! Deletion takes two steps, so that a crash never leaves a manifest that promises deleted data. To
+//! expire everything before segment 500, the archiver first stores a manifest whose
+//! [`oldest`](Manifest::oldest) is 500. Only then does it delete the objects that no restore to
+//! segment 500 or later needs.
 
 use crate::archive::{Archive, DIRECTORY_SEGMENTS, number_of, segment_name};
 use crate::error::Result;
@@ -44,7 +46,8 @@ pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Resul
     Ok(())
 }
 
-/// Returns the chains that need a missing object, each with that object. `last` is the newest stored segment.
+/// Returns the chains that need a missing object, each with that object. `last` is the newest
+/// stored segment.
 pub(crate) async fn broken_chains(
     archive: &Archive,
     chains: &Chains,

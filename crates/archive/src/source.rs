@@ -84,8 +84,8 @@ pub struct Archived {
 /// The partitions that are archived.
 pub type Scope = BTreeMap<PartitionId, Archived>;
 
-/// Returns a partition's tables, unless its keys are not worth archiving or have no log. A partition is a cache if all of
-/// its tables may evict any key.
+/// Returns a partition's tables, unless its keys are not worth archiving or have no log. A
+/// partition is a cache if all of its tables may evict any key.
 pub fn archived_tables(
     schema: &Schema,
     id: PartitionId,
@@ -143,10 +143,12 @@ pub trait Source {
         id: PartitionId,
         request: Request,
     ) -> LocalBoxFuture<'static, Option<Response>>;
-    /// Commits a new random token to the catalog, and returns it. Fails unless `previous` is 0 or one of its recent tokens.
+    /// Commits a new random token to the catalog, and returns it for the next manifests. Fails
+    /// unless `previous`, the archive's current token, is 0 or among the catalog's recent tokens.
     ///
-    /// A cluster that was started from copies of the disks has the same id as the original. It does not know the tokens that
-    /// the original has put into its manifests since, so it cannot continue them.
+    /// This keeps a cluster that was started from copied disks from writing to the original's
+    /// archive. The copy has the same cluster id, but its catalog lacks the tokens that the
+    /// original has created since.
     fn renew_token(&self, previous: u64) -> LocalBoxFuture<'_, Result<u64>>;
     /// Locks these partitions together, and returns the ends of their logs. Gives up after `wait`.
     fn cut(

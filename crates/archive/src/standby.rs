@@ -4,9 +4,11 @@
 //! segments ──▶ shadows ──▶ changes ──▶ routing ──▶ one transaction, with a checkpoint
 //! ```
 //!
-//! The [`Follower`] reads the segments up to a cut. Its `shadows` of the primary's partitions turn the log into
-//! [changes](quorate_commands::standby), and `routing` divides these among the standby's own partitions. The [`Committer`]
-//! applies them exactly once.
+//! 1. The [`Follower`] reads the archived log up to a *cut*, a consistent state of the primary.
+//! 2. Its `shadows`, which are replicas of the primary's partitions without the keys, turn the log
+//!    into [changes](quorate_commands::standby): the writes that took effect.
+//! 3. `routing` divides the changes among the standby's partitions, whose slots may differ.
+//! 4. The [`Committer`] applies them exactly once.
 
 mod committer;
 mod follower;

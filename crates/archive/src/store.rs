@@ -20,7 +20,8 @@ pub(crate) const LOG: &str = "log";
 /// The directory of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
-/// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still take effect.
+/// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still
+/// take effect.
 pub trait Store: Send + Sync {
     /// Stores an object durably, or fails with [`ArchiveError::Exists`].
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>>;
@@ -32,7 +33,8 @@ pub trait Store: Send + Sync {
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
 }
 
-/// A store whose requests are repeated for as long as it is unavailable. The status shows the problem meanwhile.
+/// A store whose requests are repeated for as long as it is unavailable. The status shows the
+/// problem meanwhile.
 pub struct RetryingStore(pub Box<dyn Store>, pub watch::Sender<ArchiveStatus>);
 
 impl RetryingStore {
@@ -68,8 +70,8 @@ impl Store for RetryingStore {
     }
 }
 
-/// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or an existing directory. Each cloud's usual
-/// environment variables and instance roles supply the credentials.
+/// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or an existing directory.
+/// Each cloud's usual environment variables and instance roles supply the credentials.
 ///
 /// # Errors
 /// Fails if the URL or the variables are invalid. No request is sent yet.
@@ -149,7 +151,8 @@ pub fn open_for_writing(url: &str) -> Result<Box<dyn Store>> {
     open(url)
 }
 
-/// Returns the directory that `url` names. A typo such as `s3:/bucket` must not keep a backup on this machine.
+/// Returns the directory that `url` names. A typo such as `s3:/bucket` must not keep a backup on
+/// this machine.
 pub fn directory(url: &str) -> Option<&str> {
     let is_remote = url.split_once(":/").is_some_and(|(scheme, _)| !scheme.contains('/'));
     url.strip_prefix("file://").or((!is_remote).then_some(url)).filter(|path| !path.is_empty())

@@ -32,7 +32,8 @@ impl Findings {
     }
 }
 
-/// Reads all retained objects, and checks their envelopes. `progress` receives the number of segments read, and the total.
+/// Reads all retained objects, and checks their envelopes. `progress` receives the number of
+/// segments read, and the total.
 ///
 /// # Errors
 /// Fails if the store does.

@@ -2,13 +2,17 @@
 //!
 //! A node *serves* if its cluster has formed, it reaches a quorum, and it is not shutting down. It
 //! is *available* if it serves and has not withdrawn. Only the node itself knows all this, so it
-//! sends a [`AvailabilityReport`] to its peers after each change and on each new link. A report
+//! sends an [`AvailabilityReport`] to its peers after each change and on each new link. A report
 //! counts while its link is up and not suspected.
 //!
 //! A node cannot serve the partitions whose leaders it does not reach. It is *outranked* while an
-//! available peer with room for clients reaches more serving nodes. That happens briefly whenever a
-//! node fails or returns, so a node withdraws only if it stays outranked. The node with the
-//! greatest reach never withdraws.
+//! available peer with room for clients reaches more serving nodes. If it stays outranked, it
+//! *withdraws*, so that clients go elsewhere. The delay is needed because nodes are briefly
+//! outranked whenever a node fails or returns.
+//!
+//! For example, the link between nodes 1 and 2 fails, and node 3 still reaches both. All three have
+//! a quorum, but only node 3 reaches every leader, so nodes 1 and 2 withdraw. The node with the
+//! greatest reach never does.
 //!
 //! A joining node has no replicas, so it counts neither for a quorum nor for another node's reach.
 //!
@@ -55,8 +59,8 @@ impl HostSet {
 /// A node's report on itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityReport {
-    /// Whether the node accepts commands. A node that Sentinel no longer offers to new clients still
-    /// serves its connected ones.
+    /// Whether the node accepts commands. A node that Sentinel no longer offers to new clients
+    /// still serves its connected ones.
     pub serves: bool,
     /// Whether clients may be sent to the node.
     pub is_available: bool,

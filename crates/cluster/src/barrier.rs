@@ -7,10 +7,14 @@
 //! Formation happens only once. A node that connects to a formed node is admitted immediately, even
 //! if others are missing, so the barrier never blocks a running cluster.
 //!
-//! A node persists its readiness before it sends `Ready`. A node with that record counts as a
-//! founding member whenever it learns of the formation, even after a power failure during it,
-//! because it has acknowledged nothing yet. A node without the record that connects to a formed
-//! node must have lost its disk.
+//! A node without data that meets a formed cluster may have lost its disk, and with it acknowledged
+//! writes. Or it may just have missed the formation. To distinguish the two, a node persists its
+//! readiness before it sends `Ready`.
+//!
+//! For example, node 3 sends `Ready` and loses power, and nodes 1 and 2 form the cluster. If node 3
+//! restarts with its record, it is a founding member that has acknowledged nothing yet. Without the
+//! record it must have lost its disk, because the cluster could not have formed before node 3 was
+//! ready.
 //!
 //! Nodes connect only if they have the same [cluster id](crate::cluster_id), so the barrier first
 //! obtains one.
@@ -32,8 +36,8 @@ pub const FIXED_SETTINGS: [&str; 1] = ["replication.election_timeout"];
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The active [version](crate::version) of the sender's cluster map, or the oldest version that the sender
-    /// supports if it has no map yet.
+    /// The active [version](crate::version) of the sender's cluster map, or the oldest version that
+    /// the sender supports if it has no map yet.
     pub version: u32,
     /// The newest version that the sender supports.
     pub newest_version: u32,

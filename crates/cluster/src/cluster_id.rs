@@ -1,5 +1,8 @@
 //! Agreement on the cluster id, which distinguishes clusters that have the same name.
 //!
+//! Suppose that node 3 is started with the data directory of an earlier cluster of the same name.
+//! If it linked with nodes 1 and 2, Raft would mix two unrelated logs.
+//!
 //! Two nodes link only if their ids are equal. Each dial's response reports the peer's id, whether
 //! or not the nodes then link. A node decides from these *probes*, and persists an id before it
 //! announces it.

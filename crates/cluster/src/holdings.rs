@@ -1,7 +1,12 @@
 //! The step by which a node makes its replica of one partition match the cluster map.
 //!
-//! A node repeats this until no step is left. It may have missed any number of revisions, so each
-//! replica carries the revision that assigned it: see [`Assignment::since`](crate::placement::Assignment::since).
+//! A node takes such steps until none is left. It may have missed any number of the map's
+//! revisions, so each replica records the revision that assigned it
+//! ([`Assignment::since`](crate::placement::Assignment::since)).
+//!
+//! For example, node 2 receives a replica in revision 5. It misses revision 8, which takes the
+//! partition away, and sees revision 12, which assigns it again. The Raft group has removed the old
+//! replica. As 5 differs from 12, node 2 deletes that replica and creates an empty one.
 
 use crate::map::ClusterMap;
 use quorate_base::class::Class;
@@ -36,7 +41,7 @@ pub enum ReplicaStep {
     CloseLog(u64),
 }
 
-/// Returns the next step for the replica of partition `id` on `node`, if any. `is_current` tells
+/// Returns the next step for the replica of partition `id` on `node`, if any. `is_current` is
 /// whether the map has every revision that the node may have seen before it lost its disk.
 pub fn next_step(
     map: &ClusterMap,
@@ -50,7 +55,8 @@ pub fn next_step(
     let (is_alone, moving) = (assignment.replicas == [node], assignment.moving.as_ref());
     let is_in_memory = is_alone && !map.schema.class_of(id).is_some_and(Class::is_logged);
     match holding {
-        // The log of a source begins after the replica was assigned.
+        // An in-memory replica opens a log only to move away, so the log's revision is later than
+        // the assignment's.
         Some(Holding::Logged(held)) if is_in_memory && held >= since => {
             moving.is_none().then_some(ReplicaStep::CloseLog(since))
         }

@@ -43,9 +43,11 @@
 //! | [`slots`] | Maps keys to slots, and slots to partitions. |
 //! | [`placement`] | Lists the replicas of each partition, and the moves in progress. |
 //! | [`map`] | Describes the members, and decides how the cluster changes. |
+//! | [`holdings`] | Makes a node's replicas match the map. |
+//! | [`version`] | Lets nodes of adjacent releases work together. |
 //! | [`topology`] | Tracks the replicas and the leader of each partition. |
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
-//! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
+//! | [`link`] | Connects to one peer: handshake, failure detection and the serving lease. |
 //! | [`node_health`] | Decides whether a node is ready for clients. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
 //! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |

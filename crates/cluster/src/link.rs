@@ -15,11 +15,14 @@
 //! ```
 //!
 //! A nonce is random and is sent only to the configured address, so only the process listening
-//! there can echo it. A node rejects a claim for a nonce that it did not send, and the pending
-//! connection is dropped. This is not authentication: an attacker who can listen at a node's
-//! address, or read its traffic, can impersonate it.
+//! there can echo it. Suppose that a stray process dials node 1 and claims to be node 2. Node 1
+//! echoes the nonce to the real node 2, which does not recognise it, so node 1 drops the stray
+//! connection.
 //!
-//! The claim is the first packet after the hellos, so traffic on an established link never delays
+//! This is not authentication: an attacker that can listen at a node's address, or read its
+//! traffic, can impersonate the node.
+//!
+//! The echo is the first packet after the hellos, so traffic on an established link never delays
 //! the peer's verification.
 //!
 //! Nodes with different [cluster ids](crate::cluster_id) exchange hellos, which report the ids, and
@@ -32,9 +35,9 @@
 //! connection triggers an immediate dial, regardless of the remaining backoff.
 //!
 //! **Connections.** The stream that the node with the smaller id dialled is the *snapshot
-//! connection*. The other stream is the *control connection*, which carries pings and pongs. A thread
-//! that runs no commands serves both. Either can stall alone, in either direction, so each ping is
-//! accompanied by a keepalive on the snapshot connection.
+//! connection*. The other stream is the *control connection*, which carries pings and pongs. A
+//! thread that runs no commands serves both. Either can stall alone, in either direction, so each
+//! ping is accompanied by a keepalive on the snapshot connection.
 //!
 //! Once the link is up, the node with the smaller id also dials one *data connection* per worker
 //! thread. Each starts with the nonce of the receiver's dial ([`Link::is_own_nonce`]), and has a
@@ -42,8 +45,8 @@
 //!
 //! **An established link** has a failure detector (`detector`), which decides when the peer is
 //! suspected or lost, and a serving lease (`lease`), which limits the time in which the peer's
-//! requests may be executed. A closed connection also makes the peer lost. Timeouts count *run time*,
-//! which excludes pauses of this process (`run_time`).
+//! requests may be executed. A closed connection also makes the peer lost. Timeouts count *run
+//! time*, which excludes pauses of this process (`run_time`).
 
 mod detector;
 mod lease;
@@ -94,8 +97,8 @@ pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 /// The maximum number of data connections of a link, which equals the limit on worker threads.
 const DATA_CONNECTIONS_MAX: u16 = 256;
 
-/// Returns the interval between two pings, and between two keepalives, for an election timeout. Both
-/// are in ms.
+/// Returns the interval between two pings, and between two keepalives, for an election timeout.
+/// Both are in ms.
 pub fn ping_interval_ms(election_ms: u64) -> u64 {
     suspicion_timeout_ms(election_ms) / PINGS
 }
@@ -113,8 +116,8 @@ fn suspicion_timeout_ms(election_ms: u64) -> u64 {
 /// The node-local id of a stream.
 pub type StreamId = u64;
 
-/// The number of a sender's past suspicions on one link. A request carries the epoch in which it was
-/// sent, and its sender can abandon it only before the next epoch begins.
+/// The number of a sender's past suspicions on one link. A request carries the epoch in which it
+/// was sent, and its sender can abandon it only before the next epoch begins.
 pub type Epoch = u64;
 
 /// A message that manages the link itself.
@@ -180,7 +183,7 @@ pub enum LinkEffect {
         /// The incarnation that exited.
         incarnation: Incarnation,
         /// Whether the process also closed its streams itself, which proves that it is dead. See
-        /// `leader_is_dead`.
+        /// `leader_is_dead` in `quorate-consensus`.
         dead: bool,
     },
     /// Persist the peer's latest known incarnation and generation. Emitted before any effect that
@@ -291,9 +294,9 @@ pub struct Link {
     backoff_ms: u64,
     log_limiter: LogRateLimiter,
     run_time: RunTime,
-    /// The run time in ms of the last pong on a lost link. Requests sent over lost links become final
-    /// no earlier than a suspicion timeout after it, unless the peer has exited. `None` once they are
-    /// final.
+    /// The run time in ms of the last pong on a lost link. Requests sent over lost links become
+    /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
+    /// they are final.
     lost_link_pong_ms: Option<u64>,
 }
 
@@ -469,8 +472,8 @@ impl Link {
         if self.dials_data() { self.accepted_stream() } else { self.dialled_stream() }
     }
 
-    /// Returns the number of data connections: one for each worker thread of the node that has more.
-    /// Returns 0 until the peer has answered a dial.
+    /// Returns the number of data connections: one for each worker thread of the node that has
+    /// more. Returns 0 until the peer has answered a dial.
     pub fn data_connections(&self) -> u16 {
         let count = |dialled: &DialledStream| dialled.hello.workers.max(self.own.workers);
         self.dialled.as_ref().map_or(0, count).min(DATA_CONNECTIONS_MAX)
@@ -983,8 +986,9 @@ impl Link {
 
     /// Advances time: dials, sends pings, and enforces the timeouts.
     ///
-    /// `now_ms` may overestimate elapsed time, which only shortens leases. `mono_ms` must not,
-    /// because it decides when requests are abandoned.
+    /// Leases use `now_ms`, which includes the time for which the machine was suspended. It may run
+    /// ahead, because a lease that ends early is safe. Timeouts use `mono_ms`, which must not run
+    /// ahead, or this node could abandon a request that the peer may still execute.
     pub fn tick(&mut self, now_ms: u64, mono_ms: u64, effects: &mut Vec<LinkEffect>) {
         let was_paused = self.run_time.tick(now_ms, mono_ms);
         let ran_ms = self.run_time.at(now_ms);

@@ -11,7 +11,7 @@
 //! | [`sizing`] | When partitions split and merge, and which leaders follow their clients |
 //! | [`repartition`] | The steps of a split or merge |
 //! | [`tables`] | The steps by which the tables change |
-//! | [`controller`] | The next revision, from the plan and the nodes' reports |
+//! | [`controller`] | The next revision, from the plan and the nodes' [`reports`] |
 //!
 //! # Example: a fourth node
 //!
@@ -78,11 +78,11 @@ pub struct ClusterMap {
     pub are_splits_paused: bool,
     /// The splits and merges in progress.
     pub repartitions: Vec<Repartition>,
-    /// The partition that receives most of the requests, if one does. Sentinel sends new clients to its
-    /// preferred leader.
+    /// The partition that receives most of the requests, if one does. Sentinel sends new clients to
+    /// its preferred leader.
     pub busiest: Option<PartitionId>,
-    /// The latest decisions on splits, merges and leaders, oldest first. Each has the revision that made
-    /// it, and a sentence with the reason.
+    /// The latest decisions on splits, merges and leaders, oldest first. Each has the revision that
+    /// made it, and a sentence with the reason.
     pub decisions: Vec<(u64, String)>,
     /// The active [version].
     pub version: u32,
@@ -100,7 +100,8 @@ pub struct ClusterMap {
     /// The token of the last [claim](edit::MapEdit::Claim), if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<u64>,
-    /// How often tables have begun to change their storage class. The archiver thus notices a table that has moved and returned.
+    /// How often tables have begun to change their storage class. The archiver thus notices a table
+    /// that has moved and returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table_moves: Option<u64>,
     /// The cluster's role, once it has changed. Until then the configuration decides.
@@ -117,20 +118,20 @@ pub struct Member {
     pub state: MemberState,
     /// Whether the node has been unreachable for [`MovePolicy::rebuild_after_ms`].
     pub is_dead: bool,
-    /// The size of the tables that the node's memory and disk can hold in bytes, or 0 if it is unknown
-    /// or unlimited.
+    /// The size of the tables that the node's memory and disk can hold in bytes, or 0 if it is
+    /// unknown or unlimited.
     pub capacity: u64,
     /// Whether the disk limits the capacity, and the cluster has a cache that uses the disk.
     pub is_disk_bound: bool,
-    /// The newest version that the node supports, or 0 if it is unknown. Each node observes this and
-    /// the following fields for itself.
+    /// The newest version that the node supports, or 0 if it is unknown. Each node observes this
+    /// and the following fields for itself.
     #[serde(skip)]
     pub newest_version: u32,
     /// Whether the node is unreachable now, so that the plan gives it no further replica.
     #[serde(skip)]
     pub is_unreachable: bool,
-    /// The reachable members to which this reachable node has no link. The plan gives it no replica of
-    /// their partitions.
+    /// The reachable members to which this reachable node has no link. The plan gives it no replica
+    /// of their partitions.
     #[serde(skip)]
     pub unlinked: BTreeSet<NodeId>,
     /// Whether any member reports that it reaches this node.
@@ -180,7 +181,8 @@ pub enum MapMessage {
     Has(u64),
     /// A map, in the format of [`ClusterMap::text`].
     Map(String),
-    /// A request for a report with a [survey](sizing::Survey), and with the quantiles of these partitions.
+    /// A request for a report with a [survey](survey::Survey), and with the quantiles of these
+    /// partitions.
     Survey(Vec<PartitionId>),
     /// A request for a report.
     Poll,
@@ -212,8 +214,8 @@ impl Member {
         if self.capacity == 0 { u64::MAX } else { self.capacity }
     }
 
-    /// Returns the bytes of a replica that count towards the node's capacity. Eviction makes room in
-    /// memory, but not on the disk.
+    /// Returns the bytes of a replica that count towards the node's capacity. Eviction makes room
+    /// in memory, but not on the disk.
     pub fn charge(&self, replica: &Assignment) -> u64 {
         replica.bytes.saturating_sub(if self.is_disk_bound { 0 } else { replica.evictable })
     }
@@ -269,8 +271,8 @@ impl ClusterMap {
     /// Returns the map with the schema of the node's own file, unless the map defines the tables.
     /// Returns `None` if that schema does not fit the map's partitions.
     ///
-    /// The eviction policies and budgets always come from the map: a leader with a policy of its own would
-    /// delete keys from all replicas.
+    /// The eviction policies and budgets always come from the map: a leader with a policy of its
+    /// own would delete keys from all replicas.
     pub fn with_configured(mut self, schema: &Schema) -> Option<ClusterMap> {
         if self.defines_tables {
             return Some(self);
@@ -299,7 +301,8 @@ impl ClusterMap {
         range == self.schema.range_of(self.catalog) || !self.schema.tables_of(range).is_empty()
     }
 
-    /// Returns whether clients depend on a partition, because it serves its slots or holds the catalog.
+    /// Returns whether clients depend on a partition, because it serves its slots or holds the
+    /// catalog.
     pub fn is_serving(&self, partition: PartitionId) -> bool {
         partition == self.catalog || self.schema.is_in(partition, Stage::Serving)
     }
@@ -309,7 +312,8 @@ impl ClusterMap {
         self.repartitions.iter().find(|one| one.parents.contains(&parent))
     }
 
-    /// Returns the split or merge that creates a partition, until all of its first replicas have snapshots.
+    /// Returns the split or merge that creates a partition, until all of its first replicas have
+    /// snapshots.
     pub fn origin_of(&self, child: PartitionId) -> Option<&Repartition> {
         self.repartitions.iter().find(|one| one.children.contains(&child))
     }

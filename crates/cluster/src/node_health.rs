@@ -18,7 +18,8 @@ pub struct NodeHealth {
     pub is_drained: bool,
     /// Whether the node is cut off from a majority.
     pub lacks_quorum: bool,
-    /// Whether the node still lacks data, so that its replicas could not stand in for another node's.
+    /// Whether the node still lacks data, so that its replicas could not stand in for another
+    /// node's.
     pub is_catching_up: bool,
     /// Whether the write-ahead log has waited for the disk for several seconds.
     pub is_disk_stalled: bool,

@@ -4,7 +4,7 @@
 //! the result. A [`Move`] replaces one replica, or changes the number of replicas:
 //!
 //! ```text
-//!  no move ──▶ Copy ── the new voters are up to date ──▶ Switch ── the group has changed ──▶ no move
+//!  no move ──▶ Copy ── the new voters are up to date ──▶ Switch ── the group changed ──▶ no move
 //!               │                                          │
 //!               └─ cancelled ─▶ no move                    └─ timed out ─▶ Abort ─▶ no move
 //! ```
@@ -38,8 +38,9 @@ pub struct Assignment {
     /// replica from an earlier one on the same node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub since: BTreeMap<NodeId, u64>,
-    /// The first voters of a group that was added to a running cluster, until its first move. Each has
-    /// the generation of a data directory, so a node that loses its disk does not found the group twice.
+    /// The first voters of a group that was added to a running cluster, until its first move. Each
+    /// has the generation of a data directory, so a node that loses its disk does not found the
+    /// group twice.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub founders: Vec<ReplicaId>,
     /// The move in progress.
@@ -67,7 +68,8 @@ pub struct Move {
     /// The term of the only leader that may switch the voters, or 0 during the copy. A later leader
     /// with an old map thus cannot carry out a move that has been aborted.
     pub term: u64,
-    /// Whether one of the partition's replicas is unreachable. The move then ignores the rate limit.
+    /// Whether one of the partition's replicas is unreachable. The move then ignores the rate
+    /// limit.
     pub is_repair: bool,
 }
 
@@ -140,8 +142,9 @@ impl Move {
 
 /// Returns whether a group may switch from the voters `before` to the voters `after`.
 ///
-/// The new voters must survive as many further failures as the old ones, or as many as their number
-/// allows. For example, five healthy voters can shrink to three only if all three are healthy.
+/// Both sets need a healthy quorum. The new set must also tolerate as many further failures as the
+/// old one, unless it is too small for that even when fully healthy. For example, five healthy
+/// voters tolerate two failures. They can shrink to three only if all three are healthy.
 pub fn is_safe_switch<T>(before: &[T], after: &[T], is_healthy: impl Fn(&T) -> bool) -> bool {
     let spare = |voters: &[T]| {
         voters.iter().filter(|voter| is_healthy(voter)).count().checked_sub(voters.len() / 2 + 1)

@@ -15,8 +15,9 @@ use std::sync::atomic::{AtomicU8, AtomicU32};
 /// thread has its own [copy](SlotMap::detach), which only that thread assigns. The routes therefore
 /// change between two messages, and never while an actor handles one.
 ///
-/// A table is [closed](PartitionId::is_closed) before it moves to another class, so no request sees
-/// both. Code that routes a key again in a later message must reject a closed result.
+/// A table is [closed](PartitionId::is_closed) before it moves to another storage class, so no
+/// request sees both its old and its new partitions. A table can close between two messages, so
+/// code that routes a key a second time must check for the closed id again.
 #[derive(Clone, Debug)]
 pub struct SlotMap(Arc<SharedRoutes>);
 
@@ -24,8 +25,9 @@ pub struct SlotMap(Arc<SharedRoutes>);
 #[derive(Debug, Default)]
 struct SharedRoutes {
     routes: ArcSwap<Routes>,
-    /// For each table, its first id and the number of its partitions, if these divide the slots evenly
-    /// and have consecutive ids. Routing then takes a multiplication. Otherwise the number is 0.
+    /// For each table, its first id and the number of its partitions, if these divide the slots
+    /// evenly and have consecutive ids. Routing then takes a multiplication. Otherwise the number
+    /// is 0.
     even: [(AtomicU32, AtomicU32); STORED_TABLES],
     eventual_replicas: [AtomicU8; STORED_TABLES],
 }
@@ -43,7 +45,8 @@ struct Routes {
 struct TableRoute {
     /// The partitions that requests name. They are virtual for an eventual table.
     addressed: Partitions,
-    /// The partitions that store the table: one element, or one for each replica of an eventual table.
+    /// The partitions that store the table: one element, or one for each replica of an eventual
+    /// table.
     stored: Vec<Partitions>,
     eventual_replicas: u8,
 }
@@ -170,15 +173,17 @@ impl SlotMap {
         self.0.routes.load().stored.contains(&partition)
     }
 
-    /// Returns whether a split or merge has replaced a partition that this map has returned earlier.
+    /// Returns whether a split or merge has replaced a partition that this map has returned
+    /// earlier.
     pub fn is_replaced(&self, partition: PartitionId) -> bool {
         !partition.is_closed() && !self.0.routes.load().serving.contains(&partition)
     }
 
     /// Returns the partitions that store any table outside `skipped`, in order of id.
     ///
-    /// The result includes the closed id if such a table is closed. Other nodes may already write to
-    /// that table's new partitions, so a request for all of them must be rejected.
+    /// If one of these tables is closed for a change of storage class, the result includes
+    /// [`PartitionId::CLOSED`], so that the request is rejected. The request would otherwise miss
+    /// the table's new partitions, to which other nodes may already write.
     pub fn all_except(&self, skipped: TableSet) -> Vec<PartitionId> {
         let (routes, mut all) = (self.0.routes.load(), BTreeSet::new());
         for table in TableIndex::all().filter(|table| !skipped.contains(*table)) {

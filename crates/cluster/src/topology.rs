@@ -96,8 +96,8 @@ impl Topology {
         self.placement.load()
     }
 
-    /// Replaces the placement. A partition is assumed to be led by its new preferred leader if it has
-    /// no announced one, or if that node has lost its replica.
+    /// Replaces the placement. A partition is assumed to be led by its new preferred leader if it
+    /// has no announced one, or if that node has lost its replica.
     pub fn set_placement(&self, placement: Arc<Placement>) {
         let earlier = self.placement.load();
         for deleted in earlier.partitions().filter(|id| placement.assignment(*id).is_none()) {

@@ -11,6 +11,10 @@
 //!   Writes that only this majority held are lost, as the table's durability level permits. Waiting
 //!   would not recover them.
 //!
+//! For example, nodes 1 and 2 acknowledge entry 10, and node 2 loses it in a power failure. If node
+//! 2 voted as before, it could elect node 3, which never had the entry. As node 2 is replaced, a
+//! leader needs the vote of node 1, and entry 10 survives.
+//!
 //! If too few nodes are reachable to decide, the partition has no quorum anyway. A replaced replica
 //! counts as unverified until it becomes a voter, because its former identity still counts towards
 //! the quorum until then.

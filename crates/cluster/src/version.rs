@@ -1,18 +1,20 @@
 //! Cluster versions, which let nodes of adjacent releases work together.
 //!
-//! A build supports a range of versions. The cluster map holds the *active* version, which limits the
-//! formats that any node writes or sends. `admin upgrade finalize` raises it once all nodes support a
-//! newer one. Until then, each node can return to the previous release.
+//! A build supports a range of versions. The cluster map holds the *active* version, which limits
+//! the formats that any node writes or sends. `admin upgrade finalize` raises it once all nodes
+//! support a newer one. Until then, each node can return to the previous release.
 //!
 //! Until the first release, formats change freely and the version stays 1. Afterwards, to change a
 //! format or the effect of a command:
 //!
 //! 1. Raise [`NEWEST`], unless that has happened since the last release.
-//! 2. Add a constant for the feature. Use the new behaviour only if the active version has reached it.
-//! 3. Accept the new format regardless of the active version, because other nodes may adopt it first.
+//! 2. Add a constant for the feature. Use the new behaviour only if the active version has reached
+//!    it.
+//! 3. Accept the new format regardless of the active version, because other nodes may adopt it
+//!    first.
 //!
-//! A node takes its newest version as an argument instead of reading [`NEWEST`]. The simulator can thus
-//! test an upgrade within one build, with nodes that support `NEWEST + 1`.
+//! A node takes its newest version as an argument instead of reading [`NEWEST`]. The simulator can
+//! thus test an upgrade within one build, with nodes that support `NEWEST + 1`.
 
 use quorate_base::error::Declined;
 

@@ -16,9 +16,9 @@
 //! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. That
 //! worker's clients would wait forever, so the node exits if the worker stays blocked.
 //!
-//! It also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader that
-//! has no possible successor can neither commit nor reject its pending writes, so they would get no
-//! reply.
+//! The node also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader
+//! that has no possible successor can neither commit nor reject its pending writes, so they would
+//! get no reply.
 
 /// The number of thread samples per election timeout, which sets the sampling period. A stall is
 /// reported within two periods.

@@ -11,10 +11,12 @@
 //! another Sentinel. All Sentinels therefore choose among the available nodes by the same rules:
 //!
 //! 1. Nodes at their connection limit come last.
-//! 2. A node to which the client's host is connected comes first, so a healthy cluster moves no client.
-//! 3. If one partition receives most requests, its preferred leader comes next, and then its other replicas.
-//!    A request that is forwarded costs twice as much.
-//! 4. Otherwise each IP address ranks the nodes by a hash (rendezvous hashing; Thaler and Ravishankar, 1998):
+//! 2. A node to which the client's host is connected comes first, so a healthy cluster moves no
+//!    client.
+//! 3. If one partition receives most requests, its preferred leader comes next, and then its other
+//!    replicas. This avoids forwarding, which doubles the cost of a request.
+//! 4. Otherwise each IP address ranks the nodes by a hash (rendezvous hashing; Thaler and
+//!    Ravishankar, 1998):
 //!
 //! ```text
 //!  client     ranking    all available    node 2 has failed
@@ -24,9 +26,9 @@
 //!
 //! # Replicas
 //!
-//! The master appears as a Redis server whose replicas have `replica-announced no`: they are counted,
-//! but `SENTINEL REPLICAS` lists none. Listing the other nodes would fail clients such as Predis, which
-//! check that a replica's `ROLE` is not `master`.
+//! The master appears as a Redis server whose replicas have `replica-announced no`: they are
+//! counted, but `SENTINEL REPLICAS` lists none. Listing the other nodes would fail clients such as
+//! Predis, which check that a replica's `ROLE` is not `master`.
 //!
 //! # A Sentinel without a quorum
 //!
@@ -36,13 +38,14 @@
 //!
 //! # Events
 //!
-//! When a node becomes unavailable, all subscribers receive `+sdown`. Only those that may be using
-//! the node receive `+switch-master`, because it makes a client reconnect. The return of a node is
-//! not published: `-sdown` would make some clients abandon a working connection.
+//! When a node becomes unavailable, all subscribers receive `+sdown`. Only the ones that may be
+//! using the node receive `+switch-master`, because it makes a client reconnect. The return of a
+//! node is not published: `-sdown` would make some clients abandon a working connection.
 //!
-//! A client stays on its second choice after its first has returned, and a Sentinel that has
-//! restarted since cannot know that. A subscriber may therefore be using its second choice if that
-//! node reports that the subscriber's host is connected to it.
+//! A Sentinel must infer which node a subscriber uses. In the example above, 10.0.0.5 stays on node
+//! 3 after node 2 has returned, and a Sentinel that has restarted since has no record of that. So
+//! each of a subscriber's first two choices counts as used if that node reports a connection from
+//! the subscriber's host.
 //!
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.
@@ -77,8 +80,8 @@ pub struct SentinelView {
     pub quorum: usize,
     /// All nodes of the cluster.
     pub nodes: Vec<SentinelNode>,
-    /// The replicas of the partition that receives most requests, with the preferred leader first. The list is
-    /// empty if no partition does.
+    /// The replicas of the partition that receives most requests, with the preferred leader first.
+    /// The list is empty if no partition does.
     pub leaders: Vec<NodeId>,
 }
 

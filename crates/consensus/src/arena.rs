@@ -1,18 +1,20 @@
 //! A source of small [`Bytes`] that share their allocations.
 //!
-//! A `Bytes` of its own costs one allocation for the data, and a second for the reference count. An unpipelined
-//! write needs three of them: its entry, and an append for each follower.
+//! A separate `Bytes` costs one allocation for the data, and a second for the reference count. An
+//! unpipelined write to three replicas needs three such values: its entry, and an append for each
+//! follower. Cutting them from a shared 4 KiB chunk avoids most of these allocations.
 
 use bytes::{Bytes, BytesMut};
 
 /// The size of a shared allocation in bytes.
 const CHUNK_BYTES: usize = 4 << 10;
 
-/// The size in bytes above which a value gets its own allocation. At most an eighth of a chunk is thus wasted.
+/// The size in bytes above which a value gets its own allocation. At most an eighth of a chunk is
+/// thus wasted.
 const SHARED_BYTES_MAX: usize = CHUNK_BYTES / 8;
 
-/// An allocator for values that are dropped in about the order of their creation, such as log entries. One value
-/// keeps its whole chunk alive.
+/// An allocator for values that are dropped in about the order of their creation, such as log
+/// entries. One value keeps its whole chunk alive.
 #[derive(Debug, Default)]
 pub struct Arena {
     chunk: BytesMut,
@@ -20,7 +22,8 @@ pub struct Arena {
 }
 
 impl Arena {
-    /// Returns the bytes that `write` appends to an empty buffer. They should not exceed `capacity`.
+    /// Returns the bytes that `write` appends to an empty buffer. They should not exceed
+    /// `capacity`.
     #[inline]
     pub fn build(&mut self, capacity: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         if capacity > SHARED_BYTES_MAX {

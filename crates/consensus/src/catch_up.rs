@@ -1,18 +1,22 @@
 //! Catch-up for followers whose next entry was evicted from the leader's memory. The leader reads
 //! the entry from the on-disk log, and falls back to a snapshot if the entry is gone.
 //!
-//! The raft crate sees only the in-memory log and would send a snapshot immediately, so its
-//! snapshot requests are refused. Instead, each response from the follower triggers a [`Fetch`],
-//! whose result is sent as an ordinary append. The crate tracks that append like its own, and so
-//! handles loss and rejection.
+//! The raft crate sees only the in-memory log, and would send a whole snapshot for one evicted
+//! entry. We therefore refuse its snapshot requests. Instead, each response from the follower
+//! triggers a [`Fetch`], whose result is sent as an ordinary append. The crate tracks that append
+//! like its own, and so handles loss and rejection.
 //!
-//! Only applied entries are evicted, so fetched entries are committed. The exception is on-disk
-//! entries at or below a snapshot that this replica started from or installed. They may be left
-//! over from a diverged log, and are never fetched.
+//! For example, the leader's memory starts at entry 500, and node 3 needs entry 420. The leader
+//! fetches entries 420 to 499 from disk, and the crate continues from entry 500.
 //!
-//! The log records only changes to the initial configuration, so a replica that does not know that
-//! configuration must start from a snapshot. It ignores the first entry, and sets `request_snapshot`
-//! in its responses. The leader then gives up its own first entry.
+//! Only applied entries are evicted, so fetched entries are committed. On-disk entries at or below
+//! a snapshot that this replica started from or installed are never fetched, because they may be
+//! left over from a diverged log.
+//!
+//! A new replica that does not know the initial voters needs a snapshot in any case, because the
+//! log records only changes to them. It ignores appends that start at entry 1, and sets
+//! `request_snapshot` in its responses. The leader then treats entry 1 as gone from both memory and
+//! disk, which forces a snapshot.
 
 use super::log::{Log, read_entry};
 use super::{Fetch, ReplicaId};

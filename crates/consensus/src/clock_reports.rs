@@ -1,9 +1,15 @@
 //! Clock reports, from which a new leader learns the group's time.
 //!
-//! Every replica that has had contact with a leader since its process started keeps the group's
-//! clock running (see `quorate_partition::clock`). A replica without a clock reading can still be
-//! elected. It then adds a request to its appends, and voters reply in their acknowledgements. Both
-//! use the `context` field, which raft leaves unused in these messages.
+//! Keys expire by the group's clock, which must continue across leaders even if their wall clocks
+//! differ (see `quorate_partition::clock`). A replica has a reading of that clock only if it has
+//! had contact with a leader since its process started. A new leader without a reading therefore
+//! requests one from the voters before it assigns timestamps.
+//!
+//! For example, node 2 restarts with a wall clock that is an hour fast, and is elected. Using that
+//! clock would expire keys an hour early, so node 2 continues from node 3's reading instead.
+//!
+//! The request travels in appends, and the reply in acknowledgements. Both use the `context` field,
+//! which raft leaves unused in these messages.
 //!
 //! One reading is enough. The leader concludes that no reading exists once every voter has replied
 //! without one, or after an election timeout.

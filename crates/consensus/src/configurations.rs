@@ -1,7 +1,8 @@
 //! A replica's committed configurations, from the applied one to the latest.
 //!
-//! Quorums use the latest configuration, but a snapshot must record the one at its own index. If
-//! entry 9 adds a learner and the snapshot ends at entry 8, recovery replays entry 9 on top of it.
+//! Quorums use the latest configuration, but a snapshot must record the one at its own index. For
+//! example, entry 9 adds a learner, and is committed but not applied. A snapshot at entry 8 must
+//! omit the learner, because recovery applies entry 9 on top of that snapshot.
 
 use crate::members::Members;
 use std::collections::VecDeque;

@@ -99,8 +99,8 @@ impl Group {
     /// Returns whether the transfer started.
     ///
     /// Proposals and the lease are suspended until the transfer completes or an election timeout
-    /// passes. Once `MsgTimeoutNow` has been sent, the lease stays disabled for the rest of the
-    /// term.
+    /// passes. Once the request to campaign (`MsgTimeoutNow`) has been sent, the lease stays
+    /// disabled for the rest of the term, because a delayed request could elect `to` at any time.
     pub fn transfer(&mut self, to: ReplicaId) -> bool {
         let Some(leading) = &mut self.leading else { return false };
         // Outgoing voters of a joint configuration are excluded, because they are about to leave.
@@ -122,9 +122,9 @@ impl Group {
 
     /// Campaigns at the leader's request, once all committed entries are applied.
     ///
-    /// The raft crate ignores the request while a membership change is unapplied. The leader does not
-    /// repeat it, and would block its writes for an election timeout. Waiting is safe, because the
-    /// network could have delayed the request just as well.
+    /// The raft crate ignores the request while a membership change is unapplied. The leader does
+    /// not repeat it, and would block its writes for an election timeout. Waiting is safe, because
+    /// the network could have delayed the request just as well.
     pub(super) fn accept_transfer(&mut self) {
         let log = &self.raw.raft.raft_log;
         if let Some(request) = self.deferred_transfer.take_if(|_| log.applied >= log.committed)
@@ -144,7 +144,8 @@ impl Group {
     /// renewing the follower leases of the replicas that receive them. The most up-to-date voter is
     /// sent `MsgTimeoutNow`, so that it campaigns immediately.
     ///
-    /// The lease ends before that message is sent, so that votes cast despite a follower lease are safe.
+    /// Voters ignore their follower leases in that election. This is safe because this replica
+    /// drops its leader lease, and so stops serving reads, before the message leaves the node.
     pub fn resign(&mut self) -> bool {
         if self.leading.is_none() {
             return false;

@@ -22,7 +22,8 @@ pub(crate) struct Leading {
     pub fetches: Fetches,
     /// Whether the next drive must send newly appended entries to the followers.
     pub has_unsent_entries: bool,
-    /// Whether a transfer was attempted for the current disk stall. If it fails, the leader steps down.
+    /// Whether a transfer was attempted for the current disk stall. If it fails, the leader steps
+    /// down.
     pub has_tried_transfer: bool,
     /// The commit index that has not advanced, and for how many ms.
     commit_wait: (u64, u64),
@@ -44,10 +45,12 @@ impl Leading {
         self.commit_wait.1 = 0;
     }
 
-    /// Counts a tick of `tick_ms`. Returns the time waited in ms, once the next commit is overdue.
+    /// Adds `tick_ms` to the wait for the commit index to advance. Returns the total wait in ms if
+    /// it has reached the limit, which grows with the size of the next entry.
     ///
-    /// A leader that has not committed in its term has no waiting writes, so nothing is overdue.
-    /// Otherwise a long snapshot transfer to the only other voter would be restarted forever.
+    /// The wait counts only after the leader's first commit in its term. No client write is waiting
+    /// before then, and that commit may need a long snapshot transfer to the only other voter.
+    /// Stepping down would restart the transfer in every term.
     pub(crate) fn overdue_commit(
         &mut self,
         raft: &Raft<Log>,

@@ -1,5 +1,8 @@
 //! Leases, which let a leader serve reads without contacting a quorum.
 //!
+//! A leader that is cut off may not know that it has been replaced, and would return stale values.
+//! It may therefore read locally only while no other leader can be elected.
+//!
 //! A voter that receives a message from its leader starts a *follower lease*: it votes for no other
 //! replica for a fixed period of its monotonic clock. Once a quorum acknowledges a heartbeat, no
 //! other leader can be elected within that period, counted from when the heartbeat was *sent*.
@@ -7,6 +10,10 @@
 //! The *leader lease* is that period minus a margin for clock drift. While it lasts, the leader
 //! serves reads from its applied state. Safety assumes that the leader's clock runs at most 10%
 //! slower than any voter's.
+//!
+//! For example, with a period of 400 ms, node 1 sends a heartbeat for a ReadIndex request at
+//! 0 ms. Node 2 acknowledges the heartbeat at 5 ms. Node 1 may read until 360 ms, and node 3 cannot
+//! get node 2's vote before 405 ms.
 //!
 //! Hazards and their remedies:
 //!
@@ -101,8 +108,8 @@ impl Lease {
         }
     }
 
-    /// Returns an expired lease for a later term. Its tickets continue this one's numbers, so that a
-    /// read from before cannot be mistaken for a new one.
+    /// Returns an expired lease for a later term. Its tickets continue this one's numbers, so that
+    /// a read from before cannot be mistaken for a new one.
     pub(crate) fn successor(&self) -> Lease {
         Lease { last: self.last, ..Lease::new(self.length, self.drift) }
     }

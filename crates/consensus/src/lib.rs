@@ -6,7 +6,7 @@
 //! caller passes in events, then calls [`Group::drive`] to collect the resulting work.
 //!
 //! ```text
-//!              step  propose  tick  confirm
+//!              step  propose  tick  request_read_index
 //!                 \     |      |     /
 //!                  v    v      v    v
 //!   persisted ---> [      Group      ] <--- applied
@@ -35,8 +35,8 @@
 //!
 //! # Persistent state
 //!
-//! The term, the vote and the entries are persisted. The commit index is not, because the next
-//! leader rediscovers it.
+//! The term, the vote and the entries are persisted. The commit index is only checkpointed
+//! occasionally (see `replay`), so a restarted replica may not know that an entry is committed.
 //!
 //! Membership needs extra care, since a configuration takes effect on commit. A replica that forgot
 //! two committed changes could form a quorum disjoint from the current one. Recovery therefore
@@ -61,17 +61,18 @@
 //!
 //! | Modules | Purpose |
 //! | --- | --- |
-//! | `setup`, `recover` | Configuration and startup |
+//! | `setup`, `recover`, `replay` | Configuration and startup |
 //! | `step`, `wire`, `propose` | Incoming messages and proposals |
-//! | `ready`, `output` | `Ready` handling and its output |
+//! | `ready`, `output`, `role` | `Ready` handling and its output |
 //! | `leading` | The state that only a leader has |
-//! | `pending_writes`, `configurations`, `window` | Unsynced writes, committed members, and flow control |
+//! | `pending_writes`, `window` | Unsynced writes and flow control |
 //! | `spare` | The follower that a quorum does not need |
 //! | `arena` | Shared allocations for small entries and messages |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
 //! | `quiescence` | Stopping the timers of an idle group |
 //! | `log`, `catch_up` | The in-memory log and reads from disk |
-//! | `members`, `replace`, `unsafe_recovery` | Membership, replica replacement and unsafe recovery |
+//! | `members`, `configurations` | Membership and its committed changes |
+//! | `replace`, `unsafe_recovery` | Recovery from the loss of a replica or a quorum |
 //! | `clock_reports` | Clock reports for a new leader |
 //! | `rules` | Safety rules that tests can disable |
 //! | `bridge` | The raft crate's log output |
@@ -189,7 +190,7 @@ pub struct Group {
     timeouts: Timeouts,
     follower_lease: FollowerLease,
     leading: Option<Leading>,
-    /// The lease from which the next term as leader starts.
+    /// The lease of the last term as leader. The next lease continues its ticket numbers.
     past_lease: Lease,
     retain_bytes: u64,
     election_ticks: usize,
@@ -310,21 +311,24 @@ impl Group {
         self.raw.store().term_at(self.applied).unwrap_or_default()
     }
 
-    /// Returns whether this replica has yet to catch up after its start. Until it has, it may need a
-    /// snapshot before it can acknowledge a new entry.
+    /// Returns whether this replica has yet to catch up after its start. Until it has, it may need
+    /// a snapshot before it can acknowledge a new entry.
     pub fn is_behind(&self) -> bool {
         !self.has_reached_leader
     }
 
-    /// Returns whether this replica has committed an entry that the group has since replaced. Applied
-    /// entries cannot be undone, so the caller must delete the replica and create a new one.
+    /// Returns whether this replica has committed an entry that the group has since replaced.
+    /// Applied entries cannot be undone, so the caller must delete the replica and create a new
+    /// one.
     pub fn has_diverged(&self) -> bool {
         self.has_diverged
     }
 
-    /// Processes the message of the snapshot at `index` before its data is loaded. Returns whether the group has accepted
-    /// it, so that the caller can discard the old state. The group then ignores messages and time, and has no
-    /// output, until [`Group::resume`].
+    /// Processes the leader's message for the snapshot at `index`, before the snapshot's data is
+    /// loaded. Returns whether the group has accepted the snapshot.
+    ///
+    /// If so, the caller can discard the old state before it loads the new one. Until
+    /// [`Group::resume`], the group ignores messages and ticks, and has no output.
     pub fn suspend_for_snapshot(&mut self, message: &Bytes, index: u64, now: Now) -> bool {
         self.is_suspended = self.role() != Role::Leader
             && self.step(message, now).is_ok()

@@ -4,12 +4,13 @@
 //! so that appends can be matched against it. The tail retained for followers is limited by bytes
 //! rather than by count, because entry sizes vary widely.
 //!
-//! On disk, an entry is a [`EntryHeader`] followed by its data. The header includes the previous
+//! On disk, an entry is an [`EntryHeader`] followed by its data. The header includes the previous
 //! entry's term, which chains the entries together.
 //!
-//! The chain matters after a snapshot has replaced a diverged log. A crash can leave stale entries
-//! of that log beyond the snapshot's index, and their own index and term do not identify them as
-//! stale. Recovery detects them because they do not chain to the snapshot's last term.
+//! The chain lets recovery drop the remains of a diverged log that a snapshot has replaced. For
+//! example, a replica has uncommitted entries 8 to 12 of term 2. It installs a snapshot that ends
+//! at entry 10 of term 3, and crashes. Entries 11 and 12 are still on disk, and their indexes
+//! continue the snapshot. Recovery drops them, because entry 11 names a predecessor of term 2.
 
 use super::output::LoggedEntries;
 use super::rules::{GroupRule, enabled};

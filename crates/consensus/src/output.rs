@@ -45,8 +45,8 @@ pub struct Envelope {
     pub to: ReplicaId,
     /// The encoded message.
     pub bytes: Bytes,
-    /// Whether this is an append that no commit is expected to wait for. The caller may delay it by a few
-    /// milliseconds, but no later message to the receiver may overtake it.
+    /// Whether this is an append that no commit is expected to wait for. The caller may delay it by
+    /// a few milliseconds, but no later message to the receiver may overtake it.
     pub is_spare: bool,
 }
 
@@ -62,7 +62,8 @@ pub struct Persist {
     pub snapshot: Option<IncomingSnapshot>,
     /// The encoded term, vote and checkpoint of the commit index, if any of them changed.
     pub state: Option<[u8; STATE_BYTES]>,
-    /// Whether the term or vote changed. If not, losing `state` only makes recovery use more memory.
+    /// Whether the term or vote changed. If not, losing `state` only makes recovery use more
+    /// memory.
     pub changes_vote: bool,
     /// The entries to append. An entry whose index is already in the log replaces the existing
     /// entry and all later ones.

@@ -1,8 +1,8 @@
 //! The messages that wait for a disk write.
 //!
 //! A follower that acknowledged entry 7 before syncing it could lose it in a crash, although the
-//! leader has counted it towards a quorum. Its acknowledgement therefore waits here. Writes complete
-//! in order, so a later message that needs no write waits too.
+//! leader has counted it towards a quorum. Its acknowledgement therefore waits here. Writes
+//! complete in order, so a later message that needs no write waits too.
 
 use raft::eraftpb::{Message, MessageType};
 use std::collections::VecDeque;
@@ -75,8 +75,8 @@ impl PendingWrites {
     }
 }
 
-/// Replaces an acknowledgement with the `next` message if that implies it, and returns whether it did. For example,
-/// a follower that has synced entries 7 to 9 together acknowledges only entry 9.
+/// Replaces the acknowledgement `earlier` with `next` if `next` covers it, and returns whether it
+/// did. A follower that has synced entries 7 to 9 together thus acknowledges only entry 9.
 fn merge_acknowledgements(next: &mut Message, earlier: &mut Message) -> bool {
     let accepts = |one: &Message| one.msg_type == MessageType::MsgAppendResponse && !one.reject;
     let is_implied = accepts(earlier)

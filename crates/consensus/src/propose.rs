@@ -78,7 +78,8 @@ impl Group {
         let is_joint = self.members().is_joint();
         let concludes = is_joint
             || self.configurations.needs_noop() && enabled(GroupRule::NoopFollowsVoterChange);
-        // An outgoing leader would step down before the new voters learn that they are alone.
+        // A leader that is being removed leaves this to its successor. It would have to step down
+        // on commit, before the new voters learn that they no longer need the old ones.
         if !concludes || !self.may_change() || !self.members().voters.contains(&self.id) {
             return false;
         }
@@ -87,7 +88,8 @@ impl Group {
         data.is_ok_and(|data| self.append_change(data).is_some())
     }
 
-    /// Returns whether this replica is a serving leader, and the last membership change is complete.
+    /// Returns whether this replica is a serving leader, and the last membership change is
+    /// complete.
     pub fn has_stable_members(&self) -> bool {
         self.may_change() && self.configurations.is_stable()
     }
@@ -117,10 +119,12 @@ impl Group {
         appended.ok().map(|()| self.last_position())
     }
 
-    /// Appends an ordinary entry, if this replica is a serving leader that is not transferring its leadership.
+    /// Appends an ordinary entry, if this replica is a serving leader that is not transferring its
+    /// leadership.
     ///
-    /// `MsgPropose` would send the entry at once, in a new vector for each follower. The next drive instead sends it
-    /// from our log, which reuses its vectors.
+    /// This bypasses the raft crate's `MsgPropose`, which would send the entry at once and allocate
+    /// a vector for each follower. The next drive sends the entry from our log, which reuses its
+    /// vectors.
     fn append(&mut self, data: Bytes) -> Option<Position> {
         if !self.is_serving() || self.is_transferring() {
             return None;

@@ -1,19 +1,23 @@
 //! Quiescence: an idle group stops its timers and sends no heartbeats.
 //!
 //! After an election timeout without work, the leader sends one last heartbeat that invites the
-//! followers to quiesce too. From then on the caller's failure detector, which costs the same for any
-//! number of groups, replaces the group's heartbeats. CockroachDB and TiKV use the same technique.
+//! followers to quiesce too. From then on the caller's failure detector, which costs the same for
+//! any number of groups, replaces the group's heartbeats. CockroachDB and TiKV use the same
+//! technique.
 //!
-//! | Replica | Wakes on |
-//! | --- | --- |
-//! | Leader | A proposal, a ReadIndex request or a transfer. Any message except a heartbeat response. Any change in the availability of a member's node. |
-//! | Follower | Any message except another follower's pre-vote for the next term. Any change in the availability of the leader's node. |
+//! A replica wakes on these events:
 //!
-//! A follower that wakes alone, or that missed the invitation, starts a pre-vote after its election
-//! timeout. The pre-vote wakes the leader, whose heartbeats end the campaign.
+//! - **Leader:** a proposal, a ReadIndex request, a transfer, any message except a heartbeat
+//!   response, or a change in the availability of a member's node.
+//! - **Follower:** any message except another follower's pre-vote for the next term, or a change in
+//!   the availability of the leader's node.
 //!
-//! Safety does not depend on this module. Leases expire by the clock, so the next read goes through
-//! the log and requests a new one. A replica that fails to wake can only delay an election.
+//! For example, node 1 leads, and node 3 misses the invitation. Node 3 starts a pre-vote after its
+//! election timeout. Node 2 stays quiescent and does not grant it, so the healthy leader is not
+//! deposed. The pre-vote wakes node 1, whose heartbeats end the campaign.
+//!
+//! Safety does not depend on this module. The leader's lease expires by the clock even without
+//! ticks, so the next read needs a quorum. A replica that fails to wake can only delay an election.
 
 use super::{Group, ReplicaId, wire};
 use crate::timers::Activity;
@@ -32,8 +36,8 @@ impl Group {
     /// Stops the timers if the group is idle. Returns whether there is new output. Call this after
     /// [`Group::tick`].
     ///
-    /// `is_available` returns whether another node is connected and responsive. The caller must report
-    /// every later change with [`Group::node_changed`] or [`Group::node_suspected`].
+    /// `is_available` returns whether another node is connected and responsive. The caller must
+    /// report every later change with [`Group::node_changed`] or [`Group::node_suspected`].
     pub fn quiesce_if_idle(&mut self, is_available: impl Fn(NodeId) -> bool) -> bool {
         match self.activity {
             Activity::Invited if self.leader().is_some_and(|id| is_available(id.node())) => {
@@ -53,8 +57,8 @@ impl Group {
         }
     }
 
-    /// Reports that `node` has connected, disconnected, or begun to respond again. Wakes the replica
-    /// if it leads a member on that node, or follows a leader on that node.
+    /// Reports that `node` has connected, disconnected, or begun to respond again. Wakes the
+    /// replica if it leads a member on that node, or follows a leader on that node.
     pub fn node_changed(&mut self, node: NodeId, now: Now) {
         let is_affected = match self.raw.raft.state {
             StateRole::Leader => !self.members().of_node(node).is_empty(),
@@ -67,8 +71,9 @@ impl Group {
     }
 
     /// Reports that `node` has been unresponsive for at least `silent_ms`. Works like
-    /// [`Group::node_changed`], and a quiescent follower continues as if its leader's last heartbeat
-    /// had arrived that long ago. An idle group thus tolerates the same pauses as a busy one.
+    /// [`Group::node_changed`], and a quiescent follower continues as if its leader's last
+    /// heartbeat had arrived that long ago. An idle group thus tolerates the same pauses as a busy
+    /// one.
     pub fn node_suspected(&mut self, node: NodeId, silent_ms: u64, now: Now) {
         let was_quiescent = self.is_quiescent();
         self.node_changed(node, now);
@@ -84,14 +89,15 @@ impl Group {
         self.activity = Activity::Awake(self.ticks.count());
     }
 
-    /// Wakes the replica for an incoming message, unless the message is normal in a quiescent group.
+    /// Wakes the replica for an incoming message, unless the message is normal in a quiescent
+    /// group.
     pub(super) fn wake_for(&mut self, message: &Message) {
         let raft = &self.raw.raft;
         let is_ignored = match message.msg_type {
             MessageType::MsgHeartbeatResponse => true,
-            // The sender cannot reach the leader, but this replica can. Waking would make it campaign
-            // too, and depose a healthy leader. The raft crate rejects the pre-vote, because the
-            // election timer stands still.
+            // The sender cannot reach the leader, but this replica can. Waking would make it
+            // campaign too, and depose a healthy leader. The raft crate rejects the pre-vote,
+            // because the election timer stands still.
             MessageType::MsgRequestPreVote => {
                 raft.state == StateRole::Follower
                     && message.from != raft.leader_id

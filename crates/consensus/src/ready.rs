@@ -266,7 +266,8 @@ impl Group {
         self.finish_member_change();
     }
 
-    /// Sends the messages in one of the group's buffers, and keeps that buffer unless it has grown large.
+    /// Sends the messages in one of the group's buffers, and keeps that buffer unless it has grown
+    /// large.
     #[inline(always)]
     fn send_all(&mut self, buffer: fn(&mut Group) -> &mut Vec<Message>, out: &mut Output) {
         let mut messages = std::mem::take(buffer(self));
@@ -280,7 +281,8 @@ impl Group {
             let to = ReplicaId(message.to);
             match message.msg_type {
                 MessageType::MsgAppend => message.context = self.clock_reports.request(),
-                // The raft crate limits `commit` to the follower's log, which hides the follower's lag.
+                // The raft crate limits `commit` to the follower's log, which hides the follower's
+                // lag.
                 MessageType::MsgHeartbeat => message.index = self.commit_index(),
                 MessageType::MsgAppendResponse => {
                     message.context = self.clock_reports.reply(to, self.now.mono);

@@ -49,8 +49,8 @@ impl Group {
         let committed = if all_committed { log.last() } else { changes.known_committed };
         log.set_state(read_state(&recovered, &log, committed.max(applied), setup.first_term)?);
         log.compact(applied, setup.retain_bytes);
-        // Entries that were not replayed may be overwritten, so the first write withdraws their
-        // checkpoint.
+        // If replay stopped short of the checkpoint, the entries in between may be overwritten.
+        // Make a checkpoint due at once, so that the first write lowers the one on disk.
         let bytes_since_checkpoint =
             if recovered.checkpoint() > applied { setup.retain_bytes.saturating_add(1) } else { 0 };
         let members = log.members().clone();
@@ -99,11 +99,13 @@ impl Group {
         Ok(group)
     }
 
-    /// Makes an empty replica without a configuration one of the first voters of its group. Returns false, and does
-    /// nothing, if it has already received a snapshot.
+    /// Sets the initial `voters` of a replica that was created without any. Returns false, and does
+    /// nothing, if the replica already has a configuration or a log, as after a snapshot.
     ///
-    /// A group whose state starts from other groups uses this. A replica without that state must not apply entry 1,
-    /// so it waits for a snapshot. It may vote meanwhile, and keeps its term and its vote.
+    /// After a split or merge, a new group's log starts from the keys of the old partitions. A
+    /// replica that lacks these keys must not apply entry 1, so it starts without voters. It then
+    /// waits for a snapshot, or for this call once the keys have arrived locally. It may vote
+    /// meanwhile, so this call keeps its term and vote.
     pub fn found(&mut self, voters: &[ReplicaId]) -> bool {
         if !self.configurations.is_unknown() || self.raw.raft.raft_log.last_index() > 0 {
             return false;
@@ -120,10 +122,10 @@ impl Group {
 
     /// Switches to the replica id in `setup`, keeping the log.
     ///
-    /// This is for a replica that may have lost the tail of its log and has sent no message since.
-    /// Its earlier acknowledgements belong to the old id; the new id is unknown to the group and
-    /// has no obligations. The remaining entries were all appended by the group, so the leader
-    /// finds the matching prefix as for any follower.
+    /// A replica that may have lost the tail of its log must not keep its id, because the leader
+    /// still counts the lost entries as acknowledged. The new id has acknowledged nothing. The
+    /// surviving entries are still valid, so the leader resumes from the matching prefix as for any
+    /// follower. The replica must not have sent a message since the loss.
     ///
     /// Fails without changing anything if the raft crate rejects the state.
     pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), Damaged> {

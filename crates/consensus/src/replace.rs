@@ -63,8 +63,9 @@ impl Group {
         })
     }
 
-    /// Returns whether a replica has caught up, or lacks only entries that this leader has in memory. A
-    /// distant replica can do no better: at 10,000 entries per second, 50 ms are a lag of 500.
+    /// Returns whether a replica has caught up, or responds and lacks only entries that this leader
+    /// has in memory. A distant replica may never count as caught up: at 10,000 entries per second,
+    /// a round trip of 50 ms keeps it 500 entries behind.
     pub fn is_following(&self, replica: ReplicaId) -> bool {
         let mut all = self.progress().into_iter();
         self.has_caught_up(replica)

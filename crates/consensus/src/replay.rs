@@ -1,10 +1,13 @@
 //! Replay of the committed part of the on-disk log at startup, in chunks.
 //!
-//! Raft need not persist the commit index, because the next leader supplies it. A replica would
-//! then hold its whole log in memory until that happens, and the log can be as large as the data.
+//! Raft need not persist the commit index, because the next leader supplies it. Until then,
+//! however, a restarted replica could apply nothing. It would hold its whole log in memory, and the
+//! log can be as large as the data.
+//!
 //! So a replica writes a *checkpoint* of its commit index after every
-//! [`retain_bytes`](GroupConfig::retain_bytes) of committed entries. At startup, it applies the
-//! entries up to the checkpoint chunk by chunk, and keeps only the later ones in memory.
+//! [`retain_bytes`](GroupConfig::retain_bytes) of committed entries. With a snapshot at entry 100,
+//! a checkpoint at 900 and a log up to 950, startup applies entries 101 to 900 chunk by chunk. Only
+//! entries 901 to 950 wait in memory for a leader.
 //!
 //! A checkpoint covers only entries that precede it in the on-disk log. A crash removes a suffix of
 //! that log, so a checkpoint never outlives its entries.

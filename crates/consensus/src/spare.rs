@@ -1,17 +1,20 @@
 //! Chooses the follower that a leader of three voters does not need for its quorum.
 //!
-//! An entry commits once the leader and one follower have synced it. The other follower is *spare*: it must get
-//! the entry too, but no client waits for it. The leader marks its appends to that follower
-//! ([`Envelope::is_spare`](super::Envelope)). The caller may delay them briefly, so that the follower syncs once
-//! for several entries. Moraru and others (SOSP 2013) call this "thrifty" replication.
+//! An entry commits once the leader and one follower have synced it. The other follower is *spare*:
+//! it must get the entry too, but no client waits for it. The leader marks its appends to that
+//! follower ([`Envelope::is_spare`](super::Envelope)). The caller may delay them briefly, so that
+//! the follower syncs once for several entries. Moraru and others (SOSP 2013) call this "thrifty"
+//! replication.
 //!
-//! The follower that is behind is spare. For example, node 3 is spare and node 2 stalls. Node 3 then acknowledges
-//! the delayed entries first, and the two change roles. A tie changes nothing, so the faster follower keeps its
-//! role while the group is idle.
+//! The follower that is behind is spare, so a stalled follower cannot keep commits slow. For
+//! example, node 1 leads, node 3 is spare, and node 2 stalls. Node 3 acknowledges the next entry
+//! first despite the delay, so node 2 becomes spare. A tie changes nothing, so the roles persist
+//! while the group is idle.
 //!
-//! When the leader fails, the spare follower usually lacks the last entries, and cannot be elected. The other
-//! follower therefore answers its pre-vote by campaigning. Larger groups have no spare followers, because several
-//! replicas would answer in that way and split the vote.
+//! When the leader fails, the spare follower usually lacks the last entries, and cannot be elected.
+//! If it starts a pre-vote, the other follower therefore campaigns at once instead of waiting for
+//! its own timeout. Larger groups have no spare followers, because several replicas would campaign
+//! together and split the vote.
 
 use super::log::Log;
 use super::{Members, ReplicaId};
@@ -22,8 +25,8 @@ use raft::{ProgressState, Raft};
 #[derive(Default)]
 pub(super) struct Speeds {
     spare: Option<ReplicaId>,
-    /// An entry that a follower has acknowledged before the leader has synced it: its index, and the monotonic time
-    /// of that acknowledgement in ms.
+    /// An entry that a follower has acknowledged before the leader has synced it: its index, and
+    /// the monotonic time of that acknowledgement in ms.
     overtaken: Option<(u64, u64)>,
     /// Whether the leader's last sync ended in a later millisecond than the first acknowledgement.
     is_disk_slow: bool,
@@ -65,8 +68,9 @@ impl Speeds {
 
     /// Returns whether `message` is an append of new entries that can commit without its receiver.
     ///
-    /// A follower that is catching up is not delayed further. Neither is any follower while the leader's own disk is
-    /// slow, because the two followers can then commit without it.
+    /// Returns false for a follower that is catching up, which a delay would set back further. Also
+    /// returns false while the leader's disk is slow, because the two followers are then the
+    /// fastest quorum.
     pub(super) fn is_spare(&self, raft: &Raft<Log>, message: &Message) -> bool {
         let (progress, log) = (raft.prs(), &raft.raft_log);
         self.spare == Some(ReplicaId(message.to))
@@ -76,8 +80,8 @@ impl Speeds {
     }
 }
 
-/// Returns whether `message` is a pre-vote of a replica with a shorter log, in a group of three that has lost its
-/// leader. Only this replica can then win an election.
+/// Returns whether `message` is a pre-vote of a replica with a shorter log, in a group of three
+/// that has lost its leader. Only this replica can then win an election.
 pub(super) fn is_only_candidate(
     raft: &Raft<Log>,
     members: &Members,

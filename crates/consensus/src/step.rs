@@ -53,8 +53,8 @@ impl Group {
         if message.term >= receiver.term
             && let Some(index) = self.lost_entry(&message)
         {
-            // The sender may be a learner here, or unknown, because a diverged replica cannot follow
-            // changes of the members.
+            // The sender may be a learner here, or unknown, because a diverged replica cannot
+            // follow changes of the members.
             self.has_diverged = true;
             return Err(InvalidMessage(format!(
                 "the log of replica {} has lost entry {index}, which is committed here",
@@ -94,8 +94,8 @@ impl Group {
         }
         let from = ReplicaId(message.from);
         let (kind, of_term) = (message.msg_type, message.term);
-        // Appends and their responses carry clock reports in `context`, and a heartbeat may carry an
-        // invitation to quiesce. Any other value belongs to the raft crate.
+        // Appends and their responses carry clock reports in `context`, and a heartbeat may carry
+        // an invitation to quiesce. Any other value belongs to the raft crate.
         let context = match kind {
             MessageType::MsgHeartbeat if message.context == wire::QUIESCE => {
                 std::mem::take(&mut message.context)
@@ -145,9 +145,12 @@ impl Group {
         }
     }
 
-    /// Fails if another replica acts as the leader of a sole voter, which only that voter could have
-    /// allowed. This happens if the nodes that an unsafe recovery gave up return with their disks. Their
-    /// group must not overwrite the data that the operator chose.
+    /// Rejects a message from another leader if this replica is the only voter, because its group
+    /// cannot have elected that leader.
+    ///
+    /// For example, unsafe recovery makes node 1 the only voter. Nodes 2 and 3 then return with
+    /// their disks, and elect node 2 under the old configuration. Node 2 must not overwrite the
+    /// data that the operator chose to keep.
     fn reject_second_group(&self, message: &Message) -> Result<(), InvalidMessage> {
         let is_from_leader = matches!(
             message.msg_type,
@@ -167,17 +170,19 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the index at which a leader's message conflicts with the entries that are committed here.
-    /// The raft crate would assume that they match, and acknowledge them. This happens only if a majority
-    /// lost their log tails simultaneously, which is possible when entries are acknowledged before they
-    /// are synced.
+    /// Returns the index at which a leader's message conflicts with an entry that is committed
+    /// here. The raft crate assumes that committed entries match, and would acknowledge the
+    /// message.
     ///
-    /// The conflicting entry may have been evicted from memory. Terms never decrease along a log, so the
-    /// term at the commit index still exposes it: if entry 90 of term 5 is committed here, the leader
-    /// cannot have entry 70 of term 6.
+    /// A conflict means that a majority lost their log tails simultaneously, which is possible when
+    /// entries are acknowledged before they are synced.
     ///
-    /// The terms and the commit index both come from the raft crate's log. The store lags until the
-    /// next drive, and may still contain a tail that an earlier append replaced.
+    /// The conflicting entry may have been evicted from memory. Terms never decrease along a log,
+    /// so the term at the commit index still exposes it: if entry 90 of term 5 is committed here,
+    /// the leader cannot have entry 70 of term 6.
+    ///
+    /// The check reads the raft crate's `raft_log`, not our `Log`. Ours is updated only by the next
+    /// drive, and may still contain a tail that an earlier append replaced.
     fn lost_entry(&self, message: &Message) -> Option<u64> {
         let first = match message.msg_type {
             MessageType::MsgAppend => (message.index, message.log_term),

@@ -25,8 +25,9 @@ impl Ticks {
     /// Returns whether a tick is due at `mono`, and counts it if so.
     ///
     /// A tick that is less than one interval late does not shift the schedule, so timer jitter
-    /// loses no ticks. As a result, `n` ticks are only guaranteed to take more than `n - 2`
-    /// intervals.
+    /// loses no ticks. Two ticks can thus be almost simultaneous: with an interval of 50 ms, a late
+    /// tick at 99 ms is followed by one at 100 ms. In general, `n` ticks are only guaranteed to
+    /// span more than `n - 2` intervals.
     pub(crate) fn due(&mut self, mono: u64) -> bool {
         let passed = mono.saturating_sub(self.last);
         if passed < self.every {

@@ -1,11 +1,14 @@
 //! Unsafe recovery from the permanent loss of a quorum: one surviving replica becomes the only
 //! voter.
 //!
-//! Without a quorum, a group can neither elect a leader nor change its membership. The operator can
-//! choose any surviving replica that has data to continue, whether it votes or not. While that replica is stopped, *forced* membership
-//! changes that make it the only voter are appended to its log. On startup, they and all earlier
-//! entries count as committed. The other voters are demoted to learners rather than removed, so
-//! that their nodes' new replicas can replace them ([`Group::replacement`]).
+//! Without a quorum, a group can neither elect a leader nor change its membership. The operator
+//! therefore chooses a surviving voter or learner that has data. While that replica is stopped,
+//! *forced* membership changes are appended to its log. On startup, these changes and all earlier
+//! entries count as committed.
+//!
+//! For example, nodes 2 and 3 are lost, and node 1's log ends at entry 40. Forced entries 41 and 42
+//! demote the lost voters to learners, so node 1 can elect itself. They are not removed, so that
+//! new replicas on their nodes can replace them ([`Group::replacement`]).
 //!
 //! # Risks
 //!
@@ -39,7 +42,8 @@ pub struct UnsafeRecovery {
 }
 
 /// Returns the records that let the stopped replica in `setup` continue without the `lost` nodes.
-/// Returns `None` if the remaining voters are still a quorum. The records include `proposal` as a committed entry.
+/// Returns `None` if the remaining voters are still a quorum. The records include `proposal` as a
+/// committed entry.
 ///
 /// # Errors
 /// Fails if the recovered state is corrupt, or if the replica has not received any data yet.

@@ -32,7 +32,8 @@ pub(crate) struct Receiver {
 /// 0 | 1: request, 2: response, 3: request with QUIESCE | to | from | term | commit | index
 /// ```
 ///
-/// In a request, `index` is the leader's commit index, and `commit` the part of it that the follower has.
+/// In a request, `index` is the leader's commit index, and `commit` the part of it that the
+/// follower has.
 struct CompactHeartbeat([u8; HEARTBEAT_BYTES]);
 
 const HEARTBEAT_BYTES: usize = 2 + 5 * 8;
@@ -44,8 +45,8 @@ const KIND_REQUEST: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
 const KIND_QUIESCE: u8 = 3;
 
-/// The `context` of a heartbeat that invites the follower to quiesce. A ReadIndex ticket has another
-/// length.
+/// The `context` of a heartbeat that invites the follower to quiesce. It cannot be mistaken for a
+/// ReadIndex ticket, which uses the same field but has 8 bytes.
 pub(crate) const QUIESCE: &[u8] = b"quiesce";
 
 impl CompactHeartbeat {

@@ -1,22 +1,24 @@
 //! The partitions of one worker thread, and the batches that wait on them.
 //!
-//! A [`Bucket`] routes each event to its parts. Each part owns its state, and takes the partitions as an
-//! argument.
+//! A [`Bucket`] routes each event to its parts. Each part owns its state, and takes the partitions
+//! as an argument.
 //!
 //! | Part | Responsibility | Modules |
 //! | --- | --- | --- |
-//! | [`PartitionSet`] | The partitions, and which of them need a ready cycle or a tick | `partition_set` |
+//! | [`PartitionSet`] | The partitions, and which of them have work | `partition_set` |
 //! | [`Parking`] | The batches that wait for the log or a lock | `parking` |
 //! | [`Evictor`] | Memory usage, the budget for writes, and eviction | `eviction`, [`memory`] |
 //! | [`Maintenance`] | Expiry, snapshots and backups | `maintenance` |
+//! | [`TailBudget`] | The memory of the entries that wait for the archive | `tails` |
 //! | [`LeaderBalancer`] | Transfers and early elections | `leadership`, `failback` |
 //! | [`Participation`] | The replicas that are held back from raft | `participation` |
 //! | [`Succession`] | The transfer of keys in a split or merge | `succession` |
-//! | [`EventualReplicas`] | Eventual tables | [`replication`], [`anti_entropy`], [`quorum`], `tombstones` |
+//! | [`EventualReplicas`] | Eventual tables | [`replication`], [`quorum`] |
 //!
 //! Requests enter through `batches` and `in_place`, and changes of the cluster through `nodes` and
-//! `membership`. Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition with
-//! pending work. Requests that arrived together are therefore proposed, logged and sent together.
+//! `membership`. Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition
+//! with pending work. Requests that arrived together are therefore proposed, logged and sent
+//! together.
 
 mod admission;
 mod batches;
@@ -101,10 +103,14 @@ pub struct Outbox {
     /// Partitions whose local replica has become verified: it is a voter and is not suspected of
     /// data loss.
     pub verified: Vec<PartitionId>,
-    /// Partitions whose local replica has applied writes that its group has lost, and must be rebuilt.
+    /// Partitions whose local replica has applied writes that its group has lost, and must be
+    /// rebuilt.
     pub diverged: Vec<PartitionId>,
-    /// The keys that sealed partitions have given up. Pass each element to [`Bucket::inherit`] on its child's thread,
-    /// but only after `persists` are on their way to the WAL: a child's entry on disk proves its parents' seals.
+    /// The keys that partitions pass to their children in a split or merge. Give each element to
+    /// [`Bucket::inherit`] on its child's thread.
+    ///
+    /// Send `persists` to the WAL first. A child's first entry must not reach the disk before the
+    /// entries that sealed its parents, because a restart takes it as proof of the seals.
     pub inheritances: Vec<Inheritance>,
     /// The keys that no local replica needs. Freeing them takes long.
     pub discarded: Vec<Inheritance>,
@@ -119,7 +125,7 @@ pub struct Outbox {
 /// A Bucket's counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketCounts {
-    /// Operations processed in batches, including those that were rejected or redirected.
+    /// Operations processed in batches, including any that were rejected or redirected.
     pub operations: u64,
     /// Batches executed.
     pub batches: u64,
@@ -215,7 +221,7 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions.touch(id)
     }
 
-    /// Returns the Bucket's counters, including those of its tables.
+    /// Returns the Bucket's counters, including its tables' counters.
     pub fn counts(&self) -> BucketCounts {
         let mut counts = self.counts;
         for tables in self.partitions().map(|partition| partition.replica().tables()) {
@@ -273,9 +279,10 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Handles a message that may have been delayed, from a node that has been out of contact.
     ///
-    /// That node may have reported an unknown outcome to its client, and no vote may commit the
-    /// transaction after the client's next read. A voter's prepare is therefore accepted only if
-    /// there is `time_left` and it need not queue for locks.
+    /// That node may already have reported an unknown outcome to its client. If the client then
+    /// reads the old value, a late prepare must not commit the transaction afterwards. A voter's
+    /// prepare is therefore accepted only if there is `time_left` and it can lock its keys at once,
+    /// which makes such a read wait.
     pub fn handle_late(
         &mut self,
         to: PartitionId,
@@ -370,8 +377,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Wakes the blocked clients whose keys have received data, without closing the open entries. The pop of a
-    /// client on this thread can then share the entry of its push.
+    /// Wakes the blocked clients whose keys have received data, without closing the open entries.
+    /// The pop of a client on this thread can then share the entry of its push.
     #[inline]
     pub fn wake_clients(&mut self, now: Now, out: &mut Outbox) {
         self.partitions.for_each_dirty(|partition| partition.wake(now, &mut out.effects));
@@ -435,8 +442,8 @@ impl<M: StateMachine> Bucket<M> {
                     }
                 }
             }
-            // This replica has dropped its unsent events, and may still acknowledge writes before the next
-            // leader reports the change.
+            // This replica has dropped its unsent events, and may still acknowledge writes before
+            // the next leader reports the change.
             Some(false) if self.maintenance.events_enabled => {
                 out.events.push(KeyEvent::table_change(TableIndex::default()));
             }
@@ -448,8 +455,11 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Gives up a large replica if raft accepts the received snapshot at `index`, because the node may lack the memory for
-    /// both. The partition then does nothing until the caller has loaded and passed on that snapshot.
+    /// Takes a large follower's state out of its partition, so that the caller can free it before
+    /// loading the leader's snapshot at `index`. The node may lack the memory for both.
+    ///
+    /// Returns `None` if the state must stay, for example because raft rejects the snapshot's
+    /// `message`. Otherwise the partition is suspended until the caller delivers the snapshot.
     pub fn vacate(
         &mut self,
         id: PartitionId,
@@ -460,7 +470,8 @@ impl<M: StateMachine> Bucket<M> {
         let partition = self.partitions.touch(id).filter(|one| !one.is_led_here())?;
         let tables = partition.replica().tables();
         let empty = Replica::new(id, tables.hasher());
-        // A replica that is held back from raft may get a new group, which would not know the snapshot.
+        // A replica that is held back from raft may get a new group, which would not know the
+        // snapshot.
         let is_held_back = self.participation.is_paused() || self.participation.is_suspect(id);
         (tables.bytes() >= vacated_bytes_min()
             && tables.eventual().is_none()

@@ -2,18 +2,22 @@
 //!
 //! | Limit | Set by | Rejects |
 //! | --- | --- | --- |
-//! | `maxmemory`, of the node or of one table | The operator | Commands that add data, such as `SET` |
-//! | The capacity, of the node or of a follower | The [governor](quorate_base::governor) | The same commands. This is the *memory alarm*. |
-//! | The capacity plus an overdraft | The governor | Every write after which the tables are larger |
+//! | `maxmemory`, of the node or a table | The operator | Commands that add data, such as `SET` |
+//! | The capacity, of the node or a follower | The governor | The same (the *memory alarm*) |
+//! | The capacity plus an overdraft | The governor | Every write that enlarges the tables |
 //!
-//! The overdraft lets a full queue drain. BullMQ, for example, stores a lock when it takes a job.
+//! The *capacity* is the size that the [governor](quorate_base::governor) lets a node's tables
+//! reach. The *overdraft* is a margin above it, because a client may have to write before it can
+//! delete. BullMQ, for example, stores a lock when it takes a job, so a full queue could otherwise
+//! never drain.
 
 use quorate_base::ids::{STORED_TABLES, TableIndex, TableSet};
 use quorate_base::meter;
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::TableSizes;
 
-/// The growth in bytes by which a write may cross a limit, as in Redis, in addition to twice its own size.
+/// The growth in bytes by which a write may cross a limit, as in Redis, in addition to twice its
+/// own size.
 const CROSSING_BYTES: usize = 32 << 10;
 
 /// The room in each table at the Bucket's last measurement. All sizes are in bytes.
@@ -29,7 +33,8 @@ pub struct MemoryBudget {
     pub(crate) has_full_table: bool,
     /// Whether even light writes must be measured.
     pub(crate) is_tight: bool,
-    /// The [volume](meter::volume) at the measurement, and its growth after which the budget is outdated.
+    /// The [volume](meter::volume) at the measurement, and its growth after which the budget is
+    /// outdated.
     pub(crate) volume: usize,
     pub(crate) volume_max: usize,
 }

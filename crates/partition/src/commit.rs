@@ -1,9 +1,11 @@
-//! The commit protocol for participants and primaries.
+//! A partition's side of the commit protocol: locking keys, voting, and resolving outcomes.
 //!
-//! A [`Leader`] exists for one term. It holds everything about open transactions that is not in the
-//! log, so a step-down drops it and the next leader rebuilds it from the intents. Its methods act on
-//! the rest of the partition through a [`CommitContext`], which also sends the messages that a
-//! deposed leader still has to send.
+//! A vote must survive a change of leader, so a prepare is logged as an *intent* before the vote is
+//! sent. Locks, vote counts and timers are not logged. They live in a [`Leader`], which exists for
+//! one term. If node 1 logs an intent on `a` and crashes, its successor finds the intent and locks
+//! `a` again before it serves. Otherwise a client could read the old value after the commit.
+//!
+//! A `Leader` acts on the rest of the partition through a [`CommitContext`].
 
 mod confirmations;
 mod context;
@@ -58,7 +60,8 @@ enum Deferred {
     /// A `Lock` that holds its locks. It is granted once the given number of proposed mutations is
     /// applied, so that its reads and key snapshots reflect them.
     Grant(Box<Lock>, u64),
-    /// A `Prepare` that holds its locks. It continues once the given number of mutations is applied.
+    /// A `Prepare` that holds its locks. It continues once the given number of mutations is
+    /// applied.
     Prepare(Box<Prepare>, u64),
     /// A check that unlogged locks are still held. Only a confirmed leader may answer it: one that
     /// has a lease, or that a quorum has confirmed after the check arrived.
@@ -117,7 +120,8 @@ impl Leader {
         leader
     }
 
-    /// Ends the term: withdraws everything from the lock manager, and rejects the deferred requests.
+    /// Ends the term: withdraws everything from the lock manager, and rejects the deferred
+    /// requests.
     pub(crate) fn step_down<M: StateMachine>(mut self, cx: &mut CommitContext<'_, M>) {
         self.locks.cancel_all(cx.effects);
         let holding: Vec<TxnId> = self.locks.held().iter().map(|(txn, _)| *txn).collect();
@@ -223,7 +227,8 @@ impl Leader {
         }
     }
 
-    /// Ends a ready cycle: sends the direct votes, and resumes the deferred requests that are ready.
+    /// Ends a ready cycle: sends the direct votes, and resumes the deferred requests that are
+    /// ready.
     #[inline]
     pub(crate) fn resume<M: StateMachine>(&mut self, cx: &mut CommitContext<'_, M>) {
         self.send_votes(cx);

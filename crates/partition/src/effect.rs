@@ -22,8 +22,8 @@ pub enum PartitionEffect {
 }
 
 impl PartitionEffect {
-    /// Returns a `NotLeader` message, which makes the Coordinator retry. It rejects any request that
-    /// was not accepted, even on a leader.
+    /// Returns a `NotLeader` message, which makes the Coordinator retry. It rejects any request
+    /// that was not accepted, even on a leader.
     pub(crate) fn refusal(txn: TxnId, partition: PartitionId) -> PartitionEffect {
         PartitionEffect::Coordinator(txn.node, ToCoordinator::NotLeader { txn, partition })
     }

@@ -3,9 +3,9 @@
 //!
 //! A partition executes single operations and its parts of multi-partition transactions. All
 //! replicas must reach the same state, and a prepared transaction must survive a leader change.
-//! Every change is therefore in the raft log, and a new leader rebuilds its locks from the replicated
-//! state. This crate performs no I/O: callers pass in messages and the time, and
-//! execute the returned effects.
+//! Every change is therefore in the raft log, and a new leader rebuilds its locks from the
+//! replicated state. This crate performs no I/O: callers pass in messages and the time, and execute
+//! the returned effects.
 //!
 //! # Terms
 //!
@@ -45,19 +45,19 @@
 //!
 //! # Modules
 //!
-//! Each module uses only those below it.
+//! Each module uses only the modules below it.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | [`bucket`] | The partitions of one worker thread, batches, leader balancing, eventual tables |
 //! | `partition` | [`Partition`], which composes the parts below and runs the ready cycle |
 //! | `commit` | The leader's side of two-phase commit, and recovery of in-doubt transactions |
-//! | [`snapshots`], `sweep`, `backups` | Creating and installing snapshots; expiry; backup timeouts |
+//! | [`snapshots`], `sweep`, `backups` | Snapshots, expiry and backup timeouts |
 //! | `local` | Executing, measuring and proposing mutations |
 //! | `locks` | The leader's lock holders and queued requests |
 //! | `proposals` | The proposal pipeline, with the replies and events that wait for a commit |
 //! | [`snapshot`], [`replica`], [`record`] | The deterministic state machine and its formats |
-//! | `clock`, `liveness`, `effect`, `op` | The hybrid clock, the view of other nodes, shared types |
+//! | `clock`, `liveness`, `effect`, `op` | The clock, the view of other nodes, shared types |
 
 #![forbid(unsafe_code)]
 

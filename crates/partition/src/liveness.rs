@@ -1,4 +1,4 @@
-//! What a Bucket knows about the other nodes.
+//! A Bucket's view of the other nodes.
 
 use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, PartitionId, ReplicaId};
 use quorate_cluster::placement::Assignment;
@@ -54,8 +54,8 @@ impl Liveness {
         self.unreachable.contains(&node) || self.suspected.contains(&node)
     }
 
-    /// Returns whether a node is connected and responsive. A node that has never connected is neither
-    /// available nor unavailable.
+    /// Returns whether a node is connected and responsive. A node that has never connected is
+    /// neither available nor unavailable.
     pub(crate) fn is_available(&self, node: NodeId) -> bool {
         self.incarnations.contains_key(&node) && !self.is_unavailable(node)
     }
@@ -85,8 +85,9 @@ impl Liveness {
     /// Returns whether `primary` has lost its decisions, because it is an in-memory partition and
     /// incarnation `primary_incarnation` of its node has exited.
     ///
-    /// If the partition has moved, that incarnation may belong to another node. The decisions are then
-    /// known to be lost only while the current node is down.
+    /// If the partition has moved, `primary_incarnation` may refer to its previous node, and cannot
+    /// be compared with the current node's incarnations. The result is then true only if the
+    /// current node's latest incarnation has exited.
     pub(crate) fn primary_lost_state(
         &self,
         primary: PartitionId,

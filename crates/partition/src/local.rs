@@ -2,9 +2,10 @@
 //! mutations.
 //!
 //! An in-memory partition has no log, and applies each mutation at once. The leader of a replicated
-//! partition also executes each write at once, on its current state. It then adds the write to the open
-//! entry, and *holds* the reply until that entry commits. If the entry is lost instead, the tables undo
-//! the write. This is the order of a database with a write-ahead log, and of MemoryDB (SIGMOD 2024).
+//! partition also executes each write at once, on its current state. It then adds the write to the
+//! open entry, and *holds* the reply until that entry commits. If the entry is lost instead, the
+//! tables undo the write. This is the order of a database with a write-ahead log, and of MemoryDB
+//! (SIGMOD 2024).
 //!
 //! A reply that logs nothing is held too, if it could reveal an uncommitted write or a stale state:
 //!
@@ -15,13 +16,17 @@
 //! GET b         "x"    sent at once, provided that the leader has a lease
 //! ```
 //!
-//! Without a lease, a reply needs an entry that is proposed after it. An earlier entry would prove only
-//! durability: it can commit under a new leader, which may already have overwritten the key.
+//! Without a lease, another node may already lead and have overwritten `b`. The reply then waits
+//! for an entry that is proposed after the read, whose commit proves that this node still led. An
+//! earlier entry would not prove that, because a new leader can commit it too.
 //!
-//! Expiries and evictions are executed and logged like writes, so that all replicas stay identical. The
-//! mutations of transactions that span partitions take effect only when their entry commits, and their
-//! locks keep other requests off their keys until then. So do all writes to eventual tables, which a
-//! replica sends to its peers as soon as they are in its tables.
+//! Expiries and evictions are executed and logged like writes, so that all replicas stay identical.
+//! Two kinds of write are not executed ahead of the log:
+//!
+//! - A transaction that spans partitions may still abort. Its locks keep other requests off its
+//!   keys until the outcome is known.
+//! - A write to an eventual table is sent to other replicas once it has run, so it cannot be
+//!   undone.
 
 mod kind;
 mod leader_only;
@@ -102,8 +107,8 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Changes a replicated partition to a leader-only one if `is_leader_only` is set, and to an eventual one if it
-    /// holds an eventual table. Partitions of other kinds stay as they are.
+    /// Changes a replicated partition to a leader-only one if `is_leader_only` is set, and to an
+    /// eventual one if it holds an eventual table. Partitions of other kinds stay as they are.
     pub(crate) fn set_kind(&mut self, is_leader_only: bool) {
         self.kind = match std::mem::replace(&mut self.kind, Kind::InMemory) {
             Kind::Replicated(log) if is_leader_only => Kind::LeaderOnly(log),
@@ -114,10 +119,11 @@ impl<M: StateMachine> LocalReplica<M> {
         };
     }
 
-    /// Runs an operation whose keys are free.
+    /// Runs an operation whose keys are not locked.
     ///
-    /// `may_overtake` allows a reply ahead of uncommitted proposals. It must be false for an operation
-    /// that waited for a lock, because earlier operations of its batch may be in previous log entries.
+    /// `may_overtake` lets an operation that logs nothing reply while other proposals are
+    /// uncommitted. Pass false after a lock wait: these proposals may then include earlier
+    /// operations of the same batch, which would run out of order if they had to be retried.
     #[inline(always)]
     #[allow(clippy::too_many_arguments)]
     pub(crate) fn run(
@@ -162,7 +168,8 @@ impl<M: StateMachine> LocalReplica<M> {
             }
             Kind::LeaderOnly(log) => {
                 let is_in_order = is_in_order(log);
-                // The undo records of an unlogged write cannot be freed before those of earlier entries.
+                // The undo records of an unlogged write cannot be freed before those of earlier
+                // entries.
                 let may_skip = !is_measured || self.replica.tables().undo.is_empty();
                 if !reads && is_in_order && may_skip && self.may_skip_log(op, now) {
                     match is_measured {
@@ -216,7 +223,8 @@ impl<M: StateMachine> LocalReplica<M> {
             // The expiry must be logged before any client observes it.
             reply.truncate(start);
         }
-        // The replies of an entry are built together, which is too late to defer a read or to abort a write.
+        // The replies of an entry are built together, which is too late to defer a read or to abort
+        // a write.
         let reply_bytes =
             if M::returns_values(op) { value_bytes::<M>(self.replica.tables(), op) } else { 0 };
         if reply_bytes > allowance && is_repeatable::<M>(op.head) {
@@ -232,8 +240,9 @@ impl<M: StateMachine> LocalReplica<M> {
         ExecuteStatus::Proposed
     }
 
-    /// Returns whether the partition rejects requests for keys, because a split or merge has sealed it. They are then
-    /// retried as if it had no leader, until their node routes them to its children.
+    /// Returns whether the partition rejects requests for keys, because a split or merge has sealed
+    /// it. They are then retried as if it had no leader, until their node routes them to its
+    /// children.
     #[inline]
     pub(crate) fn is_sealed(&self) -> bool {
         self.replica.tables().seal().is_some() && enabled(Rule::SealedPartitionsReject)
@@ -252,8 +261,8 @@ impl<M: StateMachine> LocalReplica<M> {
         Some(ExecuteStatus::Done)
     }
 
-    /// Returns the reason why the cluster's role forbids a client's access. Sessions check the role too, but a write that has
-    /// passed its Session may arrive here after a demotion's last cut.
+    /// Returns the reason why the cluster's role, such as standby, forbids a client's access.
+    /// Sessions check the role too, but it can change while a write is on its way here.
     #[inline]
     pub(crate) fn refusal(&self, access: Access) -> Option<Refusal> {
         let tables = Some(self.replica.tables())
@@ -308,8 +317,8 @@ impl<M: StateMachine> LocalReplica<M> {
         self.kind.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now))
     }
 
-    /// Executes a write on unlocked keys, and logs it unless it has changed nothing. Returns whether it
-    /// has logged the write.
+    /// Executes a write on unlocked keys, and logs it unless it has changed nothing. Returns
+    /// whether it has logged the write.
     #[inline]
     pub(crate) fn write(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) -> bool {
         if !self.kind.has_log() {
@@ -318,7 +327,8 @@ impl<M: StateMachine> LocalReplica<M> {
         }
         let (before, first_event) = (self.replica.tables().undo.changes(), self.event_count());
         self.tentatively(|replica| replica.run_ahead(op, timestamp, reply));
-        // A command on the whole partition can have effects outside the keys, such as starting a digest.
+        // A command on the whole partition can have effects outside the keys, such as starting a
+        // digest.
         let has_effect =
             self.replica.tables().undo.changes() != before || M::scope(op.head.code) != Scope::Keys;
         if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
@@ -328,8 +338,8 @@ impl<M: StateMachine> LocalReplica<M> {
         has_effect
     }
 
-    /// Executes and logs a transaction that has no other participant. Its Coordinator gets the replies
-    /// after the commit.
+    /// Executes and logs a transaction that has no other participant. Its Coordinator gets the
+    /// replies after the commit.
     ///
     /// # Errors
     /// Fails, without any effect, if the node lacks the memory.
@@ -385,8 +395,8 @@ impl<M: StateMachine> LocalReplica<M> {
         sees && enabled(Rule::RepliesWaitForEarlierWrites)
     }
 
-    /// Holds a reply until all writes so far are committed, and this replica has proved that it still
-    /// led when it computed the reply.
+    /// Holds a reply until all writes so far are committed, and this replica has proved that it
+    /// still led when it computed the reply.
     #[inline]
     pub(crate) fn hold_reply(&mut self, waiter: OpWaiter, now: Now) {
         let Some(pipeline) = self.kind.pipeline_mut() else { return };
@@ -417,8 +427,8 @@ impl<M: StateMachine> LocalReplica<M> {
 
     /// Removes the expired keys that reads have found, and returns whether there were any.
     ///
-    /// A later leader's clock may be behind this one, so the reads must then wait until their time is
-    /// in the log.
+    /// If there were, the reads' replies must wait until `timestamp` is in the log. Otherwise a new
+    /// leader whose clock is behind could return a key that a client has already seen expire.
     #[inline(always)]
     pub(crate) fn remove_expired(&mut self, locks: &Locks, timestamp: Millis) -> bool {
         let has_expired = self.replica.tables().expiry.has_expired();
@@ -473,7 +483,8 @@ impl<M: StateMachine> LocalReplica<M> {
         timestamp: Millis,
     ) -> Option<(Completion, Applied)> {
         let first_event = self.event_count();
-        // The caller has checked the locks. They cover all intents that a follower has at this position.
+        // The caller has checked the locks. They cover all intents that a follower has at this
+        // position.
         match mutation {
             _ if !self.kind.executes_ahead() || self.replica.tables().expiry.is_held() => {}
             Mutation::Expire(table, key) => {
@@ -587,8 +598,8 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Returns whether a leader's writes would carry its own writer id, as they always do in a strong
-    /// table. Proposes that id if the log does not name it yet.
+    /// Returns whether a leader's writes would carry its own writer id, as they always do in a
+    /// strong table. Proposes that id if the log does not name it yet.
     pub(crate) fn try_claim_writer(&mut self) -> bool {
         let Some(copy) = self.replica.tables().eventual() else { return true };
         if let Some(pipeline) = self.kind.pipeline_mut()
@@ -622,15 +633,15 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Reports to raft that `entries` are applied, and starts a follower's clock if it has no reading
-    /// yet.
+    /// Reports to raft that `entries` are applied, and starts a follower's clock if it has no
+    /// reading yet.
     pub(crate) fn applied(&mut self, entries: &[Committed], mono: u64) {
         let (Some(pipeline), Some(last)) = (self.kind.pipeline_mut(), entries.last()) else {
             return;
         };
         pipeline.group_mut().applied(last.index);
-        // An entry of an earlier term has waited for an election, so its timestamp is old. Without a
-        // reading, this replica requests one if it becomes leader.
+        // An entry of an earlier term has waited for an election, so its timestamp is old. Without
+        // a reading, this replica requests one if it becomes leader.
         let term = pipeline.group().term();
         let is_recent = |entry: &Committed| entry.term == term && !entry.data.is_empty();
         if self.clock.known().is_none()

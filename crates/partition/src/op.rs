@@ -26,8 +26,8 @@ pub(crate) struct OpWaiter {
 pub(crate) enum ExecuteStatus {
     /// The operation ran, and its reply was appended to the buffer.
     Done,
-    /// The operation ran, and its reply was appended to the buffer. The reply must not be sent until
-    /// its [`OpWaiter`] has received [`OpOutcome::Committed`].
+    /// The operation ran, and its reply was appended to the buffer. The reply must not be sent
+    /// until its [`OpWaiter`] has received [`OpOutcome::Committed`].
     Held,
     /// The operation was proposed without running. Its reply will be delivered to its [`OpWaiter`].
     Proposed,

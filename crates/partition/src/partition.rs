@@ -39,7 +39,8 @@ pub struct Partition<M> {
     /// The locks and open transactions of the current term, while this node leads and is ready to
     /// serve.
     leader: Option<Leader>,
-    /// These two outlive a term, because a deposed leader still reports on its own entries.
+    /// This field and `confirmations` are outside `leader`, because a deposed leader still reports
+    /// on its own entries.
     sent_replies: SentReplies,
     confirmations: Confirmations,
     follower_reads: FollowerReads,
@@ -198,7 +199,8 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns whether the raft group is quiescent, and neither a timeout nor active expiry needs
-    /// [`Partition::tick`]. It is never true of an in-memory partition, whose writes are not tracked.
+    /// [`Partition::tick`]. It is never true of an in-memory partition, whose writes are not
+    /// tracked.
     pub(crate) fn may_be_dormant(&self) -> bool {
         let tables = self.replica().tables();
         self.pipeline().is_some_and(|pipeline| pipeline.group().is_quiescent())
@@ -210,10 +212,11 @@ impl<M: StateMachine> Partition<M> {
             && !(self.is_led_here() && Sweep::steps_per_round(tables) > 0)
     }
 
-    /// Runs a single operation on behalf of `waiter`, if this node is the leader.
-    /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
-    /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
-    /// instead. `limits` are the batch's allowance for replies in bytes, and the Bucket's budget.
+    /// Runs a single operation on behalf of `waiter`, if this node is the leader. `limits` are the
+    /// most bytes that the batch's replies may have, and the Bucket's memory budget.
+    ///
+    /// Returns [`ExecuteStatus::Blocked`] if a key has a conflicting lock holder or waiter. If
+    /// waiting is futile, as behind a long-running script, the reply is an error instead.
     #[inline]
     pub(crate) fn execute(
         &mut self,

@@ -32,8 +32,9 @@ pub(crate) fn prefetch<'a, M: StateMachine>(mut ops: impl Iterator<Item = (&'a K
     }
 }
 
-/// Prefetches the keys that follow the first one of each operation, such as `b` in `MSET a 1 b 2`. They must be
-/// hashed first. Stops at an operation with only one key, so that a pipeline of such operations pays for one check.
+/// Prefetches the keys that follow the first one of each operation, such as `b` in `MSET a 1 b 2`.
+/// They must be hashed first. Stops at an operation with only one key, so that a pipeline of such
+/// operations pays for one check.
 #[inline(never)]
 pub(crate) fn prefetch_further_keys<'a, M: StateMachine>(
     ops: impl Iterator<Item = (&'a Tables, Op<'a>)>,

@@ -1,13 +1,14 @@
 //! The proposal pipeline of a replicated partition. It batches mutations into raft entries and runs
 //! each mutation's completion when its entry is committed.
 //!
-//! When its mailbox is empty, the Bucket runs a *ready cycle* for each partition with pending work.
-//! The cycle proposes the open entry, drives the raft group and applies committed entries. A
-//! proposal has three possible results:
+//! New mutations collect in the *open entry*. When its mailbox is empty, the Bucket runs a *ready
+//! cycle* for each partition with pending work. The cycle proposes the open entry, drives the raft
+//! group and applies committed entries. An entry proposed at index 7 in term 3 has three possible
+//! results:
 //!
-//! - Its entry commits in the term that proposed it: the mutation takes effect.
-//! - Another leader's entry commits at that index: the mutation has definitely had no effect.
-//! - Neither is observed before a timeout: the outcome is unknown.
+//! - Index 7 commits with term 3: the mutations take effect.
+//! - Index 7 commits with another term: the mutations have definitely had no effect.
+//! - The leader is deposed, and observes neither before a timeout: the outcome is unknown.
 //!
 //! Transaction outcomes are logged as *markers*. No client waits for markers, so they are prepended
 //! to the next entry. They get their own entry only when the partition is idle.
@@ -28,9 +29,11 @@ use std::collections::{BTreeMap, VecDeque};
 /// reports an unknown outcome.
 pub(crate) const UNKNOWN_AFTER_MS: u64 = 3_000;
 
-/// The size in bytes of the undo log above which the open entry waits for the earlier ones to commit,
-/// unless it reaches `WAITING_ENTRY_BYTES_MAX`. Each entry can keep its own copy of a large value, so a slow
-/// disk would otherwise let small commands such as `RENAME` fill the memory.
+/// The size in bytes of the undo log above which the open entry is not proposed until the earlier
+/// entries commit, or until it has grown to `WAITING_ENTRY_BYTES_MAX`.
+///
+/// The undo log can keep one copy of a large value per uncommitted entry. With a slow disk, many
+/// entries of small commands such as `RENAME` would otherwise fill the memory.
 const UNDO_BYTES_MAX: usize = 16 << 20;
 const WAITING_ENTRY_BYTES_MAX: usize = 1 << 20;
 
@@ -45,7 +48,8 @@ const MARKER_TICKS_MAX: u8 = 2;
 pub(crate) enum Completion {
     /// No action. Any message that matters will be retried.
     Nothing,
-    /// Releases the replies of this many consecutive operations or scripts, which the leader has executed.
+    /// Releases the replies of this many consecutive operations or scripts, which the leader has
+    /// executed.
     Release(OpWaiter, u32),
     /// Delivers the reply of an operation that runs when its entry is applied.
     Reply(OpWaiter),
@@ -169,11 +173,11 @@ pub struct ProposalPipeline {
     leads: bool,
     /// The latest read index request that a quorum has confirmed.
     confirmed: Option<ReadIndexTicket>,
-    /// The batch whose operation has most recently had to wait. Its later operations must wait too, or
-    /// they would overtake that operation if it were retried.
+    /// The batch whose operation has most recently had to wait. Its later operations must wait too,
+    /// or they would overtake that operation if it were retried.
     batch: Option<Parked>,
-    /// The transactions that an uncommitted mutation may finish, each with the number of mutations up to
-    /// that one. All attempts of a transaction share the id of its first.
+    /// The transactions that an uncommitted mutation may finish, each with the value of `proposed`
+    /// after that mutation. The key has attempt 0, so that it covers all attempts.
     finishing: BTreeMap<TxnId, u64>,
     /// The last term in which this replica has proposed its writer id.
     writer_term: u64,
@@ -279,8 +283,8 @@ impl ProposalPipeline {
         self.writer.sync();
     }
 
-    /// Sets the timestamp of the following mutations. The next ready cycle proposes an entry even if none
-    /// follows.
+    /// Sets the timestamp of the following mutations. The next ready cycle proposes an entry even
+    /// if none follows.
     #[inline]
     pub(crate) fn set_time(&mut self, timestamp: Millis) {
         self.writer.set_time(timestamp);
@@ -504,8 +508,9 @@ impl ProposalPipeline {
         Completions::new()
     }
 
-    /// Undoes the writes of all uncommitted entries, because this replica no longer leads. If an entry
-    /// commits after all, it is applied as on any follower, and its held replies are still correct.
+    /// Undoes the writes of all uncommitted entries, because this replica no longer leads. If an
+    /// entry commits after all, it is applied as on any follower, and its held replies are still
+    /// correct.
     pub(crate) fn undo(&mut self, tables: &mut Tables) {
         if enabled(Rule::DeposedLeadersUndo) {
             tables.roll_back(Savepoint::default());
@@ -567,8 +572,8 @@ impl ProposalPipeline {
         }
     }
 
-    /// Ends a ready cycle. A deposed leader reports an unknown outcome for its entries that have timed
-    /// out.
+    /// Ends a ready cycle. A deposed leader reports an unknown outcome for its entries that have
+    /// timed out.
     #[inline]
     pub(crate) fn end_cycle(&mut self, mono: u64, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
         // The group may commit nothing for a long time, or may never commit an entry at this index.

@@ -1,8 +1,9 @@
 //! The binary format of a partition's log entries.
 //!
 //! An entry contains a timestamp and the ordered mutations that the leader batched into one
-//! proposal. It is applied as a whole. Each mutation runs at the time at which the leader proposed it,
-//! so a *time* section advances the timestamp for the mutations after it. Numbers are little-endian.
+//! proposal. It is applied as a whole. Each mutation runs at the time at which the leader proposed
+//! it, so a *time* section advances the timestamp for the mutations after it. Numbers are
+//! little-endian.
 //!
 //! ```text
 //! | version | timestamp | section | section | ..

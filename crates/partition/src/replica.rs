@@ -7,13 +7,13 @@
 //!
 //! A leader's tables are ahead of the log in two ways. First, it executes writes before it proposes
 //! them, records how to undo them, and skips them when their entry commits
-//! ([`Replica::apply_executed_entry`]). Everything else in the replica changes only at that point.
+//! ([`Replica::apply_executed_entry`]). The entry's other mutations wait for the commit.
 //!
-//! Second, a leader that learns of a commit applies the intent's
-//! writes immediately ([`Replica::apply_early`]), before the outcome is logged. The intent remains
-//! without its writes and keeps other entries off its keys until the outcome arrives. The writes
-//! run at the timestamp of the prepare. All replicas therefore converge at that entry, including
-//! one restored from a snapshot taken in between.
+//! Second, a leader applies a prepared transaction's writes, its *intent*, as soon as it learns of
+//! the commit ([`Replica::apply_early`]). Suppose that entry 7 prepares `INCR a`, and entry 9 logs
+//! the commit. The leader increments `a` in between and marks the intent as applied, so that entry
+//! 9 does not repeat the write, even after a snapshot. Followers increment `a` at entry 9. All use
+//! the timestamp of the prepare, and entry 8 cannot write `a`, so they reach the same state.
 //!
 //! Three kinds of leader-only state live here for convenience: watched keys, blocked clients, and
 //! the low watermarks received from Coordinators ([`Replica::done_below`]). They affect no
@@ -180,7 +180,7 @@ pub struct Replica<M> {
     reported_finished: FinishedTxns,
     /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
-    /// See [`inheritance`].
+    /// The partitions whose keys this replica began with. See [`inheritance`].
     parents: Vec<PartitionId>,
     is_keyless: bool,
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
@@ -190,8 +190,8 @@ pub struct Replica<M> {
     layout: Layout,
     /// A buffer for replies that no client is waiting for.
     discarded_reply: Vec<u8>,
-    /// If set, the replica has no clients' keys, and records their changes here. A standby thus learns which writes of a log
-    /// have taken effect.
+    /// If set, the replica has no clients' keys, and records their changes here. A standby thus
+    /// learns which writes of a log have taken effect.
     pub journal: Option<Box<Batch>>,
     machine: PhantomData<M>,
 }
@@ -225,8 +225,8 @@ impl<M: StateMachine> Replica<M> {
         &mut self.tables
     }
 
-    /// Makes this a replica of eventual tables that writes as `own`, with the replication state of its
-    /// snapshot, if any. `group` is the lowest partition id among the replicas of its keys.
+    /// Makes this a replica of eventual tables that writes as `own`, with the replication state of
+    /// its snapshot, if any. `group` is the lowest partition id among the replicas of its keys.
     pub fn begin_eventual(
         &mut self,
         (own, group): (ReplicaId, PartitionId),
@@ -488,9 +488,9 @@ impl<M: StateMachine> Replica<M> {
 
     /// Records that a Coordinator has finished all transactions below a sequence number.
     ///
-    /// This record is leader-only and is lost on restart; applying a [`Mutation::Prepare`] records
-    /// the same watermark from the log. It makes [`Replica::is_finished`] return true earlier, and
-    /// does not discard any outcome from [`Replica::outcome_of`].
+    /// This makes [`Replica::is_finished`] true for these transactions, so the leader can reject
+    /// their late requests. The record is not replicated, and so must not discard any outcome.
+    /// Outcomes are discarded when a [`Mutation::Prepare`] brings the number through the log.
     pub fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
         self.reported_finished.done_below(node, incarnation, below);
     }
@@ -515,8 +515,9 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Applies an entry whose writes this replica has already executed as leader. The operations get no
-    /// replies, and each other such write has the result [`Applied::Done`].
+    /// Applies an entry whose writes this replica has already executed as leader, without repeating
+    /// them. Single operations add nothing to `answers`. Expiries, evictions and single-partition
+    /// transactions each add [`Applied::Done`]. All other mutations are applied as usual.
     ///
     /// # Errors
     /// As for [`Replica::apply_entry`].

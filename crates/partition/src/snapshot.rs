@@ -6,7 +6,7 @@
 //! with their locked keys, votes, unconfirmed commits and finished transactions.
 //!
 //! ```text
-//! | "QRSN" | version | head | intent | .. | outcome | .. | finished | .. | watermark | items, pages | .. | end |
+//! | "QRSN" | version | head | intents | outcomes | finished | watermark | items, pages | end |
 //! ```
 //!
 //! Each part after the version is a block of [`pages`]. The head gives each table's item count, so
@@ -53,7 +53,8 @@ pub struct Restorer<M> {
     ended: bool,
     /// The first error found. All later input is rejected.
     damaged: Option<DamagedAt>,
-    /// The clients' keys that have been decoded but not taken, if they are not stored in the replica.
+    /// The clients' keys that have been decoded but not taken, if they are not stored in the
+    /// replica.
     diverted: Option<Vec<KeyState>>,
 }
 
@@ -77,7 +78,8 @@ impl<M: StateMachine> Restorer<M> {
         }
     }
 
-    /// Makes the result a replica with a [journal](Replica::journal). [`Restorer::take_keys`] returns its keys instead.
+    /// Makes the result a replica with a [journal](Replica::journal). [`Restorer::take_keys`]
+    /// returns its keys instead.
     #[must_use]
     pub fn without_keys(self) -> Restorer<M> {
         Restorer { diverted: Some(Vec::new()), ..self }

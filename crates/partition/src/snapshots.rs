@@ -9,9 +9,10 @@
 //!  store                 <-- Begin --        <-- Written, .. --                 <-- Durable
 //! ```
 //!
-//! A new chunk is copied for each chunk that has been written. A request to the partition therefore
-//! waits for at most one chunk, and the unwritten data is bounded. Once the snapshot is durable,
-//! the log that it covers can be discarded from memory and disk.
+//! Copying all keys at once would stall clients and double the memory. The partition instead copies
+//! a chunk (`Piece`) whenever the store has written one, with at most three unwritten, and serves
+//! requests in between. Once the snapshot is durable, the log that it covers can be discarded from
+//! memory and disk.
 
 use crate::local::LocalReplica;
 use crate::replica::Replica;
@@ -30,8 +31,8 @@ pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// snapshot. While more of them are waiting, the snapshot runs at full speed.
 const BACKLOG_BYTES_MAX: usize = 2 << 20;
 
-/// Returns the size in bytes from which a replica is freed before a snapshot that replaces it is loaded. A
-/// smaller one stays, so that the node survives a snapshot that it cannot read.
+/// Returns the size in bytes from which a replica is freed before a snapshot that replaces it is
+/// loaded. A smaller one stays, so that the node survives a snapshot that it cannot read.
 pub(crate) fn vacated_bytes_min() -> usize {
     quorate_base::rules::limit(64 << 20, 1 << 10).min(quorate_base::meter::grant())
 }
@@ -77,15 +78,16 @@ pub enum ToSnapshotStore {
     Piece {
         /// The chunk.
         bytes: Vec<u8>,
-        /// Whether the old values of changed keys pile up in memory, so that the store must not pause.
+        /// Whether the old values of changed keys pile up in memory, so that the store must not
+        /// pause.
         is_urgent: bool,
     },
     /// The end of the snapshot. The store replies with [`FromSnapshotStore::Durable`].
     End,
     /// The snapshot is abandoned, or there is no state to snapshot.
     Abandon,
-    /// A request to stream a snapshot to a follower, with whether it is keyless. The store replies with
-    /// [`FromSnapshotStore::Sent`].
+    /// A request to stream a snapshot to a follower, with whether it is keyless. The store replies
+    /// with [`FromSnapshotStore::Sent`].
     Send(OutgoingSnapshot, bool),
 }
 
@@ -103,7 +105,8 @@ pub enum FromSnapshotStore<M> {
     },
     /// The snapshot could not be written.
     Failed,
-    /// The snapshot must not replace the previous one yet, because that has the keys of a split or merge.
+    /// The snapshot must not replace the previous one yet, because that has the keys of a split or
+    /// merge.
     Postponed,
     /// A transfer to a follower has succeeded or failed.
     Sent {
@@ -225,7 +228,8 @@ impl<M: StateMachine> Snapshots<M> {
         self.bytes > 0
     }
 
-    /// Abandons a snapshot that has yet to copy some keys. Returns the request for the store, if there was one.
+    /// Abandons a snapshot that has yet to copy some keys. Returns the request for the store, if
+    /// there was one.
     pub(crate) fn abandon_copy(&mut self, local: &mut LocalReplica<M>) -> Option<ToSnapshotStore> {
         self.in_progress.take_if(|making| !making.copied)?;
         local.replica.abandon_snapshot();

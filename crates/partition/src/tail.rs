@@ -1,10 +1,11 @@
 //! The committed entries that a replica keeps in memory until the archive has them.
 //!
-//! A snapshot lets the WAL discard entries at any time, so the archiver reads this copy instead. Followers keep one too,
-//! because they may lead next, and a restart refills it while it replays the WAL.
+//! A snapshot lets the WAL discard entries at any time, so the archiver reads this copy instead.
+//! Followers keep one too, because they may lead next, and a restart refills it while it replays
+//! the WAL.
 //!
-//! The copy never delays a write. If the store is unreachable for too long, the Bucket drops the oldest entries, and
-//! the archive starts again from a snapshot.
+//! The copy never delays a write. If the object store is unreachable until the copies reach their
+//! memory limit, the Bucket drops the oldest entries, and the archive starts again from a snapshot.
 
 use quorate_base::ids::{Millis, PartitionId, TABLES, TxnId};
 use quorate_store::eventual::record::SiblingRule;
@@ -21,8 +22,8 @@ pub struct LogPosition {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The replica's time after that entry. A partition that has lost its only disk repeats its indexes and terms, but
-    /// not its times.
+    /// The replica's time after that entry. A partition that has lost its only disk repeats its
+    /// indexes and terms, but not its times.
     pub timestamp: Millis,
 }
 
@@ -31,7 +32,8 @@ pub struct LogPosition {
 pub struct LogRun {
     /// The position before the first entry.
     pub start: LogPosition,
-    /// For each entry, its term, timestamp and length as three little-endian `u64`, and then its data.
+    /// For each entry, its term, timestamp and length as three little-endian `u64`, and then its
+    /// data.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
@@ -70,7 +72,8 @@ pub struct LogEnd {
     pub is_sealed: bool,
     /// The size of the keys in MiB, by which a standby judges whether they fit.
     pub mebibytes: u64,
-    /// For a replica of eventual tables, the id that all replicas of its keys share, and each table's conflict rule.
+    /// For a replica of eventual tables, the id that all replicas of its keys share, and each
+    /// table's conflict rule.
     pub eventual: Option<(PartitionId, [Option<SiblingRule>; TABLES])>,
 }
 
@@ -95,8 +98,9 @@ impl LogTail {
         self.bytes
     }
 
-    /// Returns the entries after `start`, up to the index `last` or until they have `bytes_max` bytes. Returns `None`
-    /// if the next entry is not here, or if this log does not pass through `start`.
+    /// Returns the entries after `start`, up to the index `last` or until they have `bytes_max`
+    /// bytes. Returns `None` if the next entry is not here, or if this log does not pass through
+    /// `start`.
     pub fn read(&self, start: LogPosition, last: u64, bytes_max: usize) -> Option<LogRun> {
         let first =
             self.runs.partition_point(|run| run.start.index <= start.index).checked_sub(1)?;

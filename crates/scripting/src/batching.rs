@@ -4,7 +4,11 @@
 //! for a round trip and a disk sync. Instead, calls that need a key of an in-flight transaction
 //! queue here, before requesting any lock, and then run together as one transaction: a *batch*.
 //!
-//! One call must not fail or delay the others, so a batch that is rejected or stalls is [`split`].
+//! For example, while a call on `queue:id` commits, 50 clients send calls on that key. These form
+//! the next batch, which takes one commit instead of 50.
+//!
+//! One call must not fail or delay the rest of its batch, so a batch that is rejected or stalls is
+//! [`split`].
 
 use super::call::{CallList, ScriptCall};
 use super::job::Job;
@@ -23,17 +27,16 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const TXN_BATCH_CALLS_MAX: usize = 256;
 const TXN_BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// The limits on predictions: the number of entries, the keys per entry, and the length of each
-/// key.
+/// The maximum number of predictions. All are dropped when one more is needed.
 const PREDICTIONS_MAX: usize = 4096;
 
 /// A predictor of the undeclared keys that scripts will use, learnt from earlier calls. Locking
 /// those keys up front saves lock rounds and reruns.
 #[derive(Debug, Default)]
 pub struct PredictedKeys {
-    /// For each script and first key: the undeclared keys of the last call, and how many of them,
-    /// at the front, are predicted. Those are the keys that the call before it also used, or all
-    /// keys if there was no such call.
+    /// For each script and first key: the undeclared keys of the last call, and the length of the
+    /// prefix that is predicted. A key is predicted if the last two calls both used it, or if there
+    /// has been only one call.
     known: BTreeMap<PredictionKey, (Vec<Vec<u8>>, usize)>,
 }
 
@@ -208,11 +211,10 @@ pub struct GroupSplit<T> {
 /// Calls that wait for the same reason stay together. Otherwise a failover or a contended key would
 /// turn a batch into hundreds of transactions that compete for the same locks.
 ///
-/// | Refusal | Calls that stay together |
-/// | --- | --- |
-/// | No leader | Calls that declare a key of the partition; and, if there are any, the remaining calls |
-/// | Locked, after a short wait | Calls that are connected by shared keys |
-/// | Any other | None |
+/// - If a partition has no leader, the calls that declare one of its keys form one group, and the
+///   remaining calls another. If no call declares such a key, each runs alone.
+/// - If a key was still locked after a short wait, the calls that share keys stay together.
+/// - After any other refusal, each call runs alone.
 pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, slot_map: &SlotMap) -> GroupSplit<T> {
     let CallGroup { clients, waits_together: has_waited } = group;
     if clients.len() == 1 {
@@ -255,10 +257,12 @@ pub fn declares_key_in(call: &Op<'_>, partition: PartitionId, slot_map: &SlotMap
         && ScriptCall::declared(call).any(|key| slot_map.partition_of_key(table, key) == partition)
 }
 
-/// Groups clients that share a key, directly or through other clients.
+/// Splits a batch that met a locked key, so that unrelated calls can proceed. Clients stay together
+/// if they share a key, directly or through other clients.
 ///
-/// A call keeps its locks while it waits for another one, so these clients would wait for each
-/// other anyway.
+/// Take calls on `{a}`, `{a, b}`, `{b}` and `{c}`, with `a` locked. The second can hold `b` while
+/// it waits for `a`, so the third would wait even alone. These three stay together, and `{c}` runs
+/// separately.
 fn connected_by_keys<T>(clients: Vec<QueuedCall<T>>) -> impl Iterator<Item = Vec<QueuedCall<T>>> {
     // Each client carries the label of its group. A batch is small enough to relabel a whole group
     // on each merge.

@@ -1,13 +1,17 @@
 //! A worker thread's leased cache of the script catalog.
 //!
+//! The catalog is the partition that stores all scripts and functions. A query for each `EVALSHA`
+//! would cost a round trip, but a plain cache would keep running a removed script.
+//!
 //! A catalog response is valid for [`LEASE_MS`] from the time of the request. After `SCRIPT FLUSH`
 //! or a library change has committed, its node sends all nodes a request to *revoke* their leases.
 //! The change is acknowledged when all nodes have done so, or else when every lease has expired.
 //! Either way, no node then uses a removed script or function. Adding a script needs no wait,
 //! because a cache miss queries the catalog.
 //!
-//! A request that was sent before a revocation may have read the catalog before the change, so its
-//! response grants no lease.
+//! A request that was sent before a revocation grants no lease. For example, node 2 queries the
+//! catalog just before node 1 commits `SCRIPT FLUSH`, and the revocation overtakes the response. A
+//! lease from that response would keep the flushed scripts usable on node 2.
 
 use super::libraries::Libraries;
 use crate::program::Program;

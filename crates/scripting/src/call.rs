@@ -50,8 +50,8 @@ pub enum CallKind {
 pub enum Port {
     /// Any port but the cluster port.
     Client,
-    /// The cluster port, with the slot of the declared keys if they are all in one. The script may then
-    /// access no other slot, or it could overtake a command that was redirected for that slot.
+    /// The cluster port, with the slot of the declared keys if they are all in one. The script may
+    /// then access no other slot, or it could overtake a command that was redirected for that slot.
     Cluster(Option<Slot>),
 }
 
@@ -254,14 +254,15 @@ impl CallList {
         self.texts.push(Arc::default());
     }
 
-    /// Appends an ordinary operation that a client has pipelined between calls. It can run with them in
-    /// place, but not under their locks.
+    /// Appends an ordinary operation that a client has pipelined between calls. It can run with
+    /// them in place, but not under their locks.
     pub fn push_op(&mut self, head: OpHead, args: Argv<'_>) {
         self.ops.push(head, args.from(0));
         self.texts.push(Arc::default());
     }
 
-    /// Returns the start of `range` up to the first change from calls to ordinary operations, or back.
+    /// Returns the start of `range` up to the first change from calls to ordinary operations, or
+    /// back.
     pub fn same_kind(&self, range: Range<usize>) -> Range<usize> {
         let kind = |index| is_call(self.ops.head(index));
         let end = range.clone().find(|index| kind(*index) != kind(range.start));
@@ -277,7 +278,7 @@ impl CallList {
     ) {
         let code = if call.flags.has(ScriptFlags::NO_WRITES) { READ_ONLY_CALL } else { CALL };
         let hash = if call.keys > 0 { place.hasher.hash(args.get(0)) } else { 0 };
-        // The partition is chosen when it is sent.
+        // The partition is filled in when the call is sent.
         let head = OpHead {
             code,
             partition: PartitionId(0),

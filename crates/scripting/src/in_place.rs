@@ -1,7 +1,11 @@
 //! Runs calls directly in the Bucket that leads their keys, without locks.
 //!
-//! Calls must take effect in order, so execution stops at the first call that cannot run here. The
-//! remaining calls are not executed.
+//! A Bucket is the actor that owns one worker thread's partitions. It executes nothing else during
+//! a call, so the call is atomic.
+//!
+//! Calls must take effect in order, so execution stops at the first call that cannot run here. If
+//! the second of three calls needs a key on another node, only the first is answered. The third
+//! must wait, because it may read a key that the second writes.
 
 use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, is_call};
 use super::tally::CommandTally;
@@ -18,10 +22,14 @@ use quorate_partition::bucket::{Bucket, Executed, InPlace, Outbox};
 const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 impl Evaluator {
-    /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
-    /// first call that cannot run here, or when time or reply space runs out, and leaves the
-    /// remaining calls unanswered. `replies` is an empty buffer to reuse. `count` receives the
-    /// commands of each answered call. The batch may have ordinary operations between its calls.
+    /// Runs a non-empty batch of calls in order inside `bucket`, without locks. The batch may have
+    /// ordinary operations between its calls.
+    ///
+    /// Stops at the first call that cannot run here, or when time or reply space runs out, and
+    /// leaves the remaining calls unanswered.
+    ///
+    /// `replies` is an empty buffer to reuse. `count` receives the command statistics of each
+    /// answered call.
     pub fn run_in_place(
         &mut self,
         (bucket, out): (&mut Bucket<Redis>, &mut Outbox),
@@ -46,8 +54,8 @@ impl Evaluator {
                     .run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes)
                     .map(|_| TableSet::from_iter([op.head.table])),
             };
-            // `WAIT` has to count a script's writes to other tables, which only the path with locks reports. A
-            // table may also have closed since the call was routed.
+            // `WAIT` has to count a script's writes to other tables, which only the path with locks
+            // reports. A table may also have closed since the call was routed.
             let can_commit = |tables: TableSet| {
                 let mut effects = self.workspace.effects().heads();
                 effects.all(|one| tables.contains(one.table) && !one.partition.is_closed())
@@ -55,8 +63,8 @@ impl Evaluator {
             if !ran.is_ok_and(can_commit) {
                 replies.discard_partial();
                 self.workspace.clear();
-                // Only the first call reports why it failed. A later call may have failed merely because
-                // earlier calls used up the time or other resources.
+                // Only the first call reports why it failed. A later call may have failed merely
+                // because earlier calls used up the time or other resources.
                 if index == 0 {
                     replies.push(&[if ran == Err(RetryReason::NotLoaded) {
                         NEEDS_TEXT

@@ -3,10 +3,10 @@
 //! A Redis script is atomic, and may use keys that it does not declare. In a cluster, the keys
 //! can be on several nodes and only become known while the script runs.
 //!
-//! This crate solves that by making every run abortable. The script runs in a [`Workspace`], on copies
-//! of its keys or on the tables of a leader that can undo its writes. Its *effects*, the writes that it
-//! made, are committed afterwards. An aborted run is retried with the same time and random seed. Replicas
-//! apply the effects and never run Lua.
+//! This crate solves that by making every run abortable. The script runs in a `Workspace`, on
+//! copies of its keys or on the tables of a leader that can undo its writes. Its *effects*, the
+//! writes that it made, are committed afterwards. An aborted run is retried with the same time and
+//! random seed. Replicas apply the effects and never run Lua.
 //!
 //! A *call* is one `EVAL`, `EVALSHA` or `FCALL`. A *run* is one execution of a call. A call takes
 //! one of two paths:
@@ -20,7 +20,7 @@
 //!                       +----------+ missing keys
 //! ```
 //!
-//! - **In place** ([`in_place`]): one Bucket leads all keys that the script uses, and runs it
+//! - **In place** (`in_place`): one Bucket leads all keys that the script uses, and runs it
 //!   without locks.
 //! - **Under locks** ([`job`]): an interactive transaction locks the declared keys. If the script
 //!   uses other keys, they are locked too and the script runs again. Calls that share keys commit
@@ -49,7 +49,8 @@
 //! | `in_place` | Execution inside a Bucket. |
 //! | [`transaction`] | The same for a `MULTI` that calls scripts. |
 //! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
-//! | [`batching`] | Group commit and key prediction. |
+//! | [`batching`], [`undeclared_keys`] | Group commit and key prediction. |
+//! | `evaluator`, [`program`] | A thread's Lua interpreter, and the code that it runs. |
 //! | `host` | The implementation of `redis.call`. |
 //! | [`tally`] | The counts of the commands that a run has called. |
 //! | [`cache`], [`libraries`] | Cached scripts and function libraries. |

@@ -1,9 +1,12 @@
 //! The keys that a script transaction has locked, with the writes of its completed calls applied,
 //! and the keys that it still needs.
 //!
-//! A missing key does not abort a run. The run becomes *speculative*: it assumes that the key is
-//! empty and continues, so that one round of locking discovers many keys. All results of a
-//! speculative run are discarded.
+//! A key that is not locked yet is *missing*. Aborting the run at each one would cost a round of
+//! locking per key. Instead, the run becomes *speculative*: it assumes that the key is empty, and
+//! continues. A script that reads the undeclared keys `job:1` to `job:100` thus discovers all of
+//! them in one round.
+//!
+//! The assumption may be wrong, so all results of a speculative run are discarded.
 
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};

@@ -1,9 +1,16 @@
 //! Decides where the script calls of a pipeline run.
 //!
-//! A script may access any key, so the calls of one connection must not be reordered, and only one
-//! group of calls is in flight at a time. A group is a sequence of calls that one Bucket can run in
-//! place, or that one transaction runs under locks. A group of the first kind may include ordinary
-//! operations.
+//! A script may access any key, so two calls of one connection could conflict even if their
+//! declared keys differ. To keep their order, only one *group* of consecutive calls is in flight at
+//! a time. A group runs in one of two ways:
+//!
+//! - In place: without locks, in the Bucket that leads its keys. Such a group may include ordinary
+//!   operations.
+//! - Under locks, as one transaction.
+//!
+//! For example, three calls on partition 1 run in place at its leader. Calls on partitions 1, 2 and
+//! 1 would take three commits in turn, so they run as one transaction if this node has a replica of
+//! both logs.
 
 use super::batching::{PredictedKeys, TXN_BATCH_CALLS_MAX};
 use super::call::{CallList, ScriptCall, is_call};

@@ -1,10 +1,12 @@
 //! A `MULTI` that calls scripts, as one operation for the leader of its keys.
 //!
-//! The leader runs all of its calls in one workspace, as if they were one script. They therefore commit or are
-//! undone together, and need no locks. The operation is a call whose header is empty:
+//! The leader runs all calls of the `MULTI` as if they were one script. They therefore commit or
+//! are undone together, and need no locks.
+//!
+//! The operation is encoded as a call with an empty header. Each watched key adds two arguments:
 //!
 //! ```text
-//! arguments: | empty | the encoded calls | table, 1, and version, 8 | watched key | ..
+//! arguments: | empty | the encoded calls | table (1 byte), version (8 bytes) | watched key | ..
 //! ```
 
 use super::call::{
@@ -26,11 +28,13 @@ use quorate_store::tables::Access;
 use quorate_txn::protocol::Watched;
 use std::collections::BTreeSet;
 
-/// The size in bytes above which a transaction runs under locks. A request is copied several times on its way.
+/// The size in bytes above which a transaction runs under locks. A request is copied several times
+/// on its way.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Returns the request that runs a transaction in `table` on the leader of `partition`. It includes each
-/// script's source once if `with_text` is set. Returns `None` if the request would be too large.
+/// Returns the request that runs a transaction in `table` on the leader of `partition`. It includes
+/// each script's source once if `with_text` is set. Returns `None` if the request would be too
+/// large.
 pub fn request(
     (partition, table): (PartitionId, TableIndex),
     calls: &CallList,
@@ -119,11 +123,13 @@ fn decode(op: &Op<'_>) -> Option<(Batch, Vec<Watched>)> {
 }
 
 impl Evaluator {
-    /// Runs the calls of a transaction, and appends its result. As after [`Evaluator::run`], its effects stay in
-    /// the workspace. Returns the tables in which the calls have started, which differ after a `SELECT`.
+    /// Runs the calls of a transaction, and appends its result. As after [`Evaluator::run`], its
+    /// effects stay in the workspace. Returns the tables in which the calls have started, which
+    /// differ after a `SELECT`.
     ///
-    /// A call that exceeds a limit must be undone alone, and a lack of memory must abort all calls. Only the path
-    /// with locks can do that, so it takes over in these cases, and if the replies are large.
+    /// Returns an error if the transaction must be retried, usually under locks. Only that path can
+    /// undo a single call that exceeds a limit, or abort all calls for lack of memory. It also
+    /// takes over if the replies are large or the time runs out.
     #[inline(never)]
     pub(super) fn run_transaction(
         &mut self,

@@ -1,4 +1,5 @@
-//! The keys that a script has used without declaring them, so that its next call can lock them early.
+//! The keys that a script has used without declaring them, so that its next call can lock them
+//! early.
 
 use crate::call::{CallKind, ScriptCall};
 use quorate_base::ids::TableIndex;

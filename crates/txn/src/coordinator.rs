@@ -11,12 +11,13 @@
 //! which sends a timestamp with its grant. [`timestamp`] combines these timestamps into one. A
 //! write that involves a TTL therefore takes its locks before it prepares.
 //!
-//! A wound, a vote against or a lost lock aborts the attempt. The next attempt keeps the same age,
-//! so the transaction eventually becomes the oldest and succeeds.
+//! An attempt aborts if an older transaction needs its locks (a *wound*), a participant votes
+//! against it, or a lock is lost. The next attempt keeps the same age, so the transaction
+//! eventually becomes the oldest and cannot be wounded.
 //!
-//! The Coordinator can no longer abort on its own once it has sent the prepares to the voters
-//! ([`voting`]) or requested a decision from the primary. If it then cannot learn the outcome, the
-//! client receives an "outcome unknown" error.
+//! Once the Coordinator has sent the prepares to the voters ([`voting`]) or requested a decision
+//! from the primary, the attempt may commit without its knowledge. It can then no longer abort on
+//! its own. If it cannot learn the outcome, the client receives an "outcome unknown" error.
 //!
 //! Small writes that arrive together share one group commit ([`group_commit`]).
 
@@ -148,9 +149,10 @@ pub struct Transactions<M> {
 
 /// The durability level of a partition. A more durable level compares as greater.
 ///
-/// The replica count is compared first. If any participant's writes survive a power loss, all
-/// participants with a log sync the transaction's records anyway. The best primary is then the one
-/// that stores the decision on the most nodes.
+/// A transaction's primary, which stores the outcome, is a participant of the greatest level. The
+/// replica count is compared first, so three unsynced replicas outrank one synced replica. This
+/// loses no durability: if any participant requires a sync, every participant with a log syncs the
+/// transaction's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurabilityLevel {
     /// The number of replicas.
@@ -664,10 +666,11 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Starts preparing all parts, under the locks of `grants` if there was a lock round. An
-    /// interactive transaction passes the writes and the replies that it has `computed`.
+    /// Starts preparing all parts. `grants` is empty unless the attempt took its locks beforehand.
+    /// For an interactive transaction, `computed` holds the writes and the client's replies.
     ///
-    /// The primary and the voters are chosen again, because the attempt may have gained parts.
+    /// The primary is chosen again, because an interactive transaction may have locked keys in
+    /// further partitions since it began.
     fn prepare(
         &mut self,
         sequence: u64,
@@ -938,8 +941,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Retries a write on a slower path, which `select` chooses. This is safe during voting, because
-    /// the participant that requested the retry has not logged its prepare.
+    /// Retries a write on a slower path, which `select` chooses. This is safe during voting,
+    /// because the participant that requested the retry has not logged its prepare.
     fn retry_with(
         &mut self,
         id: TxnId,

@@ -32,20 +32,25 @@
 //!
 //! # Commit paths
 //!
-//! | Kind of command | Examples | Path |
-//! | --- | --- | --- |
-//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2`, most scripts | One log entry, usually without the Coordinator. |
-//! | Independent reads | `MGET`, `EXISTS` | `Read`: lock and read, then confirm the locks. Nothing is logged. |
-//! | Independent writes | `MSET`, `DEL`, `FLUSHDB` | `Write`: one round of votes, as above. |
-//! | Write whose replies can prevent the commit | `XREADGROUP` | `Write` without voters: prepare, then the primary logs a decision. |
-//! | Write or reply that depends on another partition | `LMOVE`, `RENAME`, `SUNION`, `EVAL` | `Interactive`: lock and read, compute the writes, then prepare them. |
+//! - **Keys of one partition** (`SET`, `MSET {u}a 1 {u}b 2`, most scripts) need one log entry,
+//!   usually without the Coordinator.
+//! - **Independent reads** (`MGET`, `EXISTS`) use `Read`: lock and read, then confirm that the
+//!   locks are still held. Nothing is logged.
+//! - **Independent writes** (`MSET`, `DEL`, `FLUSHDB`) use `Write`: one round of votes, as above.
+//! - **Writes whose replies can prevent the commit** (`XREADGROUP`) use `Write` without voters:
+//!   prepare, then the primary logs a decision.
+//! - **Writes or replies that depend on another partition** (`LMOVE`, `RENAME`, `SUNION`, `EVAL`)
+//!   use `Interactive`: lock and read, compute the writes, then prepare them.
 //!
-//! `Read`, `Write` and `Interactive` are the values of [`Mode`](protocol::Mode). Scans, and commands
-//! on eventual tables, are not transactions.
+//! `Read`, `Write` and `Interactive` are the values of [`Mode`](protocol::Mode). Scans, and
+//! commands on eventual tables, are not transactions.
 //!
-//! The voters are the logged participants with the most replicas, and any others prepare first.
-//! Without voters, the primary decides. Up to four voters exchange votes directly. With more
-//! voters, with non-voters or in a group commit, the Coordinator announces the outcome.
+//! The voters are the participants that have a log and the most replicas. Non-voters prepare first,
+//! because the last vote commits the attempt for them too. Without voters, the primary decides.
+//!
+//! Up to four voters exchange votes directly. With more voters, with non-voters or in a group
+//! commit, the Coordinator announces the outcome.
+//!
 //! `docs/internals/commit.md` gives the cost of each path, and describes the failure cases.
 //!
 //! # Modules

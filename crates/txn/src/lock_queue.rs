@@ -13,10 +13,13 @@
 //!  waiter older than a holder ──▶ Wound ──▶ the holder's Coordinator aborts and retries
 //! ```
 //!
-//! A request acquires all its locks at once and holds none while it waits. It keeps its position in
-//! every queue, so no younger request overtakes it. Every edge of the waits-for graph thus leads
-//! from a younger request to an older one, or to a wounded one. No cycle can persist (Rosenkrantz,
-//! Stearns and Lewis 1978).
+//! Transactions lock several partitions in parallel, and so could deadlock: T1 holds `a` and waits
+//! for `b`, while T2 holds `b` and waits for `a`. The older one, say T1, therefore *wounds* T2,
+//! which aborts and releases `b`. A younger request only waits.
+//!
+//! A request gets all its locks in one partition at once, and no younger request overtakes it on a
+//! conflicting key. Every wait is thus for an older request or a wounded one, so no cycle can
+//! persist (Rosenkrantz, Stearns and Lewis 1978).
 //!
 //! **Cost.** A request may need a million locks. It *watches* one unavailable key, and is
 //! re-examined only when that key changes. The search for the next unavailable key resumes there

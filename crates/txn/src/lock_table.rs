@@ -130,8 +130,7 @@ impl LockTable {
         }
     }
 
-    /// Releases a transaction's lock on a key, and returns what the caller must report to the lock
-    /// manager.
+    /// Releases a transaction's lock on a key, and returns the report that the lock manager needs.
     pub fn release(&mut self, lock_key: &LockKey, txn: TxnId) -> Released {
         let Some(lock) = self.lock_mut(lock_key) else { return Released::Untracked };
         let before = lock.holders.len();

@@ -46,9 +46,9 @@ pub enum LockKey {
 /// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnPart {
-    /// Operations whose keys are all in this partition. With [`ReadKind::Copies`], only operations on
-    /// the whole partition are listed. The Coordinator also evaluates these, to see their effect on
-    /// the named keys.
+    /// Operations whose keys are all in this partition. With [`ReadKind::Copies`], only operations
+    /// on the whole partition are listed. The Coordinator also evaluates these, to see their effect
+    /// on the named keys.
     pub batch: Batch,
     /// Locks to take in addition to the keys of the operations. In [`Mode::Interactive`], all keys
     /// are listed here, including the watched ones.
@@ -184,8 +184,9 @@ pub enum ToPartition {
     },
     /// Requests the outcome from the primary. Sent by a participant that has an old intent.
     ///
-    /// A primary that has voted polls the other voters. Any other primary logs an abort, unless it
-    /// knows the outcome. The response is [`ToPartition::Decide`] or [`ToPartition::Lost`].
+    /// If the primary does not know the outcome yet, it polls the other voters if it has voted
+    /// itself, and otherwise logs an abort. The response is [`ToPartition::Decide`] or
+    /// [`ToPartition::Lost`].
     Resolve {
         /// The transaction whose outcome is requested.
         txn: TxnId,
@@ -238,11 +239,15 @@ pub enum ToPartition {
 }
 
 impl ToPartition {
-    /// Returns the answer of the partition `deleted` to this message, with its recipient. Any node can give it.
+    /// Returns the recipient and the response that any node can send on behalf of the partition
+    /// `deleted`, to which this message was addressed.
     ///
-    /// A partition is deleted only when it has no intent, and all participants have confirmed its commits. A participant
-    /// that is still in doubt must therefore abort. A Coordinator confirms nothing, so it gets no answer: its
-    /// transaction may have committed.
+    /// A partition is deleted only when it has no intent, and all participants have acknowledged
+    /// its commits. If a participant still queries an attempt, that attempt cannot have committed,
+    /// so the response is an abort. A repeated commit is simply acknowledged.
+    ///
+    /// A Coordinator's poll gets no response. Deletion does not wait for Coordinators, so the
+    /// attempt may have committed.
     pub fn answer_for_deleted(&self, deleted: PartitionId) -> Option<(PartitionId, ToPartition)> {
         Some(match *self {
             ToPartition::Poll { txn, requester } => {
@@ -299,9 +304,11 @@ impl ToPartition {
     /// message arrives after the link is known to be lost, and may arrive twice.
     ///
     /// Outcomes and outcome queries may be relayed if the decision is logged, because the answer is
-    /// then the same at any time. If the decision existed only in a primary's memory, participants
-    /// rely on receiving nothing more once a link is lost
-    /// ([`quorate_base::rules::Rule::UndecidedIsLast`]).
+    /// then the same at any time.
+    ///
+    /// A decision that exists only in a primary's memory is never relayed. Participants that lose
+    /// such a primary resolve the attempt among themselves, and a late commit could contradict
+    /// their abort ([`quorate_base::rules::Rule::UndecidedIsLast`]).
     pub fn may_be_relayed(
         &self,
         to: PartitionId,
@@ -391,8 +398,8 @@ pub struct Lock {
     pub txn: TxnId,
     /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
-    /// Selects the response. [`Mode::Read`] evaluates the operations, and [`Mode::Write`] locks only
-    /// to fix the transaction's timestamp.
+    /// Selects the response. [`Mode::Read`] evaluates the operations, and [`Mode::Write`] locks
+    /// only to fix the transaction's timestamp.
     pub mode: Mode,
     /// The part to lock.
     pub part: TxnPart,
@@ -463,8 +470,8 @@ pub struct Prepare {
     /// applied.
     pub is_direct: bool,
 
-    /// Whether the Coordinator computed the writes from commands that add no data. A full table accepts them,
-    /// such as the push of an `LMOVE` from another partition.
+    /// Whether the Coordinator computed the writes from commands that add no data, such as an
+    /// `LMOVE` between partitions. A table accepts such writes even if it is full.
     pub is_move: bool,
 }
 
@@ -569,8 +576,8 @@ pub enum ToCoordinator {
         /// The transaction that watched the key.
         txn: TxnId,
     },
-    /// The transaction must not be executed or retried. For example, the partition has no memory for
-    /// its writes, or a long-running script holds one of its keys.
+    /// The transaction must not be executed or retried. For example, the partition has no memory
+    /// for its writes, or a long-running script holds one of its keys.
     Rejected {
         /// The rejected transaction.
         txn: TxnId,

@@ -5,7 +5,9 @@
 //! numbers below are field sizes in bytes.
 //!
 //! ```text
-//! | term, 8 | watched key count, 4 | table, 1 | version, 8 | length, 4 | key | .. | prepared part |
+//! | term, 8 | watched key count, 4 | watched keys .. | prepared part |
+//!
+//!   watched key: | table, 1 | version, 8 | length, 4 | key |
 //! ```
 
 use super::prepared_part::{self, PreparedPart};

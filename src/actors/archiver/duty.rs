@@ -1,6 +1,8 @@
-//! The work that each role requires, and the access to the cluster with which the archive's code does it.
+//! A *duty*: the work that the cluster's role requires, such as archiving or a promotion.
 //!
-//! Any node may have to continue a duty, so each step can be repeated. The role in the map changes last.
+//! The catalog's leader performs the duty, and can fail at any step. So each step is repeatable,
+//! and the next role is stored last. If node 1 crashes halfway through a promotion, the cluster map
+//! still says `Promoting`, and the next leader runs the promotion from the start.
 
 use crate::actors::catalog::CatalogClient;
 use crate::actors::env::NodeEnv;
@@ -47,15 +49,16 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-/// How long a new token waits for a catalog with `durability: interval` to sync it. A cluster that lost a token after
-/// storing it could not continue its archive.
+/// How long a new token waits for a catalog with `durability: interval` to sync it. A cluster that
+/// lost a token after storing it could not continue its archive.
 const SYNC_DELAY: Duration = Duration::from_secs(3);
 
 const UNKNOWN_TOKEN: &str = "the archive belongs to another cluster with the same id: one was \
                              started from copied disks, or has lost data; give this cluster a new \
                              location, or take the archive over with `admin promote --force`";
 
-/// The limits of a segment, as 1/n of the node's memory and in bytes. It is copied twice on its way out.
+/// The limits of a segment, as 1/n of the node's memory and in bytes. It is copied twice on its way
+/// out.
 const SEGMENT_PART: usize = 128;
 const SEGMENT_BYTES_MAX: usize = 32 << 20;
 
@@ -68,7 +71,8 @@ const BATCH_WAIT: Duration = Duration::from_secs(3);
 /// How long a forced promotion waits for the store.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 
-/// The percentage of its memory that a standby may fill with keys. It exceeds a primary's limit, so equal nodes always suffice.
+/// The percentage of its memory that a standby may fill with keys. It exceeds a primary's limit, so
+/// equal nodes always suffice.
 const KEYS_PERCENT: u64 = 70;
 
 const NOT_FOLLOWED: &str = "the location lacks the archive that the cluster has followed, so the \
@@ -91,7 +95,8 @@ pub(super) struct Duty<'a> {
 }
 
 impl Duty<'_> {
-    /// Works until the role has ended, and stores the next one. Returns early if only the operator can end it.
+    /// Works until the role has ended, and stores the next one. Returns early if only the operator
+    /// can end it.
     pub(super) async fn run(&self) -> Result<()> {
         let state = self.state;
         let next = match state.role {
@@ -153,7 +158,8 @@ impl Duty<'_> {
 
     async fn promote(&self) -> Result<RoleState> {
         let archive = match self.open_related().await {
-            // The promotion must not wait for a corrected setting, and then depose a healthy primary.
+            // The promotion must not wait for a corrected setting, and then depose a healthy
+            // primary.
             Err(ArchiveError::Usage(_)) => return Ok(self.state.then(ClusterRole::Standby)),
             opened => opened?.0,
         };
@@ -205,7 +211,8 @@ impl Duty<'_> {
         })
     }
 
-    /// Completes a forced promotion once the store answers. If yet another cluster has been promoted meanwhile, that one stays.
+    /// Completes a forced promotion once the store answers. If yet another cluster has been
+    /// promoted meanwhile, that one stays.
     async fn take_over_later(&self) -> Result<RoleState> {
         let (promotion, mut role) =
             (self.state.promotion.unwrap_or_default(), ClusterRole::Primary);
@@ -237,7 +244,8 @@ impl Duty<'_> {
         })
     }
 
-    /// Opens the archive from which a promoted cluster has its data. An unmounted directory looks like a new location.
+    /// Opens the archive from which a promoted cluster has its data. An unmounted directory looks
+    /// like a new location.
     async fn open_followed(&self, promotion: Promotion) -> Result<(Archive, Option<Manifest>)> {
         let (archive, head) = self.open_related().await?;
         if promotion.source.is_some_and(|(id, location)| {
@@ -253,7 +261,8 @@ impl Duty<'_> {
         Archive::resume(Box::new(store), Codec { id: self.id, key: self.key.clone() }).await
     }
 
-    /// Opens an archive whose log this cluster can replay. The name seeds the hashes by which `SPOP` picks its members.
+    /// Opens an archive whose log this cluster can replay. The name seeds the hashes by which
+    /// `SPOP` picks its members.
     async fn open_related(&self) -> Result<(Archive, Option<Manifest>)> {
         let problem = match self.open().await? {
             (_, None) if self.state.role != ClusterRole::Primary => {

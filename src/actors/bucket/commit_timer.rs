@@ -1,7 +1,7 @@
 //! Measures how long a leader takes to commit a log entry, on a sample of the entries.
 //!
-//! Each flush checks the timed entries, so their number is small. All partitions of a node share
-//! its WAL and its links, which makes a few entries representative.
+//! At most four entries are timed at once, because each flush of the Bucket checks all of them. A
+//! node's partitions share its WAL and its links, so a few entries are representative.
 
 use crate::metrics::Histogram;
 use quorate_base::ids::PartitionId;

@@ -1,11 +1,11 @@
-//! Polls the sockets once more before a flush that proposes raft entries.
+//! Polls the sockets once more before a Bucket proposes its raft entries.
 //!
-//! An entry costs two appends and three syncs regardless of its size. So before the Bucket closes
-//! its open entries, the thread polls its sockets without blocking, and newly arrived requests join
-//! the same entries.
+//! With three replicas, even a tiny entry costs two network messages and three disk syncs. So the
+//! thread first polls its sockets without blocking, and new requests join the same entries.
 //!
-//! If these requests unblock clients of this thread, the flush is deferred once more, so that a push and its pop
-//! share an entry. The clients are woken after the poll, because a client that has disconnected must not pop.
+//! The Bucket waits a second time if the requests unblock a client of this thread. If client A
+//! waits in `BLPOP q 0` and client B sends `RPUSH q x`, the push and the pop then share one entry.
+//! A is woken only after the poll, which reveals whether A has disconnected and would lose `x`.
 
 use std::pin::pin;
 use std::task::Context;
@@ -17,9 +17,9 @@ pub(super) struct Linger {
 }
 
 impl Linger {
-    /// Returns whether to defer the flush, so that further requests can join the open raft entries. Defers only
-    /// if the flush `proposes` entries. `wake_clients` returns whether it has woken a blocked client. The task is
-    /// woken after the sockets have been polled.
+    /// Returns whether to defer the flush, so that further requests can join the open raft entries.
+    /// Defers only if the flush `proposes` entries. `wake_clients` returns whether it has woken a
+    /// blocked client. The task is woken after the sockets have been polled.
     pub(super) fn waits(
         &mut self,
         proposes: bool,

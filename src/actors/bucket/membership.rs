@@ -142,7 +142,8 @@ impl Handler<Inherit> for Bucket {
     }
 }
 
-/// Sends the keys of sealed partitions to their children's Buckets, or to the thread that frees them.
+/// Sends the keys of sealed partitions to their children's Buckets, or to the thread that frees
+/// them.
 #[cold]
 pub(super) fn send_inheritances(router: &Router, out: &mut core::Outbox) {
     for inheritance in out.inheritances.drain(..) {

@@ -56,8 +56,8 @@ impl Bucket {
         self.read_other_usage();
     }
 
-    /// Publishes this Bucket's alarm. The first Bucket also reports the node's memory to the other nodes, whose
-    /// leaders fill it.
+    /// Publishes this Bucket's alarm. The first Bucket also reports the node's memory to the other
+    /// nodes, because their leaders' writes consume memory in this node's replicas.
     pub(super) fn report_memory(&mut self, mono: u64) {
         let Some(worker) = &self.worker else { return };
         let (memory, is_alarmed) = (&self.setup.memory, self.core.memory.budget().is_alarmed());

@@ -1,5 +1,9 @@
 //! Quorum reads and writes for eventual tables. A read first fetches the key from other replicas; a
 //! write waits for their acknowledgements afterwards.
+//!
+//! A replica alone can be stale. With three replicas and both quorums at 2, a write that nodes 1
+//! and 2 have acknowledged may be missing on node 3. A read on node 3 fetches the key from node 1
+//! or 2, merges the record into its own replica (a *read repair*), and only then runs.
 
 use super::replication::request_replica;
 use super::{Bucket, Requester};
@@ -120,10 +124,11 @@ impl PartialBatch {
 }
 
 impl Bucket {
-    /// Starts the quorum reads that a batch needs and returns `None`; the batch runs when they
-    /// finish, or is rejected at once if too many batches are waiting. The operations whose records
-    /// do not fit in the batch's allowance are deferred. Returns the batch to the caller if it needs
-    /// no quorum read.
+    /// Starts fetching the records that a batch must read from other replicas.
+    ///
+    /// Returns the batch if it can run now. `None` means that the batch will run when the records
+    /// arrive, or has been answered, for example because too many batches are waiting. Operations
+    /// whose records exceed the batch's reply limit are left for the requester to resend.
     pub(super) fn start_quorum_reads(
         &mut self,
         batch: Batch,

@@ -1,8 +1,11 @@
-//! Combines a Bucket's raft messages into one packet per node, and delays the appends to spare followers.
+//! Combines a Bucket's raft messages into one packet per node, and delays the appends to spare
+//! followers.
 //!
-//! A follower that no quorum needs (see `spare` in `quorate_consensus`) gets about one packet per
-//! [`SPARE_INTERVAL`], and so syncs once for all entries of that time. The first append after a pause is sent
-//! at once, so a light load sees no delay. If a needed follower stalls, one commit waits for the interval.
+//! If node 1 leads and commits with node 2, then node 3 is a *spare*: no commit waits for it. Node
+//! 3 gets about one packet per [`SPARE_INTERVAL`], and so syncs once for many entries. If node 2
+//! stalls, one commit waits until the interval ends and node 3 receives the entry.
+//!
+//! The first append after a pause is sent at once, so a light load sees no delay.
 
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_consensus::Envelope;
@@ -12,7 +15,8 @@ use std::time::Duration;
 /// The longest delay of an append to a spare follower. The runtime's timers add up to 1 ms.
 pub(super) const SPARE_INTERVAL: Duration = Duration::from_millis(4);
 
-/// The size in bytes at which delayed appends are sent early. They are then worth a sync of their own.
+/// The size in bytes at which delayed appends are sent early. They are then worth a sync of their
+/// own.
 const DELAYED_BYTES_MAX: usize = 64 << 10;
 
 /// The raft messages that wait to be sent.
@@ -88,7 +92,8 @@ mod tests {
     use super::*;
     use quorate_consensus::ReplicaId;
 
-    /// Pushes one message per character for node 3, of which the digits are spare. Returns the sent ones.
+    /// Pushes one message per character for node 3, of which the digits are spare. Returns the sent
+    /// ones.
     fn push(packets: &mut RaftPackets, text: &str) -> String {
         let message = |byte: u8| {
             let (to, is_spare) = (ReplicaId::new(NodeId(3), 1), byte.is_ascii_digit());

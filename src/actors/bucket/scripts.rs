@@ -11,9 +11,9 @@ use quorate_scripting::tally::CommandTally;
 use tokio::time::Instant;
 
 impl Bucket {
-    /// Executes a batch. One with script calls runs in this thread's Lua evaluator. A kill request stops
-    /// this node's long-running scripts, a revocation ends the leases of its script caches, and anything
-    /// else goes to the core.
+    /// Executes a batch. One with script calls runs in this thread's Lua evaluator. A kill request
+    /// stops this node's long-running scripts, a revocation ends the leases of its script caches,
+    /// and anything else goes to the core.
     #[inline]
     pub(super) fn run(&mut self, batch: Batch, replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);

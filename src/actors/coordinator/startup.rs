@@ -1,7 +1,8 @@
 //! The Coordinator's part in the [startup barrier](quorate_cluster::barrier).
 //!
-//! The barrier only decides. Each decision must be durable before another node learns of it, so
-//! the ReplicaManager carries it out. For example, once all nodes are connected:
+//! The barrier decides when the node may start serving, but does no I/O. The ReplicaManager
+//! persists each decision before another node learns of it, so that a crash cannot undo an
+//! announcement. For example, once all nodes are connected:
 //!
 //! ```text
 //! Coordinator   AnnounceReady                               sends Ready to all nodes

@@ -1,8 +1,11 @@
 //! Both sides of the peer handshake: dialling a node, and accepting its connection.
 //!
-//! An incoming connection is unauthenticated until it has presented credentials and sent a `Hello`
-//! or an `Attach` within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus
-//! those that the peers open for one link each. The link decides whether to accept a connection.
+//! An incoming connection is unauthenticated until it has presented credentials and sent its first
+//! packet. Idle connections must not use up the file descriptors, so each has 2 s for that. Their
+//! number is limited to [`UNAUTHENTICATED_MAX`], plus enough for all members to connect at once.
+//!
+//! At the limit, the network with the most such connections loses its oldest one. A flood from one
+//! network therefore cannot lock out a member on another.
 
 use super::first_packet::{connect, invalid_data, read_first_packet, write_packet};
 use super::join::answer_join;
@@ -37,8 +40,8 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The maximum number of unauthenticated connections on the peer port, in addition to those of
-/// the peers.
+/// The maximum number of unauthenticated connections on the peer port, beyond the number that the
+/// members need to connect.
 pub const UNAUTHENTICATED_MAX: usize = 16;
 
 /// The timeout for the handshake of an incoming connection.
@@ -173,7 +176,8 @@ async fn receive(
     else {
         return Err(invalid_data("peer sent no handshake"));
     };
-    // A member's PeerLink starts shortly after the map lists it. The handshake's timeout ends the wait.
+    // A member's PeerLink starts shortly after the map lists it. The handshake's timeout ends the
+    // wait.
     while id != router.node && router.map().members.contains_key(&id) && router.link(id).is_none() {
         sleep(OFFER_INTERVAL).await;
     }
@@ -280,7 +284,7 @@ impl PeerLink {
         })));
     }
 
-    /// Starts serving a connection that the link has been told about. The caller must apply the
+    /// Starts serving a connection that the link's core already knows. The caller must apply the
     /// link's effects afterwards.
     fn open(&mut self, stream: StreamId, socket: Established) {
         if let Err(reason) = self.connections.entry(stream).or_default().attach(socket) {
@@ -319,7 +323,8 @@ impl PeerLink {
         }
     }
 
-    /// Handles an incoming data connection. It is closed unless it has the nonce of the current link.
+    /// Handles an incoming data connection. It is closed unless it has the nonce of the current
+    /// link.
     fn on_attach(&mut self, Attach { nonce, index, .. }: Attach, socket: Established) {
         if self.link.dials_data()
             || !self.link.is_own_nonce(nonce)

@@ -22,15 +22,15 @@ use tokio::time::timeout;
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time for which a member waits for the map to change. It must answer before the timeout of the
-/// handshake closes the connection.
+/// The time for which a member waits for the map to change. It must answer before the timeout of
+/// the handshake closes the connection.
 const EDIT_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The maximum size of a response, which contains the cluster map.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// Asks the member at `address` to list `node` in the cluster map. `cluster_id` identifies the cluster
-/// of the node's data, if it has any.
+/// Asks the member at `address` to list `node` in the cluster map. `cluster_id` identifies the
+/// cluster of the node's data, if it has any.
 pub fn request_join(
     address: Address,
     config: &Config,

@@ -81,8 +81,8 @@ impl PeerLink {
     /// Announces that an incarnation of the other node has exited.
     pub(super) fn on_ended(&self, incarnation: Incarnation, dead: bool, router: &Router) {
         down(router, self.other, Some(incarnation), dead);
-        // The kernel resets the connections of a killed process that has unread input, so the report
-        // must not depend on `dead`.
+        // The kernel resets the connections of a killed process that has unread input, so the
+        // report must not depend on `dead`.
         if !self.link.is_up() {
             router.console.do_send(LinkChanged(self.other, LinkChange::Exited));
         }

@@ -22,7 +22,8 @@ use tokio::time::Instant;
 /// The interval between two rounds while moves are in progress, and between two attempts to write.
 const BUSY_ROUND: Duration = Duration::from_millis(50);
 
-/// How long an edit that depends on the partitions' sizes or the nodes' links waits for the nodes' reports.
+/// How long an edit that depends on the partitions' sizes or the nodes' links waits for the nodes'
+/// reports.
 const POLL_TIME: Duration = Duration::from_millis(200);
 
 /// The time after which an edit is no longer retried.
@@ -154,12 +155,13 @@ impl MapStore {
         }));
     }
 
-    /// Writes a revision. The edit that made it waits for another attempt, which finds it applied
-    /// unless the write has failed.
+    /// Writes a revision. The edit returns to the front of the queue: its next attempt finds it
+    /// applied and replies, or repeats a write that has failed.
     fn write(&mut self, map: ClusterMap, pending: Option<PendingEdit>, ctx: &mut Context<Self>) {
         let Some(router) = &self.router else { return };
         self.changes.is_busy = true;
-        // There are no retries, because each attempt must judge the edit by the nodes that are up then.
+        // There are no retries, because each attempt must judge the edit by the nodes that are up
+        // then.
         let (catalog, known, text) = (CatalogClient::once(router), self.known.revision, map.text());
         let written = async move {
             match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes()).await? {

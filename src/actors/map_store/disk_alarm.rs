@@ -1,11 +1,15 @@
-//! The disk alarm, which rejects the writes that add data while deletions still have room in the log.
+//! The disk alarm, which rejects the writes that add data while deletions still have room in the
+//! log.
 //!
-//! A node exits when its log cannot grow. One such exit is a failure like any other, and must not stop the
-//! writes of a whole cluster. A table is therefore closed to growth only if one of its partitions would
-//! lose its quorum without the nodes whose disks are nearly full. With three replicas, that takes two
-//! such nodes, or one while another node is down.
+//! A node exits when its log cannot grow. The cluster can survive that, so one full disk must not
+//! stop all writes. A table rejects new data only if one of its partitions would lose its quorum
+//! without the nodes whose disks are nearly full.
 //!
-//! A node repeats its report for as long as its disk is nearly full, and each node decides for itself.
+//! Take replicas on nodes 1, 2 and 3. If only node 3 is nearly full, writes continue. If node 2
+//! also fills up or is down, `SET` fails and `DEL` still works.
+//!
+//! A node repeats its report for as long as its disk is nearly full, and each node decides for
+//! itself.
 
 use super::MapStore;
 use crate::actors::messages::bucket::Pinned;
@@ -21,8 +25,8 @@ use tokio::time::Instant;
 /// The time for which a node's report counts.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
-/// The time between two rounds of snapshots on a nearly full disk. A deleted key occupies the disk until
-/// its partition's next snapshot, and a few deletions alone would not cause one.
+/// The time between two rounds of snapshots on a nearly full disk. A deleted key occupies the disk
+/// until its partition's next snapshot, and a few deletions alone would not cause one.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A new measurement of this node's disk is available.

@@ -34,8 +34,8 @@ impl MapStore {
         self.request_listing(others.collect(), ctx);
     }
 
-    /// Asks for the map outside the known members, as long as none of them is connected. They may all
-    /// have been replaced while this node was down.
+    /// Asks for the map outside the known members, as long as none of them is connected. They may
+    /// all have been replaced while this node was down.
     pub(super) fn find_cluster(&mut self, ctx: &mut Context<Self>) {
         if !self.is_confirmed || self.has_linked || self.is_current {
             return;
@@ -120,7 +120,7 @@ impl Handler<JoinRequested> for MapStore {
         if let Some(reason) = self.check_request(&request).err().filter(|_| self.is_formed) {
             return drop(response.send(JoinResponse::Refused(reason.0)));
         }
-        // The map tells a former member that it has been removed.
+        // The map shows a former member that it has been removed.
         let is_same_cluster = self.cluster_id.is_some() && request.cluster_id == self.cluster_id;
         if is_same_cluster && self.known.removed.contains(&request.node.id) {
             return drop(response.send(JoinResponse::Accepted(self.known.text())));

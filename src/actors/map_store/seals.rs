@@ -1,5 +1,10 @@
-//! The MapStore's part in [splits and merges](quorate_cluster::map::repartition): it runs the controller's seals,
-//! and routes requests to the children as soon as they serve.
+//! The MapStore's part in [splits and merges](quorate_cluster::map::repartition): it runs the
+//! controller's seals, and routes requests to the children as soon as they serve.
+//!
+//! A *seal* is the transaction after which the old partitions (the parents) reject all requests for
+//! keys. The new partitions (the children) can elect leaders only after it. So if partition 1
+//! splits into 2 and 3, a leader of 2 proves the seal, and the node switches its routes without
+//! waiting for the next revision of the map.
 
 use super::MapStore;
 use crate::actors::failpoint::Point;
@@ -42,7 +47,8 @@ impl MapStore {
         }
     }
 
-    /// Runs an order, unless it is running. If its outcome stays unknown, the controller repeats it.
+    /// Runs an order, unless it is running. If its outcome stays unknown, the controller repeats
+    /// it.
     pub(super) fn seal(&mut self, router: &Arc<Router>, order: SealOrder, ctx: &mut Context<Self>) {
         let (router, mut failpoint, first, attempt) =
             (router.clone(), self.setup.env.failpoint, order.parents[0], order.attempt);
@@ -56,11 +62,13 @@ impl MapStore {
                 failpoint.pass(|| Some(Point::Sealing));
                 let (ended, result) = oneshot::channel();
                 router.coordinator.do_send(BeginWithin(Start { work, ended }, WaitLimits::SEAL));
-                // Whatever the result, another controller's seal may have succeeded, or may still arrive.
+                // Whatever the result, another controller's seal may have succeeded, or may still
+                // arrive.
                 result.await.ok()?;
                 failpoint.pass(|| Some(Point::SealEnded));
             }
-            // The parents agree, unless an unsafe recovery has lost some of their seals. A sealed one has given up its keys.
+            // The parents agree, unless an unsafe recovery has lost some of their seals. A sealed
+            // one has given up its keys.
             for id in parents {
                 let sent = router.execute(
                     router.route(id),

@@ -111,7 +111,8 @@ pub struct PlaceReplica {
 #[rtype(result = "()")]
 pub struct Inherit(pub Inheritance);
 
-/// Takes the replica that a received snapshot will replace, if the partition can give it up before that is loaded.
+/// Takes a replica out of its Bucket, so that its memory can be freed before a received snapshot is
+/// loaded. Returns `None` if the partition keeps the replica until then.
 #[derive(Message)]
 #[rtype(result = "Option<Box<Replica<Redis>>>")]
 pub struct Vacate {
@@ -121,8 +122,8 @@ pub struct Vacate {
     pub message: Bytes,
 }
 
-/// Deletes replicas or their logs. Returns false if one must still answer requests, so that the sender
-/// must try again.
+/// Deletes replicas or their logs. Returns false if one must still answer requests, so that the
+/// sender must try again.
 #[derive(Message)]
 #[rtype(result = "bool")]
 pub struct DropReplicas {

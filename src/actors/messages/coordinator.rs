@@ -39,7 +39,8 @@ pub struct BlockingAttempt {
     pub start: Option<Start>,
 }
 
-/// Starts a seal or a cut, which locks whole partitions. Their clients queue behind it, so it waits only briefly for locks.
+/// Starts a transaction with its own limits on waiting. Seals and the archive's cuts use short
+/// limits, because they lock whole partitions and clients queue behind them.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct BeginWithin(pub Start, pub WaitLimits);

@@ -62,8 +62,8 @@ pub struct SetIncarnation(pub Incarnation);
 #[rtype(result = "()")]
 pub struct SetClusterId(pub ClusterIdState);
 
-/// Sets the fields of the handshake that follow the cluster map. Closes a link to a node that does not
-/// support the version.
+/// Sets the fields of the handshake that follow the cluster map. Closes a link to a node that does
+/// not support the version.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetVersion {

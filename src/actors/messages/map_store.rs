@@ -65,7 +65,8 @@ pub enum EditError {
     Unavailable(&'static str),
 }
 
-/// A notification that a planned partition has a leader, so its parents must be sealed.
+/// A notification that a child of a split or merge has a leader, which proves that its parents have
+/// been sealed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ChildElected;

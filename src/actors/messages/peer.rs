@@ -56,7 +56,8 @@ pub struct NewLink {
     pub lease: ServingLease,
 }
 
-/// Closes the connections of a lost link. After its reply, the Peer delivers no packet of that link.
+/// Closes the connections of a lost link. After its reply, the Peer delivers no packet of that
+/// link.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Disconnect;

@@ -20,8 +20,8 @@ pub enum ReplicaEvent {
     NodeUp(Hello),
     /// A node is unreachable.
     NodeDown(NodeId),
-    /// Another node's replicas of these partitions are known to hold their acknowledged writes. This
-    /// can settle the decision on this node's own unverified replicas.
+    /// Another node's replicas of these partitions are known to hold their acknowledged writes.
+    /// This can settle the decision on this node's own unverified replicas.
     Verified(NodeId, Vec<PartitionId>),
     /// This node's replicas of these partitions have become voters and are therefore verified.
     LocalVerified(Vec<PartitionId>),

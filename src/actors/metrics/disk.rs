@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The pause between two readings of the free space. `FAST_PERIOD` applies below `AMPLE_BYTES`, which
-/// clients could fill within a few seconds.
+/// The pause between two readings of the free space. `FAST_PERIOD` applies below `AMPLE_BYTES`,
+/// which clients could fill within a few seconds.
 const PERIOD: Duration = Duration::from_secs(1);
 const FAST_PERIOD: Duration = Duration::from_millis(50);
 const AMPLE_BYTES: u64 = 2 << 30;
@@ -27,8 +27,8 @@ pub type LatestDiskUsage = watch::Receiver<Option<DiskUsage>>;
 pub struct DiskMonitor {
     /// The measurements.
     pub latest: LatestDiskUsage,
-    /// The memory of the largest durable replica in bytes. It is the estimate for the next snapshot, which
-    /// may be twice as large as the last one.
+    /// The memory of the largest durable replica in bytes. It is the estimate for the next
+    /// snapshot, which may be twice as large as the last one.
     pub(super) largest_replica: watch::Sender<u64>,
 }
 
@@ -46,8 +46,8 @@ impl DiskMonitor {
                     let snapshot_room = largest.borrow().saturating_sub(unfinished);
                     Some(DiskUsage { used, snapshot_room, available, capacity })
                 };
-                // A warning must not rest on an old walk. If a snapshot has written 3 MiB since, these
-                // would count twice: as space that is gone, and as room that it still needs.
+                // A warning must not rest on an old walk. If a snapshot has written 3 MiB since,
+                // these would count twice: as space that is gone, and as room that it still needs.
                 let is_low = usage(occupied).is_some_and(|usage| usage.is_low(segment));
                 if reading.is_multiple_of(READINGS_PER_WALK) || is_low && space != space_at_walk {
                     (occupied, space_at_walk) = ((env.occupied_bytes)(&directory), space);

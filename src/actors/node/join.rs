@@ -17,8 +17,9 @@ use tokio::time::sleep;
 const RETRY: Duration = Duration::from_millis(250);
 const RETRIES_PER_WARNING: usize = 20;
 
-/// Asks the members that `--join` names to list this node, and stores the resulting map. Tries them in
-/// turn until one answers. Does nothing without the option, or if the node already belongs to a cluster.
+/// Asks the members that `--join` names to list this node, and stores the resulting map. Tries them
+/// in turn until one answers. Does nothing without the option, or if the node already belongs to a
+/// cluster.
 ///
 /// # Errors
 /// When a member refuses the node, or the data directory is unusable.

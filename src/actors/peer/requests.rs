@@ -2,7 +2,11 @@
 //! the other node is suspected or disconnected.
 //!
 //! Each batch is answered exactly once. A batch whose link has broken is *in doubt*: the other node
-//! may still execute it, until the link reports that its outcome is final.
+//! may still execute it. A write in doubt gets `-UNKNOWN` only once the PeerLink reports that the
+//! other node can no longer do so.
+//!
+//! Suppose node 1 forwards `SET a 1` to node 2, and the link breaks. After an immediate error, the
+//! client could send `SET a 2` to node 2, and the delayed first write could overwrite the second.
 
 use super::{OWN, Peer};
 use crate::actors::messages::execute::{Execute, Failure, ReplyTo, RequestCompleted, ServingLease};
@@ -36,7 +40,7 @@ impl Peer {
         for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| resolved(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
-        // Orphaned writes wait until the link reports them final, which happens soon.
+        // Writes in doubt wait for `LinkEvent::Final`, because the other node may still run them.
         let resolved = |batch: &Batch| only_reads(batch) && resolved(batch);
         for (batch, answer) in self.in_doubt.extract_if(.., |(batch, _)| resolved(batch)) {
             fail(answer, batch, Failure::Unknown(other));
@@ -66,8 +70,8 @@ impl Peer {
     }
 
     /// Returns the proof that accompanies an outgoing prepare: the epoch and the leader's
-    /// term, from which the receiver can tell whether this node has abandoned the prepare. Returns
-    /// `None` if the other node is not the known leader.
+    /// term, from which the receiver determines whether this node has abandoned the prepare.
+    /// Returns `None` if the other node is not the known leader.
     pub(super) fn prove_fresh(&self, to: PartitionId) -> Option<FreshnessProof> {
         let (leader, term) = self.router.as_ref()?.topology.leader_and_term(to)?;
         (leader == self.other).then_some(FreshnessProof { epoch: self.epoch, term })

@@ -1,10 +1,13 @@
-//! This node's replicas: which ones it must hold, their generations, and whether other nodes may rely
-//! on their logs.
+//! This node's replicas: which ones it must hold, their generations, and whether other nodes may
+//! rely on their logs.
 //!
-//! A replica gets a new generation when it is created, and when it may have lost acknowledged writes
-//! in a machine crash ([`UnverifiedReplicas`]). The generation is made durable before the replica
-//! sends any message. Peers receive the generations on every connection, and each partition's leader
-//! then changes the membership.
+//! A replica's raft id consists of its node and its *generation*. The generation is new when the
+//! replica is created, and when it may have lost acknowledged writes in a machine crash
+//! ([`UnverifiedReplicas`]). It is persisted before the replica sends any message.
+//!
+//! Suppose node 3 acknowledges entry 50, and loses power before the sync. Under its old id, it
+//! could elect a leader that lacks entry 50. Instead it announces a new generation to its peers,
+//! and the leader replaces the old member of the group with the new one.
 
 use crate::actors::messages::link::UpdateHello;
 use crate::actors::messages::{bucket, snapshot_store};
@@ -38,30 +41,31 @@ pub struct LoggedReplica {
     /// The replica's generation, which increases whenever the replica rejoins its group under a new
     /// identity after losing state.
     pub generation: u32,
-    /// The number in the latest writer id, if the replica holds eventual tables. All nodes record it
-    /// like a generation, so that a successor on an empty disk chooses a higher one.
+    /// The number in the latest writer id, if the replica holds eventual tables. All nodes record
+    /// it like a generation, so that a successor on an empty disk chooses a higher one.
     pub writer: u32,
     /// Whether the replica may have lost acknowledged writes.
     pub may_have_lost_writes: bool,
 }
 
 impl LoggedReplica {
-    /// Returns the group's first voters, if this replica is one of them and gets its keys from a split or merge.
+    /// Returns the group's first voters, if this replica is one of them and gets its keys from a
+    /// split or merge.
     pub fn awaited_founders(&self, map: &ClusterMap) -> Option<Vec<ReplicaId>> {
         (map.origin_of(self.id).is_some() && !self.held.founders.is_empty())
             .then(|| self.held.founders.clone())
     }
 
-    /// Returns the replica as it starts without any state. The child of a split or merge knows no voters then, so that
-    /// it neither leads nor applies entries without its keys.
+    /// Returns the replica as it starts without any state. The child of a split or merge knows no
+    /// voters then, so that it neither leads nor applies entries without its keys.
     pub fn starting_empty(&self, map: &ClusterMap) -> LoggedReplica {
         let mut replica = self.clone();
         replica.held.founders.retain(|_| map.origin_of(self.id).is_none());
         replica
     }
 
-    /// Returns the announcements of the replica's generation, unless it is a founding replica, and of
-    /// a later writer id.
+    /// Returns the announcements of the replica's generation, unless it is a founding replica, and
+    /// of a later writer id.
     fn announcements(&self) -> impl Iterator<Item = AnnouncedReplica> + use<> {
         let announce =
             |since, generation| AnnouncedReplica { partition: self.id, since, generation };
@@ -86,7 +90,8 @@ pub struct Replicas {
     logged: BTreeMap<PartitionId, LoggedReplica>,
     /// The replicas without a log, each with the revision that assigned it.
     in_memory: BTreeMap<PartitionId, u64>,
-    /// The replicas that must be deleted even if the placement assigns their partitions to this node.
+    /// The replicas that must be deleted even if the placement assigns their partitions to this
+    /// node.
     obsolete: BTreeSet<PartitionId>,
     /// The highest generation that the data directory has used, or `None` if the node has no log.
     latest: Option<u32>,
@@ -163,8 +168,8 @@ impl Replicas {
     }
 
     /// Returns the replicas to delete and to create, or `None` if the node matches the placement.
-    /// The deleted replicas are forgotten at once. `is_current` tells whether `map` has all revisions
-    /// from before this process.
+    /// The deleted replicas are forgotten at once. `is_current` means that `map` includes all
+    /// revisions from before this process.
     pub fn take_changes(&mut self, map: &ClusterMap, is_current: bool) -> Option<ReplicaChanges> {
         let (node, mut changes, mut has_changes) = (self.node, ReplicaChanges::default(), false);
         let held = self.logged.keys().chain(&self.obsolete).copied();
@@ -208,7 +213,8 @@ impl Replicas {
         has_changes.then_some(changes)
     }
 
-    /// Passes new logs, which the data directory has recorded, to their Buckets, and announces them.
+    /// Passes new logs, which the data directory has recorded, to their Buckets, and announces
+    /// them.
     pub fn place(
         &mut self,
         created: Vec<(PartitionId, HeldReplica, u32)>,
@@ -323,12 +329,13 @@ impl Replicas {
 }
 
 impl ReplicaChanges {
-    /// Deletes the old replicas from memory and from the disk, and then records the new ones. Returns
-    /// each new replica with its generation, or `None` if the node is stopping. `second` is the wall
-    /// clock in Unix seconds.
+    /// Deletes the old replicas from memory and from the disk, and then records the new ones.
+    /// Returns each new replica with its generation, or `None` if the node is stopping. `second` is
+    /// the wall clock in Unix seconds.
     ///
-    /// The data directory forgets a replica first, and records one last. After a crash in between,
-    /// recovery deletes the remaining records and snapshots.
+    /// The data directory lists the node's replicas. An old replica leaves that list before its
+    /// data is deleted, and a new one enters it afterwards. Recovery deletes all unlisted data, so
+    /// a crash in between cannot give a new replica its predecessor's log.
     pub async fn carry_out(
         self,
         router: Arc<Router>,

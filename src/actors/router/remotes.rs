@@ -1,4 +1,5 @@
-//! The addresses of the actors that lead to the other nodes. They change with the cluster's members.
+//! The addresses of the actors that lead to the other nodes. They change with the cluster's
+//! members.
 //!
 //! A change replaces the whole table, so readers take no lock. Only the ReplicaManager makes
 //! changes.
@@ -103,8 +104,8 @@ impl Router {
     }
 
     /// Returns the Peer that carries published messages and the acknowledgements of subscription
-    /// updates: the first worker's. Client tracking needs the invalidations of all workers to arrive
-    /// before the acknowledgement that follows them.
+    /// updates: the first worker's. Client tracking needs the invalidations of all workers to
+    /// arrive before the acknowledgement that follows them.
     pub fn pubsub_peer(&self, node: NodeId) -> Option<PeerAddress> {
         Some(self.remotes.load().get(node)?.peers[0].clone())
     }

@@ -58,7 +58,8 @@ impl Session {
         Ok(())
     }
 
-    /// Executes a command's plan and appends its reply. Plans the command again if a split or merge intervenes.
+    /// Executes a command's plan and appends its reply. Plans the command again if a split or merge
+    /// intervenes.
     pub(super) async fn execute(
         &mut self,
         mut plan: Plan,

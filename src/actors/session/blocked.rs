@@ -127,8 +127,8 @@ impl Session {
         )
     }
 
-    /// Removes the client from the leaders' queues, and returns the pending replies to the large requests. If a request is
-    /// lost, the leader drops the client after a timeout.
+    /// Removes the client from the leaders' queues, and returns the pending replies to the large
+    /// requests. If a request is lost, the leader drops the client after a timeout.
     fn leave_queues(&self, call: &mut BlockedCall) -> Vec<impl Future + use<>> {
         let sent = call
             .leave()

@@ -373,8 +373,8 @@ async fn end_leases(worker: &WorkerState) {
 /// Stops the long-running scripts on all nodes, or the functions if `function` is set. Returns
 /// whether any was stopped.
 ///
-/// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must
-/// not fail the long scripts of other clients.
+/// If any script has exceeded `lua-time-limit`, the scripts below that limit keep running: killing
+/// a runaway script must not fail the scripts of other clients.
 async fn kill(worker: &WorkerState, function: bool) -> bool {
     kill_everywhere(worker, function, true).await || kill_everywhere(worker, function, false).await
 }

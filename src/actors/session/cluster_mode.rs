@@ -72,8 +72,8 @@ fn server(slot: Slot, place: &RoutingContext<'_>, worker: &WorkerState) -> Optio
     }
 }
 
-/// Returns the `-MOVED` error that names a node. The addresses are unknown until the first statistics
-/// arrive, and requests are forwarded meanwhile.
+/// Returns the `-MOVED` error that names a node. The addresses are unknown until the first
+/// statistics arrive, and requests are forwarded meanwhile.
 fn redirect(slot: Slot, to: NodeId, worker: &WorkerState) -> Option<String> {
     moved(slot, worker.node.stats().cluster.iter().find(|node| node.node == to.0)?)
 }

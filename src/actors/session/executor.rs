@@ -1,12 +1,16 @@
 //! The executor, which takes a client's commands to their data and returns the replies.
 //!
-//! All sources of commands use it: pipelines, barriers, scripts, `EXEC`, blocked clients and HTTP. It follows
-//! changes of leader, resends the operations that a Bucket has deferred, and waits for a share of the node's
-//! memory before it fetches a large reply.
+//! All sources of commands use it: pipelines, barriers, scripts, `EXEC`, blocked clients and HTTP.
+//! It follows changes of leader, resends the operations that a Bucket has deferred, and waits for a
+//! share of the node's memory before it fetches a large reply.
 //!
-//! The caller adds commands to the *round*, an [`InFlight`], which decides what may be sent and which reply
-//! comes next. This module does the I/O: each destination has at most one batch in flight, and transactions
-//! that start together share one message.
+//! The caller adds commands to the *round*, an [`InFlight`], which decides the order of requests
+//! and replies. This module does the I/O: each destination has at most one batch in flight, and
+//! transactions that start together share one message.
+//!
+//! For example, a `GET` finds 1 MB, but its client may buffer only 10 KiB. The Bucket *defers* the
+//! read: it returns only the size. The executor reserves that much of the node's reply budget (a
+//! *share*), and resends the `GET`. A thousand such clients thus cannot exhaust the memory.
 
 use super::outcome::{into_replies, stopping, write_result};
 use super::retry::{may_plan_again, retry_on_leader};
@@ -60,7 +64,8 @@ const MERGED_READS_MAX: u32 = 8;
 /// One client's commands in progress.
 pub(super) struct Executor {
     worker: Rc<WorkerState>,
-    /// The client's entry in the thread's registry, through which it can be killed. HTTP requests have none.
+    /// The client's entry in the thread's registry, through which it can be killed. HTTP requests
+    /// have none.
     client: Option<Rc<ClientEntry>>,
     pub round: InFlight,
     /// The script calls and the commands between them, which run after the round.
@@ -76,7 +81,8 @@ pub(super) struct Executor {
     pub allowance: ClientAllowance,
     /// The share of the node's budget that large replies hold until they are written.
     pub share: Option<Share>,
-    /// Whether the operations are parts of a command that its caller plans again after a split or merge.
+    /// Whether the operations are parts of a command that its caller plans again after a split or
+    /// merge.
     pub is_partial: bool,
 }
 
@@ -196,7 +202,8 @@ impl TxnReplyInfo {
                     plan::plan(self.spec, argv, &place).into_transaction(self.spec, argv).ok()?
             }
             Finish::Exec(script) => {
-                // A pipelined transaction watches nothing, and has no command that concerns the connection.
+                // A pipelined transaction watches nothing, and has no command that concerns the
+                // connection.
                 let client = Client {
                     table: self.table,
                     resp3: self.resp3,
@@ -243,7 +250,8 @@ impl Executor {
         }
     }
 
-    /// Returns the lane of a partition's current leader. The round must have no other operation on it.
+    /// Returns the lane of a partition's current leader. The round must have no other operation on
+    /// it.
     pub(super) fn lane_of(&mut self, partition: PartitionId) -> u16 {
         self.refresh_routes();
         self.worker.routes.of(partition)
@@ -255,7 +263,8 @@ impl Executor {
         self.calls.as_ref().map_or(0, |calls| calls.len())
     }
 
-    /// Adds a transaction to the round. One whose keys are not all known in advance runs exclusively.
+    /// Adds a transaction to the round. One whose keys are not all known in advance runs
+    /// exclusively.
     pub(super) fn add_transaction(
         &mut self,
         work: TxnRequest,
@@ -285,9 +294,9 @@ impl Executor {
         )));
     }
 
-    /// Closes the round, and computes the dependencies between its commands. The caller then repeats these steps
-    /// until it has collected all replies: [`resume`](Self::resume), [`start`](Self::start) and
-    /// [`poll`](Self::poll).
+    /// Closes the round, and computes the dependencies between its commands. The caller then
+    /// repeats these steps until it has collected all replies: [`resume`](Self::resume),
+    /// [`start`](Self::start) and [`poll`](Self::poll).
     #[inline]
     pub(super) fn seal(&mut self, limit: ReplyLimit) {
         let hasher = self.worker.setup.hasher;
@@ -297,8 +306,8 @@ impl Executor {
         self.round.set_allowance(if limit == ReplyLimit::None { 0 } else { self.allowance.reply });
     }
 
-    /// Executes the round, which must consist of the parts of one command. Passes each reply to `keep`, with its
-    /// position.
+    /// Executes the round, which must consist of the parts of one command. Passes each reply to
+    /// `keep`, with its position.
     ///
     /// # Errors
     /// When the client has been killed or the node is stopping.
@@ -330,8 +339,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Executes a batch on a partition's leader, without recording statistics. Resends the batch while the read at
-    /// index `at` waits for room for its reply.
+    /// Executes a batch on a partition's leader, without recording statistics. Resends the batch
+    /// while the read at index `at` waits for room for its reply.
     pub(super) async fn execute(
         &mut self,
         partition: PartitionId,
@@ -354,7 +363,8 @@ impl Executor {
                 )
                 .await?;
             }
-            // A blocked client replans a longer batch that has stopped for a reason other than size.
+            // A blocked client replans a longer batch that has stopped for a reason other than
+            // size.
             if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
                 return Ok(replies);
             }
@@ -362,8 +372,8 @@ impl Executor {
         }
     }
 
-    /// Sends a batch once, for a caller that decides how to continue, such as after a script that needs
-    /// locks. Returns the batch with its replies and the time that it took.
+    /// Sends a batch once, for a caller that decides how to continue, such as after a script that
+    /// needs locks. Returns the batch with its replies and the time that it took.
     pub(super) async fn attempt(
         &mut self,
         destination: usize,
@@ -378,8 +388,8 @@ impl Executor {
         Ok((served.batch, served.replies, served.took))
     }
 
-    /// Runs one transaction through `begin`, and returns its result. A read that is deferred waits for room for
-    /// its replies, and then begins again.
+    /// Runs one transaction through `begin`, and returns its result. A read that is deferred waits
+    /// for room for its replies, and then begins again.
     pub(super) async fn transact(
         &mut self,
         mut work: TxnRequest,
@@ -397,11 +407,12 @@ impl Executor {
         }
     }
 
-    /// Resumes the batch or transaction whose reply is due next, once there is room for the `needed` bytes of
-    /// that reply.
+    /// Resumes the batch or transaction whose reply is due next, once there is room for the
+    /// `needed` bytes of that reply.
     ///
-    /// A command that merges its replies waits for only one share, because the replies that it has would be
-    /// uncovered during a second wait. That share is therefore an estimate, and does not limit the replies.
+    /// A command that merges the replies of several partitions reserves memory only once, from an
+    /// estimate for all missing replies, and then fetches them without a limit. To reserve again,
+    /// it would have to return its reservation while it still held the earlier replies.
     pub(super) async fn resume(&mut self, needed: u32, limit: ReplyLimit) -> io::Result<()> {
         let mut allowance = u32::MAX;
         if limit != ReplyLimit::Merged {
@@ -438,8 +449,8 @@ impl Executor {
         Ok(bytes.max(self.allowance.reply))
     }
 
-    /// Returns the share unless a reply that it covers is still on its way. A share must not outlast its reply
-    /// while another partition is slow.
+    /// Returns the share unless a reply that it covers is still on its way. A share must not
+    /// outlast its reply while another partition is slow.
     #[inline]
     pub(super) fn release_share(&mut self) {
         self.share.take_if(|_| {
@@ -507,8 +518,8 @@ impl Executor {
         self.worker.router.coordinator.do_send(Begin(starts));
     }
 
-    /// Polls until a batch or transaction completes. The value is true if a batch was cut short. The
-    /// caller must then yield, so that the runtime polls the sockets before the rest is resent.
+    /// Polls until a batch or transaction completes. The value is true if a batch was cut short.
+    /// The caller must then yield, so that the runtime polls the sockets before the rest is resent.
     #[inline]
     pub(super) fn poll(
         &mut self,

@@ -1,8 +1,12 @@
-//! The receiving side of a connection: its buffer, its parser, and its share of the node's request budget.
+//! The receiving side of a connection: its buffer, its parser, and its share of the node's request
+//! budget.
 //!
-//! [`quorate_batch::admission`] decides when a connection needs a share, and of which size. The connection
-//! obtains the share before it reads the rest of a large request, and returns it after the reply. A share also
-//! expires after a lease, for example if a partition is unavailable.
+//! Many large requests at once could exhaust the node's memory. So once the header of a 10 MB `SET`
+//! has arrived, the connection reserves a *share* of the budget before it reads the value, which
+//! waits in the socket meanwhile. [`quorate_batch::admission`] decides the size of the share.
+//!
+//! The share is returned after the reply. It also expires, so that a request to an unavailable
+//! partition does not block other clients.
 
 use super::executor::Executor;
 use super::request::GATHER_BYTES_MAX;
@@ -127,8 +131,9 @@ impl Input {
         })
     }
 
-    /// Buffers the input of a blocked client. Returns true if the client has disconnected or has filled the query
-    /// buffer. In the latter case a disconnect could no longer be detected, and a popped element might be lost.
+    /// Buffers the input of a blocked client. Returns true if the client has disconnected or has
+    /// filled the query buffer. In the latter case a disconnect could no longer be detected, and a
+    /// popped element might be lost.
     pub(super) fn has_ended(
         &mut self,
         worker: &WorkerState,
@@ -157,7 +162,8 @@ impl Input {
         Ok(true)
     }
 
-    /// Drops the buffered input, and reads more. Returns the number of bytes, or 0 at the end of the stream.
+    /// Drops the buffered input, and reads more. Returns the number of bytes, or 0 at the end of
+    /// the stream.
     pub(super) async fn discard(&mut self) -> io::Result<usize> {
         self.buffer.clear();
         self.stream.read_buf(&mut self.buffer).await

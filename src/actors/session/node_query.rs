@@ -210,7 +210,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until few other queries are running. A killed client stops waiting, so that its memory is freed.
+    /// Waits until few other queries are running. A killed client stops waiting, so that its memory
+    /// is freed.
     async fn wait_for_query_turn(&self) -> io::Result<tokio::sync::SemaphorePermit<'_>> {
         tokio::select! {
             biased;

@@ -102,8 +102,8 @@ impl Session {
         }))
     }
 
-    /// Starts a backup that no split or merge will interrupt, because the client cannot start again. The
-    /// controller waits for a running backup, unless it has already sent the seal.
+    /// Starts a backup that no split or merge will interrupt, because the client cannot start
+    /// again. The controller waits for a running backup, unless it has already sent the seal.
     async fn begin_backup(&mut self, name: &str) -> io::Result<Value> {
         let (begun, router) = (Instant::now(), self.worker.router.clone());
         let is_sealing =

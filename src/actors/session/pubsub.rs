@@ -24,11 +24,13 @@ use tokio::time::{Instant, timeout};
 /// The number of topics that a client subscribes to or unsubscribes from before yielding.
 const TOPICS_AT_ONCE: usize = 1_000;
 
-/// How long a tracking client waits for other threads and nodes. It then invalidates all keys instead.
+/// How long a tracking client waits for other threads and nodes. It then invalidates all keys
+/// instead.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long `SUBSCRIBE` waits for a node that answers pings, but does not acknowledge the subscription. One
-/// of its threads may be running a long command, while the others publish without knowing the subscriber.
+/// How long `SUBSCRIBE` waits for a node that answers pings, but does not acknowledge the
+/// subscription. One of its threads may be running a long command, while the others publish without
+/// knowing the subscriber.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keys that a client with `CLIENT TRACKING` is about to read or write in the gathered

@@ -26,12 +26,13 @@ const LINGER_MAX: Duration = Duration::from_secs(5);
 /// only when they next use it, so most of them use up this time.
 const LINGER_ON_STOP: Duration = Duration::from_millis(200);
 
-/// The interval at which a closing Session checks its send queue and its kill signal. Thousands may be
-/// closing at once.
+/// The interval at which a closing Session checks its send queue and its kill signal. Thousands may
+/// be closing at once.
 const LINGER_POLL: Duration = Duration::from_millis(100);
 
 impl Session {
-    /// Executes the round, and writes its replies in order: in a single write, unless that would delay the client.
+    /// Executes the round, and writes its replies in order: in a single write, unless that would
+    /// delay the client.
     pub(super) async fn answer_round(&mut self) -> io::Result<()> {
         if self.executor.round.is_empty() {
             return Ok(());
@@ -84,7 +85,8 @@ impl Session {
         Ok(())
     }
 
-    /// Frees the large buffers of replies that have been written, and charges the client for the rest.
+    /// Frees the large buffers of replies that have been written, and charges the client for the
+    /// rest.
     fn trim_buffers(&mut self) -> io::Result<()> {
         if self.out.is_empty() {
             self.executor.round.free_large_buffers(self.executor.allowance.retained);
@@ -103,8 +105,8 @@ impl Session {
         self.state.client.usage.watched = self.state.watching.len();
     }
 
-    /// Keeps the round's replies for the write that follows an `EXEC`, if they are only its `+OK` and `+QUEUED`. A
-    /// client that pipelines a transaction then wakes once instead of twice.
+    /// Keeps the round's replies for the write that follows an `EXEC`, if they are only its `+OK`
+    /// and `+QUEUED`. A client that pipelines a transaction then wakes once instead of twice.
     pub(super) fn keep_queued_replies(&mut self) {
         const QUEUED: &[u8] = b"+QUEUED\r\n";
         let round = &mut self.executor.round;
@@ -196,7 +198,8 @@ impl Session {
             self.update_info();
             let (taken, is_crowded) = (self.output.taken(), self.worker.setup.memory.is_crowded());
             let is_stalled = self.stalled == Some(taken);
-            // Further large replies wait for the clients that are reading, or these would be disconnected.
+            // Further large replies wait for the clients that are reading, or these would be
+            // disconnected.
             self.executor.share.take_if(|_| is_stalled || !is_crowded);
             let waited =
                 timeout(STALL, self.drain_to(self.executor.allowance.unsent, is_stalled)).await;
@@ -217,12 +220,12 @@ impl Session {
     }
 
     /// Ends the stream, and discards further requests until the client closes too. Gives up after
-    /// [`LINGER_MAX`]. A stopping node waits only until the client's host has all replies, and the client
-    /// has been silent for [`LINGER_ON_STOP`].
+    /// [`LINGER_MAX`]. A stopping node waits only until the client's host has all replies, and the
+    /// client has been silent for [`LINGER_ON_STOP`].
     ///
-    /// A closed socket would answer a request with a reset, which destroys the replies in its send queue.
-    /// The reset also fails the client's next write. ioredis then discards the replies that it has not
-    /// read yet, and repeats commands that have already run.
+    /// Closing at once could lose replies: a closed socket answers a further request with a TCP
+    /// reset, and discards its send queue. The reset also fails the client's next write. The
+    /// ioredis client then drops its unread replies, and repeats commands that have already run.
     pub(super) async fn linger(&mut self, is_tcp: bool) {
         let (socket, begun) = (self.state.client.usage.descriptor, Instant::now());
         // The end of the stream counts as one byte. A Unix socket would count the replies that have

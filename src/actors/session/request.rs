@@ -108,7 +108,8 @@ impl Session {
                 calls.take_commands(round, |_| true, self.mute);
             }
             if calls > 0 && calls == self.executor.calls() {
-                // The request was rejected. If its error stayed in the round, it would overtake the calls.
+                // The request was rejected. If its error stayed in the round, it would overtake the
+                // calls.
                 let error = self.executor.round.take_last_immediate();
                 debug_assert!(error.is_some() && self.executor.round.len() == gathered);
                 next = error.map_or(Next::Close, Next::Reject);
@@ -138,7 +139,8 @@ impl Session {
             if matches!(next, Next::Block(..)) { 4 * self.worker.router.node_count() } else { 1 };
         let working = copies * (bytes + arguments * ARGUMENT_BYTES);
         if working + self.executor.round.immediate().len() > UNCHARGED_BYTES_MAX {
-            // A large request must count only once, or a lone write to a full node would close its client.
+            // A large request must count only once, or a lone write to a full node would close its
+            // client.
             if bytes > GATHER_BYTES_MAX / 4 {
                 self.input.free_above(self.executor.allowance.retained);
             }
@@ -375,8 +377,8 @@ fn plan_local(
                 return Some(Next::Run(Barrier::Query(query)));
             }
         }
-        // Earlier commands must take effect before subscribers receive the message. A subscriber's own
-        // `PUBLISH` runs alone, so that its reply precedes the message, as in Redis.
+        // Earlier commands must take effect before subscribers receive the message. A subscriber's
+        // own `PUBLISH` runs alone, so that its reply precedes the message, as in Redis.
         Plan::PubSub(PubSubCall::Publish(kind))
             if is_answered && !state.client.topics.any() && is_awake(state, worker) =>
         {
@@ -481,8 +483,9 @@ fn intercepted(next: Option<Next>, worker: &WorkerState, executor: &mut Executor
     next
 }
 
-/// Returns whether this thread has neither stalled nor just started, so that its subscription table is
-/// current and `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
+/// Returns whether this thread has neither stalled nor just started, so that its subscription table
+/// is current and `PUBLISH` can run at once. Reads the clock only once per round of gathered
+/// requests.
 fn is_awake(state: &mut State, worker: &WorkerState) -> bool {
     state.is_awake = state.is_awake || worker.pubsub.catch_up().is_none();
     state.is_awake

@@ -1,9 +1,11 @@
-//! Resends operations that have reached a node other than their partition's leader. They were not executed, so
-//! that is always safe. They wait for a leader for as long as their [`RetryBudget`] allows. Operations on the same
-//! partition are resent together, in their original order.
+//! Resends operations that have reached a node other than their partition's leader. They were not
+//! executed, so that is always safe. They wait for a leader for as long as their [`RetryBudget`]
+//! allows. Operations on the same partition are resent together, in their original order.
 //!
-//! A sealed partition rejects operations in the same way. Once this node routes to its children, each command is
-//! planned again. `MGET a b` may then span partitions. It runs as a transaction, and the later operations wait for it.
+//! A partition that a split or merge has replaced rejects operations in the same way. Each command
+//! is then planned again for the new partitions. If a split has separated `a` from `b`, `MGET a b`
+//! becomes a transaction. A later `SET a 1` in the batch waits for it, or the `MGET` could see that
+//! write.
 
 use super::outcome::{into_replies, stopping, write_result};
 use crate::actors::messages::coordinator::{Begin, Start};
@@ -34,8 +36,9 @@ pub(super) fn wait_limits(worker: &WorkerState) -> WaitLimits {
     WaitLimits { leader: worker.node.limits().failover_wait, locks: worker.setup.limits.lock_wait }
 }
 
-/// Returns whether a command that began at `begun` may be planned again after a split or merge. Each plan waits again
-/// for its leaders, so a series of splits could otherwise hide a lost partition for ever.
+/// Returns whether a command that began at `begun` may be planned again after a split or merge.
+/// Each plan waits again for its leaders, so a series of splits could otherwise hide a lost
+/// partition for ever.
 pub(super) fn may_plan_again(begun: Instant, worker: &WorkerState) -> bool {
     let WaitLimits { leader, locks } = wait_limits(worker);
     begun.elapsed() < leader.max(locks)
@@ -50,8 +53,8 @@ pub(super) fn send(
     worker.router.execute(worker.router.route(partition), batch, Replies::default())
 }
 
-/// Executes one of the node's own requests on a partition's leader, and follows leader changes. The batch is
-/// sent before the future is first polled. A failed batch yields error replies.
+/// Executes one of the node's own requests on a partition's leader, and follows leader changes. The
+/// batch is sent before the future is first polled. A failed batch yields error replies.
 ///
 /// # Errors
 /// When the node is stopping.
@@ -74,10 +77,12 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
     }
 }
 
-/// Resends the operations that reached a non-leader until a leader answers them or the timeout
-/// expires. Returns the batch and the combined replies. Operations that a leader has deferred stay
-/// unanswered. `allowance` is the batch's [`Replies::allowance`]. If the operations are only parts of a
-/// command (`is_partial`), a split or merge fails them with [`Refusal::Replaced`].
+/// Resends the operations that reached a non-leader, until a leader answers or `budget` runs out.
+/// Returns the batch and the combined replies. An operation that the leader defers, for example
+/// because its reply exceeds `allowance` bytes, stays unanswered.
+///
+/// `is_partial` means that the operations are parts of a larger command. A split or merge then
+/// fails them with [`Refusal::Replaced`], so that the caller plans the whole command again.
 ///
 /// # Errors
 /// When the node is stopping.
@@ -133,7 +138,8 @@ pub(super) async fn retry_on_leader(
             redirect.take(&indices, &replies);
         }
         let took = if enabled(Rule::LeaderWaitsTimeOut) { begun.elapsed() } else { Duration::ZERO };
-        // A pipeline whose commands alternate between operations and transactions needs many rounds, but waits for no leader.
+        // A pipeline whose commands alternate between operations and transactions needs many
+        // rounds, but waits for no leader.
         if is_waiting {
             budget.on_resent(took);
         }
@@ -148,8 +154,8 @@ fn is_replaced(head: OpHead, worker: &WorkerState) -> bool {
         && !(Redis::ignores_seal(head.code) && slot_map.is_stored(head.partition))
 }
 
-/// Plans the client's command behind an operation for the current partitions. Returns `None` for a part of a
-/// command, and for an internal operation.
+/// Plans the client's command behind an operation for the current partitions. Returns `None` for a
+/// part of a command, and for an internal operation.
 fn plan_again(
     op: &Op<'_>,
     is_partial: bool,
@@ -163,7 +169,8 @@ fn plan_again(
     Some((spec, args, plan))
 }
 
-/// Runs the command of an operation that no single partition can run any more, and returns its reply.
+/// Runs the command of an operation that no single partition can run any more, and returns its
+/// reply.
 async fn run_as_transaction(
     op: &Op<'_>,
     is_partial: bool,

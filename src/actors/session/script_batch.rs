@@ -121,8 +121,9 @@ fn release(worker: &Rc<WorkerState>, id: TxnBatchId) {
 
 /// Runs calls as one transaction. For a `MULTI`, `watched` has the keys that must be unchanged.
 ///
-/// Several independent calls are refused after a short wait for locks or a leader, unless
-/// `waits_together` is set.
+/// If the calls are independent of each other, the transaction is refused after a short wait for
+/// locks or a leader. The caller can then split it, so that one locked key does not delay all
+/// calls. With `waits_together`, the transaction waits for the full timeout instead.
 pub(super) async fn run(
     worker: &WorkerState,
     calls: CallList,

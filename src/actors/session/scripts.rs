@@ -1,9 +1,10 @@
-//! A client's script calls. A script may access any key, so a connection's requests before and after it
-//! must not overlap with it.
+//! A client's script calls. A script may access any key, so a connection's requests before and
+//! after it must not overlap with it.
 //!
-//! Consecutive calls are gathered, together with the ordinary commands on the partition of their keys.
-//! That partition's leader executes them in order, and one log entry commits them all. Any other command
-//! runs in an earlier or a later round.
+//! Running each call alone would cost a commit per call. So consecutive calls are gathered, with
+//! the ordinary commands on the same partition. In the pipeline `SET a 1`, a script on `a`,
+//! `GET a`, the leader of `a` executes all three in order, and one log entry commits them. A
+//! following `GET b` on another partition waits, because the script might write `b`.
 
 use super::outcome::write_result;
 use super::transaction::{forget_watched, write_exec_result};
@@ -44,7 +45,8 @@ const WRITE_BYTES: usize = 64 << 10;
 /// The number of script notices that are processed before yielding to other clients.
 const NOTICES_PER_TURN: usize = 512;
 
-/// The gathered script calls, and the commands between them. The value is reused, to keep its buffers.
+/// The gathered script calls, and the commands between them. The value is reused, to keep its
+/// buffers.
 #[derive(Default)]
 pub(super) struct Calls {
     /// The arguments of all calls, concatenated.
@@ -125,8 +127,9 @@ impl Calls {
         self.gathered.len()
     }
 
-    /// Returns whether a request can be appended. It must be valid and permitted, and be either a call, or a
-    /// command on the partition of the previous request while no `earlier` command waits.
+    /// Returns whether a request can be appended. It must be valid and permitted, and be either a
+    /// call, or a command on the partition of the previous request while no `earlier` command
+    /// waits.
     #[inline(never)]
     pub(super) fn accepts(
         &self,
@@ -158,11 +161,12 @@ impl Calls {
     }
 }
 
-/// Returns the partition whose ordinary commands may run together with a call: that of its first key.
+/// Returns the partition of a call's first key, if ordinary commands on that partition may share
+/// the call's batch. They may not if:
 ///
-/// Only a log makes a separate round expensive. A tracking client's commands keep their own round, which
-/// finds out from their replies which keys they have changed. So do commands under `MONITOR`, which would
-/// otherwise show them before the commands of an earlier script.
+/// - The table is eventual or has no log, so a separate batch is cheap.
+/// - The client uses tracking, which finds its changed keys in the replies to ordinary batches.
+/// - `MONITOR` is active, and would show the commands before the commands of an earlier script.
 fn home(
     callee: Callee,
     argv: Argv<'_>,
@@ -275,7 +279,8 @@ impl Session {
         Ok(())
     }
 
-    /// Records the duration of the gathered calls. The commands between them are recorded when they run.
+    /// Records the duration of the gathered calls. The commands between them are recorded when they
+    /// run.
     fn record_calls(&self, calls: &Calls, took: Duration) {
         let (statistics, each) = (&self.worker.statistics, took / calls.len() as u32);
         let runs = calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec));
@@ -317,7 +322,8 @@ impl Session {
                 _ => false,
             };
             if !has_run && is_call(calls, next) {
-                // If the first call has turned out to need locks, the following calls probably do too.
+                // If the first call has turned out to need locks, the following calls probably do
+                // too.
                 let end = site.map_or(end, |_| count.min(next + TXN_BATCH_CALLS_MAX));
                 let locked = calls.list.same_kind(next..end);
                 Box::pin(self.run_locked(calls, locked)).await?;
@@ -333,8 +339,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs as many requests of a group as possible in a Bucket, without locks. Returns false if not even
-    /// the first can run there.
+    /// Runs as many requests of a group as possible in a Bucket, without locks. Returns false if
+    /// not even the first can run there.
     async fn run_in_place(
         &mut self,
         calls: &mut Calls,
@@ -389,7 +395,8 @@ impl Session {
         Ok(done > 0)
     }
 
-    /// Runs ordinary commands as a round of their own, in which they can wait for locks or a leader.
+    /// Runs ordinary commands as a round of their own, in which they can wait for locks or a
+    /// leader.
     async fn run_commands(&mut self, calls: &mut Calls, commands: Range<usize>) -> io::Result<()> {
         self.executor.refresh_routes();
         for Op { head, args } in commands.map(|index| calls.list.ops().op(index)) {
@@ -522,8 +529,8 @@ impl Session {
         }
     }
 
-    /// Runs the calls of a `MULTI`: without locks at the leader of `home` if that is possible, and otherwise under
-    /// the same locks.
+    /// Runs the calls of a `MULTI`: without locks at the leader of `home` if that is possible, and
+    /// otherwise under the same locks.
     async fn run_atomically(
         &mut self,
         calls: CallList,

@@ -1,4 +1,5 @@
-//! Records completed batches and commands in the thread's statistics, its hot keys and its slow log.
+//! Records completed batches and commands in the thread's statistics, its hot keys and its slow
+//! log.
 
 use super::{Session, State};
 use crate::actors::worker::WorkerState;
@@ -21,7 +22,8 @@ pub(super) enum Recorder<'a> {
 }
 
 impl Recorder<'_> {
-    /// Records a batch that `took` this long to execute, and for which the client has `waited` in total.
+    /// Records a batch that `took` this long to execute, and for which the client has `waited` in
+    /// total.
     #[inline]
     pub(super) fn batch(
         self,

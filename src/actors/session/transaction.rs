@@ -123,8 +123,8 @@ pub(super) fn enqueue(
     }
 }
 
-/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns a barrier if the command
-/// must wait for earlier replies, and otherwise writes its reply.
+/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns a
+/// barrier if the command must wait for earlier replies, and otherwise writes its reply.
 pub(super) fn control_transaction(
     control: Control,
     state: &mut State,

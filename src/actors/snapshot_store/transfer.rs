@@ -5,22 +5,23 @@
 //! buffers more than one, and a transfer resumes after a broken link. Messages may be lost, so the
 //! sender repeats an unanswered offer.
 //!
-//! The cluster map limits the rate at which a node sends and receives the snapshots of planned moves. Two
-//! kinds of transfer ignore that limit:
+//! The cluster map limits the rate at which a node sends and receives the snapshots of planned
+//! moves. Two kinds of transfer ignore that limit:
 //!
 //! - A repair. Until it ends, the partition survives fewer failures than it should.
-//! - A second snapshot for the same replica. The partition is then written faster than the limit allows,
-//!   so the log would overtake every further snapshot too.
+//! - A second snapshot for the same replica. The partition is then written faster than the limit
+//!   allows, so the log would overtake every further snapshot too.
 //!
 //! ```text
 //!  sender    ── Offer ──▶          ── Piece ──▶          ── Piece ──▶
 //!  receiver               ◀── Want             ◀── Want               ◀── Ended
 //! ```
 //!
-//! A complete snapshot is verified, made durable under its final name and restored on this thread.
-//! The Bucket keeps serving, and only swaps in the restored replica. The previous snapshot is kept
-//! until then, because a snapshot that cannot be restored is deleted and a restart needs a usable
-//! one. One partition may fill half of the memory, so a large replica is freed before its successor is loaded.
+//! The receiver verifies and persists the complete file, and loads it on this thread, so the Bucket
+//! keeps serving. The previous snapshot stays on disk until then, because a restart needs it if the
+//! new one cannot be loaded.
+//!
+//! A large replica is freed before its successor is loaded, because both may not fit in memory.
 
 use super::{SnapshotStore, log_error};
 use crate::actors::messages::bucket::Vacate;
@@ -102,8 +103,8 @@ struct Sending {
     offered: Instant,
     /// Whether a requested piece is waiting for the rate limit.
     is_waiting: bool,
-    /// Whether a read has failed, or the receiver has had all pieces to check. Any other failure says nothing
-    /// about the file, and does not justify reading all of it again.
+    /// Whether a read has failed, or the receiver has had all pieces to check. Any other failure
+    /// says nothing about the file, and does not justify reading all of it again.
     may_be_corrupt: bool,
 }
 
@@ -193,8 +194,8 @@ impl SnapshotStore {
             && self.transfers.delivered.get(&(partition, to.node())) != Some(&to)
     }
 
-    /// Returns whether the rate limit applies to the transfer in progress to a node. It does not while a
-    /// transfer without a limit waits in the same queue.
+    /// Returns whether the rate limit applies to the transfer in progress to a node. It does not
+    /// while a transfer without a limit waits in the same queue.
     fn is_link_limited(&self, to: NodeId) -> bool {
         let mut queue = self.transfers.sending.get(&to).into_iter().flatten();
         queue.all(|sending| self.is_limited(sending.snapshot.partition, sending.to))
@@ -465,7 +466,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Starts loading a received snapshot. The Bucket first frees the old replica, if that is large.
+    /// Starts loading a received snapshot. The Bucket first frees the old replica, if that is
+    /// large.
     fn begin_restore(&mut self, snapshot: Snapshot, ctx: &mut Context<Self>) {
         let partition = snapshot.partition;
         let Some((router, receiving)) =
@@ -638,7 +640,8 @@ impl Handler<Restore> for SnapshotStore {
         match self.restore_some(partition) {
             None => {}
             Some(Ok(false)) => {
-                // Loading can take minutes. The thread's timers and its other tasks must run meanwhile.
+                // Loading can take minutes. The thread's timers and its other tasks must run
+                // meanwhile.
                 let turn = tokio::task::yield_now().into_actor(self);
                 ctx.spawn(turn.map(move |(), _, ctx| ctx.notify(Restore(partition))));
             }

@@ -1,4 +1,5 @@
-//! The snapshot that the archiver is reading. Its file stays open, so a newer snapshot can replace it meanwhile.
+//! The snapshot that the archiver is reading. Its file stays open, so a newer snapshot can replace
+//! it meanwhile.
 
 use quorate_archive::source::{ChunkRequest, Response};
 use quorate_base::error::Result;

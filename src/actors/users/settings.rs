@@ -1,9 +1,9 @@
 //! The settings in force on a node: its own configuration, overridden by the values that
 //! `CONFIG SET` has stored with the users.
 //!
-//! A worker thread receives new settings before the lease that covers their revision, and before
-//! the barrier that acknowledges it. The guarantees of [`quorate_acl::lease`] therefore hold for
-//! the settings too.
+//! Settings share the guarantees of [`quorate_acl::lease`]. A worker thread receives a revision's
+//! settings before its lease, and before the node acknowledges the revision. So once
+//! `CONFIG SET maxmemory 1gb` has returned, no thread has both a valid lease and the old limit.
 
 use super::UserStore;
 use crate::actors::messages::bucket::{SetSettings, SetUsers};

@@ -30,10 +30,11 @@ pub struct Clients {
     entries: RefCell<BTreeMap<u64, Rc<ClientEntry>>>,
     /// Whether the node is shutting down, so that all Sessions must close.
     draining: Cell<bool>,
-    /// The connections of the clients that sent `SHUTDOWN`, which stay open until the process exits.
+    /// The connections of the clients that sent `SHUTDOWN`, which stay open until the process
+    /// exits.
     kept_open: RefCell<Vec<Rc<OutputBuffer>>>,
-    /// The token of the HTTP requests since the last [`Clients::mark_requests`], and the earlier tokens
-    /// that may still be held.
+    /// The token of the HTTP requests since the last [`Clients::mark_requests`], and the earlier
+    /// tokens that may still be held.
     token: RefCell<Rc<()>>,
     earlier_tokens: RefCell<Vec<Weak<()>>>,
     /// The time at which a client with a marked request is named in the log.
@@ -260,8 +261,8 @@ impl Clients {
         self.earlier_tokens.borrow_mut().push(Rc::downgrade(&self.token.take()));
     }
 
-    /// Returns whether all marked requests have finished. A client that is blocked on a `closed` table
-    /// is disconnected, because it would wait on the table's old partitions.
+    /// Returns whether all marked requests have finished. A client that is blocked on a `closed`
+    /// table is disconnected, because it would wait on the table's old partitions.
     pub fn have_finished_earlier_requests(&self, closed: TableSet, now: Millis) -> bool {
         let mut tokens = self.earlier_tokens.borrow_mut();
         tokens.retain(|token| token.strong_count() > 0);
@@ -293,16 +294,17 @@ impl Clients {
         self.close_all();
     }
 
-    /// Makes the current Sessions close after they have replied to the requests that they have read.
+    /// Makes the current Sessions close after they have replied to the requests that they have
+    /// read.
     pub fn close_all(&self) {
         self.for_each(|entry| entry.signal.raise());
     }
 }
 
 impl ClientEntry {
-    /// Records whether the Session is in a long wait with no routed request: for its TLS handshake, the
-    /// feed of `MONITOR`, the end of a `CLIENT PAUSE`, or the delivery of its last replies. A change of
-    /// the tables does not wait for such a Session.
+    /// Records whether the Session is in a long wait with no routed request: for its TLS handshake,
+    /// the feed of `MONITOR`, the end of a `CLIENT PAUSE`, or the delivery of its last replies. A
+    /// change of the tables does not wait for such a Session.
     pub fn set_parked(&self, is_parked: bool) {
         self.is_parked.set(is_parked);
         self.is_marked.set(false);

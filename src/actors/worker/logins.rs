@@ -1,8 +1,11 @@
 //! A worker thread's copy of the users, and the authentication state of its clients.
 //!
-//! A client is *expendable* if it is unauthenticated, or if it took a [reserved slot](SharedSlots) although its user
-//! had many connections. Such clients may use half of the free connection slots. Beyond that, the oldest one is
-//! closed, so they cannot lock out another user.
+//! Connections that never log in, or one greedy user, could fill `maxclients` and lock out everyone
+//! else. A client is therefore *expendable* if it is unauthenticated, or if it took one of the
+//! [reserved slots](SharedSlots) although its user already had many connections.
+//!
+//! Expendable clients may use half of the slots that the other clients leave free. With one thread,
+//! 100 slots and 60 ordinary clients, the 21st expendable client closes the oldest one.
 
 use super::clients::{ClientEntry, Clients};
 use super::login::UserAccount;
@@ -58,8 +61,8 @@ pub struct Logins {
     grace_until: Cell<u64>,
     has_provisional: Cell<bool>,
     changed: Notify,
-    /// The ids of the expendable clients. An unauthenticated one has the monotonic time in ms at which its
-    /// login timeout began.
+    /// The ids of the expendable clients. An unauthenticated one has the monotonic time in ms at
+    /// which its login timeout began.
     expendable: RefCell<BTreeMap<u64, Option<u64>>>,
     /// The account of each user, by name.
     accounts: RefCell<BTreeMap<Arc<[u8]>, Rc<UserAccount>>>,

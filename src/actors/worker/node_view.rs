@@ -36,7 +36,8 @@ pub struct NodeView {
     idle: Cell<Duration>,
     stream_block: Cell<BlockSize>,
     changes: Cell<u64>,
-    /// The client hosts that this thread has reported to the Sentinel actor. Each connection holds a reference.
+    /// The client hosts that this thread has reported to the Sentinel actor. Each connection holds
+    /// a reference.
     hosts: RefCell<BTreeMap<HostSet, Rc<()>>>,
 }
 
@@ -192,7 +193,8 @@ impl NodeView {
         (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
     }
 
-    /// Reports the host of a data connection to the Sentinel actor, for as long as the result exists.
+    /// Reports the host of a data connection to the Sentinel actor, for as long as the result
+    /// exists.
     pub fn report_host(&self, client: &Client) -> Rc<()> {
         let known = self.hosts.borrow().len();
         let reference =

@@ -372,15 +372,17 @@ impl PubSub {
         self.needs_sync.get() || self.subscriptions.borrow().has_changed()
     }
 
-    /// Returns whether the core must produce key events. Keyspace events are produced even without a known
-    /// subscriber, because a catch-up may still find one.
+    /// Returns whether the core must produce key events. Keyspace events are produced even without
+    /// a known subscriber, because a catch-up may still find one.
     pub fn needs_key_events(&self) -> bool {
         self.events.get().any() || self.subscriptions.borrow().has_trackers()
     }
 
-    /// Advances this thread's catch-up (see [`CatchUps`]). Returns the number of the one that a new message
-    /// must wait for, if any. The Bucket calls this on each tick, so that an idle thread does not count as
-    /// stalled.
+    /// Advances this thread's *catch-up*: after a start or a stall, the thread waits for the
+    /// subscriptions that it may have missed ([`CatchUps`]). Returns the number of the catch-up
+    /// that must end before a new message is published, if any.
+    ///
+    /// The Bucket also calls this on each tick, so that an idle thread does not count as stalled.
     pub fn catch_up(&self) -> Option<u64> {
         let mut catch_ups = self.catch_ups.borrow_mut();
         let before = catch_ups.completed();
@@ -469,7 +471,8 @@ impl PubSub {
         self.release_events(0);
     }
 
-    /// Publishes the events that have waited for the catch-ups up to `completed`, or exceed the limit.
+    /// Publishes the events that have waited for the catch-ups up to `completed`, or exceed the
+    /// limit.
     fn release_events(&self, completed: u64) {
         let mut held = self.held_events.borrow_mut();
         while let Some(event) = held.pop_due(completed) {

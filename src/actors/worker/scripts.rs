@@ -48,7 +48,8 @@ pub struct Scripts {
     pub predicted_keys: RefCell<PredictedKeys>,
     /// The calls waiting to be committed together.
     pub txn_batches: RefCell<TxnBatcher<ScriptClient>>,
-    /// The turns to fetch the libraries and to change them. Each client that does so holds a copy of all libraries.
+    /// The turns to fetch the libraries and to change them. Each client that does so holds a copy
+    /// of all libraries.
     pub fetch_turn: Semaphore,
     /// See [`Scripts::fetch_turn`].
     pub change_turn: Semaphore,

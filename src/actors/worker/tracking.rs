@@ -5,8 +5,9 @@
 //! [`TopicKind::Change`] messages. An unreachable node may change keys without notice, so all
 //! cached keys are invalidated when one is lost.
 //!
-//! A client in broadcast mode receives one message per prefix for the keys of one command. The keys
-//! of a transaction come from several leaders, so a [`Gatherer`] holds them until all have arrived.
+//! A client in broadcast mode receives one message per prefix for the keys of one command. With the
+//! prefix `u:`, `MSET u:1 x u:2 y` must yield one message, even if two leaders report one key each.
+//! A [`Gatherer`] therefore holds a transaction's keys until all have arrived.
 
 use super::clients::Clients;
 use super::clients::output::OutputBuffer;
@@ -393,7 +394,8 @@ impl Tracking<'_> {
         !self.trackers.unreachable.borrow().is_empty()
     }
 
-    /// Invalidates a key that a client has read, unless the client has switched to broadcast mode since.
+    /// Invalidates a key that a client has read, unless the client has switched to broadcast mode
+    /// since.
     fn invalidate_read(&self, client: u64, key: &[u8]) {
         let is_broadcast = |tracker: &Tracker| tracker.mode.is_broadcast;
         if !self.trackers.clients.borrow().get(&client).is_some_and(is_broadcast) {

@@ -26,7 +26,8 @@ use std::cell::RefCell;
 /// The number of a slow command's arguments that are reported, including its name.
 const ARGS_MAX: usize = 12;
 
-/// A decaying sketch of the keys that this thread's clients access most, and the slots of the same samples.
+/// A decaying sketch of the keys that this thread's clients access most, and the slots of the same
+/// samples.
 #[derive(Debug)]
 pub struct HotKeys {
     sketch: RefCell<KeySketch>,
@@ -74,7 +75,8 @@ impl HotKeys {
         self.requests.borrow().samples()
     }
 
-    /// Observes `count` requests. `keys` visits the keys of a sampled one, each with whether it is written.
+    /// Observes `count` requests. `keys` visits the keys of a sampled one, each with whether it is
+    /// written.
     #[inline]
     fn observe(&self, count: usize, keys: impl Fn(usize, &mut dyn FnMut(TableIndex, &[u8], bool))) {
         self.sketch.borrow_mut().observe(count, |index, visit| {

@@ -1,10 +1,14 @@
-//! Applies changes to the standby, exactly once and without showing a state that the primary never had.
+//! Applies changes to the standby, exactly once and without showing a state that the primary never
+//! had.
 //!
-//! Each batch commits together with a new [`StandbyCheckpoint`], and requires the previous one. A repeated transaction, or one from
-//! a node that has lost the follower's job, therefore changes nothing.
+//! Each batch of changes commits together with a compare-and-swap of the [`StandbyCheckpoint`], the
+//! standby's position in the archive. Suppose that a batch with `INCR n` replaces checkpoint 7
+//! with 8. A retry, or the same batch from a deposed node, still expects checkpoint 7 and fails, so
+//! `n` grows only once.
 //!
-//! A batch normally ends at a state that the primary had. If the next such state is too far away for one transaction, as during the
-//! first load, the batch also makes all partitions reply `-LOADING`. Reads resume once a batch reaches such a state.
+//! A batch normally ends at a state that the primary had. If the next such state is too far away
+//! for one transaction, as during the first load, the batch also makes all partitions reply
+//! `-LOADING`. Reads resume once a batch reaches such a state.
 
 use super::routing::{GatheredKeys, PartitionBatches, PartitionLayout};
 use super::shadows::CatalogCopy;
@@ -37,14 +41,15 @@ use tokio::time::sleep;
 /// The delay before a failed transaction is repeated.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// A batch ends at the first consistent state after 1/n of its limit, because readers wait while it is applied.
+/// A batch ends at the first consistent state after 1/n of its limit, because readers wait while it
+/// is applied.
 const SMALL_PART: usize = 8;
 
 /// The cost of deleting one key, counted as bytes of a batch.
 const KEY_BYTES: usize = 128;
 
-/// A batch with this many heavy commands spans at most this many ms of the primary's time, because a Bucket applies it without
-/// yielding.
+/// A batch with this many heavy commands spans at most this many ms of the primary's time, because
+/// a Bucket applies it without yielding.
 const HEAVY_MANY: usize = 32;
 const HEAVY_SPAN_MS: u64 = 2_000;
 
@@ -61,7 +66,8 @@ pub trait LocalCluster {
     fn schema(&self) -> Option<Schema>;
     /// Runs a transaction.
     fn transact(&self, request: TxnRequest) -> LocalBoxFuture<'_, TxnResult>;
-    /// Returns copies of the locked keys. Large collections share their blocks with this node's replica, if it has one.
+    /// Returns copies of the locked keys. Large collections share their blocks with this node's
+    /// replica, if it has one.
     fn read_keys(
         &self,
         parts: Vec<(PartitionId, TxnPart)>,
@@ -78,7 +84,8 @@ pub trait LocalCluster {
     fn copy_catalog<'a>(&'a self, catalog: &'a CatalogCopy) -> LocalBoxFuture<'a, Result<()>>;
 }
 
-/// A standby's position in the archive. It commits with each batch, so any node can continue from it.
+/// A standby's position in the archive. It commits with each batch, so any node can continue from
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct StandbyCheckpoint {
     /// The random number of the committer, and the number of commits so far.
@@ -86,7 +93,8 @@ pub(super) struct StandbyCheckpoint {
     /// The epoch of the role in which it was written.
     pub epoch: u32,
     pub access: ClientAccess,
-    /// The cut at which the shadows were saved. There is none during a load, or if the data is the cluster's own.
+    /// The cut at which the shadows were saved. There is none during a load, or if the data is the
+    /// cluster's own.
     pub cut: Option<AppliedCut>,
     /// The number of changes after that cut that are applied too.
     changes: u64,
@@ -110,8 +118,8 @@ pub(super) struct AppliedCut {
     pub catalog: Option<PartitionId>,
 }
 
-/// The only writer of a cluster that is not the primary. Its methods retry while the cluster is unavailable, and fail if another
-/// committer has replaced the checkpoint.
+/// The only writer of a cluster that is not the primary. Its methods retry while the cluster is
+/// unavailable, and fail if another committer has replaced the checkpoint.
 pub struct Committer<'a> {
     pub(super) cluster: &'a dyn LocalCluster,
     pub(super) hasher: KeyHasher,
@@ -122,13 +130,14 @@ pub struct Committer<'a> {
     /// Whether batches are discarded instead of committed.
     pub(super) is_dry_run: bool,
     id: u64,
-    /// The last committed cut, and the number of changes read since. The count includes the changes that are
-    /// skipped because an earlier committer has applied them.
+    /// The last committed cut, and the number of changes read since. The count includes the changes
+    /// that are skipped because an earlier committer has applied them.
     since: (Option<AppliedCut>, u64),
     pending: Batch,
     /// The number of heavy commands in the batch, and the primary's time of the first.
     heavy: (usize, Option<Millis>),
-    /// The cost of the pending changes of whole ranges, in bytes, and the key counts from which it is estimated.
+    /// The cost of the pending changes of whole ranges, in bytes, and the key counts from which it
+    /// is estimated.
     range_bytes: usize,
     key_counts: BTreeMap<TableIndex, usize>,
 }
@@ -167,7 +176,8 @@ impl<'a> Committer<'a> {
         Ok(committer)
     }
 
-    /// Makes the partitions reject writes, unless this epoch has opened them. Every earlier write is in their logs when this returns.
+    /// Makes the partitions reject writes, unless this epoch has opened them. Every earlier write
+    /// is in their logs when this returns.
     async fn close(&mut self) -> Result<()> {
         if self.stored.access != ClientAccess::Open || self.stored.epoch == self.epoch {
             return Ok(());
@@ -199,7 +209,8 @@ impl<'a> Committer<'a> {
         self.stored.access == ClientAccess::Loading
     }
 
-    /// Makes a new standby reject reads until its first load has ended. Fails if it has keys, which that load would delete.
+    /// Makes a new standby reject reads until its first load has ended. Fails if it has keys, which
+    /// that load would delete.
     pub async fn begin_empty(&mut self) -> Result<()> {
         for table in TableIndex::all() {
             if !self.is_loading() && self.count_keys(table).await? > 0 {
@@ -330,8 +341,12 @@ impl<'a> Committer<'a> {
         Ok(())
     }
 
-    /// Commits the pending changes. If they compute values that are too large for a batch, it leaves the standby loading, and returns
-    /// these values. A follower that fails before it has sent them leaves no cut, so its successor loads everything again.
+    /// Commits the pending changes with the checkpoint `wanted`.
+    ///
+    /// A change across partitions, such as `RENAME`, may produce values that are too large for one
+    /// batch. These are returned in a temporary file for the caller to send, and the checkpoint is
+    /// set to "loading" instead. If this node fails before it has sent them, its successor
+    /// therefore loads everything again.
     async fn commit_batch(
         &mut self,
         wanted: StandbyCheckpoint,
@@ -369,8 +384,9 @@ impl<'a> Committer<'a> {
         Ok(large)
     }
 
-    /// Moves values to a file, as the changes that create them piece by piece. Otherwise the `RENAME`
-    /// of a 100 MB list would need 200 MB: the follower's copy, and the partition's new list.
+    /// Moves values to a file, as the changes that create them piece by piece. Otherwise the
+    /// `RENAME` of a 100 MB list would need 200 MB: the follower's copy, and the partition's new
+    /// list.
     fn spool(&self, values: Vec<KeyState>) -> Result<(Spool, Vec<Extent>)> {
         let (mut spool, now) =
             (Spool::new(self.cluster.scratch_directory()), self.cluster.wall_clock());
@@ -541,7 +557,8 @@ impl<'a> Committer<'a> {
         self.replies_of(self.cluster.transact(request).await).await
     }
 
-    /// Returns a transaction's replies. If it should be repeated instead, reports the reason and waits.
+    /// Returns a transaction's replies. If it should be repeated instead, reports the reason and
+    /// waits.
     async fn replies_of(&self, result: TxnResult) -> Result<Option<Vec<Vec<u8>>>> {
         let problem = match result {
             TxnResult::Done(parts) => {

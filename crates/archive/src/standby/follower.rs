@@ -1,7 +1,12 @@
 //! Reads an archive into a standby, from cut to cut.
 //!
-//! The follower starts on a segment only once a later cut is stored. Otherwise the loss of the primary could strand the standby between cuts. Where
-//! the log is *broken*, by a gap, a lost object or a promotion, it loads the snapshots again.
+//! A *cut* is a consistent state of all the primary's partitions, and not every segment of the log
+//! ends at one. The follower applies a segment only once the next cut is stored. If segment 8 has
+//! half of a transaction and the cut is in segment 9, it waits for 9. Otherwise the loss of the
+//! primary could leave the standby with that half for good.
+//!
+//! Where the log is *broken*, by a gap, a lost object or a promotion, the follower loads the
+//! snapshots again.
 
 use super::committer::{AppliedCut, Committer, LocalCluster};
 use super::shadows::{CatalogCopy, Shadow, Shadows, needed_chains};
@@ -23,24 +28,28 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The intervals between two requests for the next segment, and the time without one after which the longer interval applies.
+/// The intervals between two requests for the next segment, and the time without one after which
+/// the longer interval applies.
 const POLL_BUSY: Duration = Duration::from_millis(250);
 const POLL_IDLE: Duration = Duration::from_secs(1);
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
-/// The interval between two listings, which show whether the next segment is lost rather than unwritten.
+/// The interval between two listings, which show whether the next segment is lost rather than
+/// unwritten.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The longest pause after a failed load.
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The lag in ms from which the follower searches for the newest cut that is due, and downloads in parallel.
+/// The lag in ms from which the follower searches for the newest cut that is due, and downloads in
+/// parallel.
 const BEHIND_MS: u64 = 3_000;
 
 /// The bytes of a snapshot that are decoded at once.
 const DECODED_BYTES: usize = 256 << 10;
 
-/// The reader of a standby. Its methods fail if the operator must act, or if another node has become the follower.
+/// The reader of a standby. Its methods fail if the operator must act, or if another node has
+/// become the follower.
 pub struct Follower<'a> {
     archive: &'a Archive,
     /// The writer of the standby's partitions.
@@ -185,7 +194,8 @@ impl<'a> Follower<'a> {
             match self.replay(cut.sequence + 1, segment, true).await {
                 Ok(true) => return Ok(()),
                 Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
-                // A load gets past a segment that is lost or does not fit, but only if all snapshots are newer.
+                // A load gets past a segment that is lost or does not fit, but only if all
+                // snapshots are newer.
                 Err(error)
                     if goal.chains.first_segment().is_some_and(|first| {
                         self.cut.is_some_and(|cut| first <= cut.sequence + 1)
@@ -198,7 +208,8 @@ impl<'a> Follower<'a> {
         }
         let (base, begun) = (self.base_of(&goal).await?, Instant::now());
         log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
-        // The present state may be the last good copy, so a dry run must first show that the load can succeed.
+        // The present state may be the last good copy, so a dry run must first show that the load
+        // can succeed.
         for is_dry_run in [true, false].into_iter().skip(self.committer.is_loading().into()) {
             self.committer.is_dry_run = is_dry_run;
             if let Err(error) = self.load(&base, &goal).await {
@@ -215,7 +226,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Fails if the primary's keys do not fit. The size of a batch does not show that, because `COPY` is short.
+    /// Fails if the primary's keys do not fit. The size of a batch does not show that, because
+    /// `COPY` is short.
     fn check_size(&self, manifest: &Manifest) -> Result<()> {
         let (size, capacity) = (
             needed_chains(manifest)
@@ -238,8 +250,8 @@ impl<'a> Follower<'a> {
         self.committer.commit_cut(cut, self.shadows.save()).await
     }
 
-    /// Applies the segments from `first` up to `last`. If `is_visible`, clients may see the states in between. Returns false if the log
-    /// is broken.
+    /// Applies the segments from `first` up to `last`. If `is_visible`, clients may see the states
+    /// in between. Returns false if the log is broken.
     async fn replay(&mut self, first: u64, last: Segment, is_visible: bool) -> Result<bool> {
         let (archive, goal) = (self.archive, last.manifest.mark.sequence);
         let earlier = stream::iter(first..goal)
@@ -269,7 +281,8 @@ impl<'a> Follower<'a> {
         Ok(true)
     }
 
-    /// Returns how many segments to download at once, so that they take about as much memory as a batch.
+    /// Returns how many segments to download at once, so that they take about as much memory as a
+    /// batch.
     async fn read_ahead(&self, first: u64, last: &Manifest) -> Result<usize> {
         let count @ 3.. = last.mark.sequence.saturating_sub(first) else { return Ok(2) };
         let bytes =
@@ -362,7 +375,8 @@ impl<'a> Follower<'a> {
         let (archive, last) = (self.archive, base.mark.sequence);
         (self.shadows, self.cut, self.early) = Default::default();
         self.committer.begin_load().await?;
-        // Each snapshot is loaded where its log begins, because earlier segments may have lost entries.
+        // Each snapshot is loaded where its log begins, because earlier segments may have lost
+        // entries.
         let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
         let chains: Vec<_> = needed_chains(base).collect();
         let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
@@ -394,8 +408,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Returns the latest cut up to `goal` whose snapshots follow all splits, merges and moves of tables. A recent one is then replayed
-    /// like a new one.
+    /// Returns the latest cut up to `goal` whose snapshots follow all splits, merges and moves of
+    /// tables. A recent one is then replayed like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
         let mut base = goal.clone();
         loop {
@@ -472,10 +486,14 @@ fn needs_snapshots() -> ArchiveError {
     ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
 }
 
-/// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the writer afterwards.
+/// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the
+/// writer afterwards.
 ///
-/// Both clusters try to create the next segment, and the store accepts only one. If this cluster wins, the old writer can store no
-/// further cut. Otherwise this one tries again. `forced_at` is the time of a forced promotion, which may be long ago.
+/// This cluster and the old writer both try to create the next segment, and the store accepts only
+/// one. If this cluster wins, the old writer can store nothing further. If it loses, it tries again
+/// with the following segment.
+///
+/// `forced_at` is the time of a forced promotion, which may be long before this call.
 ///
 /// # Errors
 /// Fails if the newest segment is lost, or if the cluster's role has changed.

@@ -1,9 +1,13 @@
 //! Divides changes among the standby's partitions.
 //!
-//! Most changes have one key. But `SMOVE a b m` is a single change if the primary has both keys in one partition, and the standby
-//! may have them in two. Such keys are *gathered*: the follower takes copies of them, and runs their changes there too. It can
-//! then send `SREM a m` and `SADD b m`. For a command without such steps, such as `SUNIONSTORE`, it sends the final value. The copies stay
-//! current without locks, because nothing else writes to a standby.
+//! Most changes have one key. But `SMOVE a b m` is a single change if the primary has both keys in
+//! one partition, and the standby may have them in two.
+//!
+//! Such keys are *gathered*: the follower fetches copies of them, and runs their changes on the
+//! copies. If `m` moves, it sends `SREM a m` to one partition and `SADD b m` to the other. For a
+//! command that cannot be divided like this, such as `SUNIONSTORE`, it sends the final value.
+//!
+//! The copies stay current without locks, because nothing else writes to a standby.
 
 use crate::error::{ArchiveError, Result};
 use quorate_base::ids::{PartitionId, TableIndex, TableSet};
@@ -86,7 +90,8 @@ impl PartitionLayout {
     }
 }
 
-/// The keys whose changes run on copies. Each name is gathered from all of these tables, because `SWAPDB` may move its value.
+/// The keys whose changes run on copies. Each name is gathered from all of these tables, because
+/// `SWAPDB` may move its value.
 #[derive(Default)]
 pub(super) struct GatheredKeys {
     names: BTreeSet<Vec<u8>>,
@@ -152,8 +157,9 @@ impl GatheredKeys {
         self.tables.iter().flat_map(|table| self.names.iter().map(move |name| (table, &name[..])))
     }
 
-    /// Returns each partition's changes and the final values that must follow them, given the `fetched` keys. Returns `None` if `SORT` has needed more keys, which must then be
-    /// fetched too.
+    /// Returns each partition's changes and the final values that must follow them, given the
+    /// `fetched` keys. Returns `None` if `SORT` has needed more keys, which must then be fetched
+    /// too.
     pub(super) fn divide(
         &mut self,
         (changes, layout): (&Batch, &PartitionLayout),
@@ -199,7 +205,8 @@ impl GatheredKeys {
 struct KeyCopies<'a> {
     layout: &'a PartitionLayout,
     tables: Tables,
-    /// The keys with changes that their partitions have not received. They get the final values instead.
+    /// The keys with changes that their partitions have not received. They get the final values
+    /// instead.
     unsent: BTreeSet<(TableIndex, Vec<u8>)>,
     parts: PartitionBatches,
 }

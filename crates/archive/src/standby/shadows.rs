@@ -1,12 +1,15 @@
 //! The *shadows* of the primary's strong partitions: replicas without the clients' keys.
 //!
-//! A log also contains writes that never took effect, such as the prepare of an aborted transaction. A shadow applies the log with
-//! the replicas' own code, and records the writes that a replica would have made. It keeps only the open transactions and the
-//! catalog, so its size does not depend on the data.
+//! A log also contains writes that never took effect, such as the prepare of an aborted
+//! transaction. A shadow applies the log with the replicas' own code, and records the writes that a
+//! replica would have made. It keeps only the open transactions and the catalog, so its size does
+//! not depend on the data.
 //!
-//! The changes of different partitions can be applied in any order, unless a table moves between them. The old partition's `FLUSHDB`
-//! must then precede the new one's writes. A shadow that meets a table which it lacked at the last cut therefore *defers* all further
-//! changes until the next cut.
+//! The changes of different partitions can be applied in any order, unless a table moves between
+//! them. Suppose that table 3 is flushed in partition 1, moves to partition 5, and gets a key
+//! there. Applying the flush last would delete that key. So when a shadow meets a table that is new
+//! to it, it *defers* all further changes until the next cut, the point at which all shadows have
+//! reached the same instant.
 
 use crate::manifest::{Base, Catalog, Chain, Manifest};
 use crate::replay::query;
@@ -24,7 +27,8 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
 
-/// The most slots in a change that visits each of their keys. A large flush can thus be spread over many transactions.
+/// The most slots in a change that visits each of their keys. A large flush can thus be spread over
+/// many transactions.
 const RANGE_SLOTS: usize = 64;
 
 /// The users and the function libraries, as the catalog stores them.
@@ -65,7 +69,8 @@ impl Shadow {
         }
     }
 
-    /// Applies the entry between two positions. Returns `None` if it does not continue the shadow's log.
+    /// Applies the entry between two positions. Returns `None` if it does not continue the shadow's
+    /// log.
     pub(super) fn apply(
         &mut self,
         [before, after]: [LogPosition; 2],
@@ -158,8 +163,8 @@ pub(super) struct Shadows(pub BTreeMap<PartitionId, Shadow>);
 type SavedShadows = Vec<(PartitionId, ShadowHead, ByteBuf)>;
 
 impl Shadows {
-    /// Creates the shadows of new partitions. A child waits until its parents are sealed, because their changes must come first.
-    /// Returns whether there were any.
+    /// Creates the shadows of new partitions. A child waits until its parents are sealed, because
+    /// their changes must come first. Returns whether there were any.
     pub(super) fn add_new(&mut self, manifest: &Manifest, hasher: KeyHasher) -> bool {
         let before = self.0.len();
         for (&id, chain) in &manifest.chains.0 {
@@ -193,7 +198,8 @@ impl Shadows {
         self.0.len() > before
     }
 
-    /// Applies the transactions that the primary's leaders had applied before logging their commit, and returns the changes.
+    /// Applies the transactions that the primary's leaders had applied before logging their commit,
+    /// and returns the changes.
     pub(super) fn apply_committed(&mut self, manifest: &Manifest) -> Vec<Batch> {
         self.with_chains(manifest)
             .map(|(shadow, chain)| {
@@ -208,8 +214,8 @@ impl Shadows {
         self.0.values().flat_map(|shadow| &shadow.deferred).map(Batch::encoded_len).sum()
     }
 
-    /// Adopts the partitions and tables of a cut, and returns the deferred changes. Returns `None` if the shadows have not reached
-    /// it, or if a table has moved twice since the last one.
+    /// Adopts the partitions and tables of a cut, and returns the deferred changes. Returns `None`
+    /// if the shadows have not reached it, or if a table has moved twice since the last one.
     pub(super) fn reach_cut(&mut self, cut: &Manifest) -> Option<Vec<Batch>> {
         let mut changes = Vec::new();
         for (id, shadow) in &mut self.0 {

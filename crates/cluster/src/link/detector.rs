@@ -1,14 +1,20 @@
 //! The failure detector of an established link: it decides when the peer is suspected or lost.
 //!
-//! Pings go out regularly, and a pong shows that both directions work. Neither suspicion nor loss proves
-//! that the peer's process has exited; only a refused connection or a newer incarnation does.
+//! Pings go out regularly, and a pong shows that both directions work. Neither suspicion nor loss
+//! proves that the peer's process has exited; only a refused connection or a newer incarnation
+//! does.
 //!
-//! | Observation | Result |
-//! | --- | --- |
-//! | No pong for an election timeout | *Suspected*: requests are rerouted and the peer's locks are released, but the connections stay open. |
-//! | A data connection is stalled | Pongs do not count, so a hung worker thread leads to suspicion too. |
-//! | A connection delivers nothing for [`SILENCE_MS`] | *Lost*: the link is closed and redialled. |
-//! | A silent data or control connection has caused suspicion, but keepalives have been on time for [`STEADY_MS`] | Lost. No other node suspects the peer, so no failover would help. |
+//! - After an election timeout without a pong, the peer is *suspected*. Requests are rerouted and
+//!   the peer's locks are released, but the connections stay open.
+//! - While a data connection is stalled, pongs do not count. A hung worker thread thus leads to
+//!   suspicion too, although another thread sends the pongs.
+//! - If a connection delivers nothing for [`SILENCE_MS`], the peer is *lost*. The link is closed
+//!   and redialled.
+//!
+//! A suspected peer is lost sooner if a data or control connection is silent, while the snapshot
+//! connection's keepalives have been on time for [`STEADY_MS`]. For example, a firewall drops one
+//! connection between nodes 1 and 2. Node 3 still reaches both, so no failover follows, and only a
+//! new connection helps.
 //!
 //! A worker that runs a long command sends no keepalives. The node's [watchdog](crate::watchdog)
 //! sends [`LinkMessage::Busy`] instead, and this node waits, as Redis clients do.
@@ -21,14 +27,16 @@ use quorate_base::rules::{Rule, enabled};
 /// then redialled within 3 s of the stall.
 pub(super) const SILENCE_MS: u64 = 2_800;
 
-/// The time without a late keepalive after which the network counts as healthy, in ms. On a lossy or
-/// congested network, single connections often stall and recover, so they are not replaced early.
+/// The time without a late keepalive after which the network counts as healthy, in ms. On a lossy
+/// or congested network, single connections often stall and recover, so they are not replaced
+/// early.
 pub(super) const STEADY_MS: u64 = 10_000;
 
 /// A warning is logged when the other node has been busy for this long, in ms.
 const BUSY_LOGGED_MS: u64 = 5_000;
 
-/// The liveness of the peer. Times are in ms of [run time](super::run_time), unless stated otherwise.
+/// The liveness of the peer. Times are in ms of [run time](super::run_time), unless stated
+/// otherwise.
 #[derive(Debug)]
 pub(super) struct FailureDetector {
     suspect_ms: u64,
@@ -51,15 +59,16 @@ pub(super) struct FailureDetector {
     steady_since_ms: u64,
     /// The time until which pongs are ignored because a data connection is stalled.
     stalled_until_ms: u64,
-    /// The number of the last pong that was ignored for that reason, unless a later one has counted.
+    /// The number of the last pong that was ignored for that reason, unless a later one has
+    /// counted.
     ignored_pong: Option<u64>,
     /// The times of the first and the last of the peer's consecutive busy reports.
     busy_ms: Option<(u64, u64)>,
 }
 
 impl FailureDetector {
-    /// Creates the detector of a link that has just come up. The peer is suspected after `suspect_ms`
-    /// without a pong.
+    /// Creates the detector of a link that has just come up. The peer is suspected after
+    /// `suspect_ms` without a pong.
     pub(super) fn new(suspect_ms: u64, now_ms: u64, ran_ms: u64) -> FailureDetector {
         FailureDetector {
             suspect_ms,
@@ -156,8 +165,8 @@ impl FailureDetector {
     /// next pong, or a process with repeated pauses would never detect a dead peer.
     pub(super) fn on_paused(&mut self, ran_ms: u64) {
         if !std::mem::replace(&mut self.timeouts_restarted, true) {
-            // The snapshot connection gets no fresh interval: every pong clears `timeouts_restarted`,
-            // so repeated pauses would hide its stall.
+            // The snapshot connection gets no fresh interval: every pong clears
+            // `timeouts_restarted`, so repeated pauses would hide its stall.
             (self.control_received_ms, self.ponged_ms) = (ran_ms, ran_ms);
         }
     }
@@ -189,8 +198,8 @@ impl FailureDetector {
     fn lone_stall(&self, ran_ms: u64) -> Option<&'static str> {
         let is_steady =
             ran_ms >= self.steady_since_ms + STEADY_MS && !self.is_keepalive_overdue(ran_ms);
-        // A data connection must stall before pongs are ignored, so suspicion comes one ping interval
-        // later. The control connection gets the same extra time.
+        // A data connection must stall before pongs are ignored, so suspicion comes one ping
+        // interval later. The control connection gets the same extra time.
         let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
         if !(self.is_suspected && is_steady) {
             None

@@ -1,14 +1,18 @@
-//! The serving lease: a node executes a peer's request only while the peer certainly still waits for
-//! the response.
+//! The serving lease: a node executes a peer's request only while the peer certainly still waits
+//! for the response.
 //!
-//! Each ping names the last pong that its sender received, and the sender abandons no request until
-//! an election timeout after that. The lease starts when that pong was sent, so it expires before the
-//! sender abandons a request.
+//! Suppose that node 1 forwards `SET k 1` to node 2, and abandons the request after a timeout. The
+//! client then writes `SET k 2`. If node 2 executed the delayed request now, it would overwrite the
+//! newer value. Two rules prevent that.
 //!
-//! Later pings renew the lease, and they can overtake an abandoned request. So every request carries its
-//! sender's *epoch*, which grows each time that a suspicion ends. Every ping names the current epoch,
-//! and the receiver never executes a request of an earlier one ([`LinkEffect::Revoke`]), however late
-//! it arrives.
+//! **The lease.** Node 1 abandons no request until an election timeout after it has received a
+//! pong, and each of its pings names the last such pong. Node 2's lease starts when it sent that
+//! pong, and lasts 7/8 of the timeout. The lease thus ends before node 1 gives up.
+//!
+//! **The epoch.** When the network recovers, a ping can overtake the abandoned request and renew
+//! the lease. So requests and pings carry node 1's *epoch*, which grows each time that it stops
+//! suspecting node 2. After a ping of epoch 1, node 2 executes no request of epoch 0
+//! ([`LinkEffect::Revoke`]).
 
 use super::{Epoch, LinkEffect};
 use std::collections::VecDeque;
@@ -50,8 +54,8 @@ impl ServingLease {
         }
     }
 
-    /// Renews the lease from the send time of the pong `seen`, and records that the pong `number` is
-    /// sent at `now_ms`.
+    /// Renews the lease from the send time of the pong `seen`, and records that the pong `number`
+    /// is sent at `now_ms`.
     pub(super) fn on_ping(&mut self, number: u64, seen: u64, now_ms: u64) {
         while let Some(&(pong, sent_ms)) = self.pongs.front()
             && pong <= seen

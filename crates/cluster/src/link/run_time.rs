@@ -1,8 +1,8 @@
 //! The clock of a link's timeouts, which counts the time for which this process has run.
 //!
-//! A process that was paused has sent no pings, and must not blame its peer for the missing pongs. A
-//! gap between two ticks therefore counts as one ping interval at most, so a peer is suspected only
-//! after it has missed several pings.
+//! A process that was paused has sent no pings, and must not blame its peer for the missing pongs.
+//! A gap between two ticks therefore counts as one ping interval at most, so a peer is suspected
+//! only after it has missed several pings.
 
 use super::TICK_MS;
 
@@ -27,8 +27,8 @@ impl RunTime {
         RunTime { gap_max_ms, ticked_ms: None, ticked_mono_ms: None, ran_ms: 0 }
     }
 
-    /// Advances the run time by the monotonic clock. Returns whether the process was paused since the
-    /// last tick, according to `now_ms`, which also counts the time of a suspended machine.
+    /// Advances the run time by the monotonic clock. Returns whether the process was paused since
+    /// the last tick, according to `now_ms`, which also counts the time of a suspended machine.
     pub(super) fn tick(&mut self, now_ms: u64, mono_ms: u64) -> bool {
         let gap = |last_ms: Option<u64>, ms: u64| ms.saturating_sub(last_ms.unwrap_or(ms));
         self.ran_ms += gap(self.ticked_mono_ms.replace(mono_ms), mono_ms).min(self.gap_max_ms);

@@ -1,14 +1,14 @@
 //! Detection of a data connection that delivers nothing.
 //!
-//! The worker thread at each end sends a keepalive once per ping interval, so silence means that the
-//! connection has stalled or that the other worker is hung. Silence is counted in this end's own
-//! ticks. A pause of this thread therefore counts as one interval at most.
+//! The worker thread at each end sends a keepalive once per ping interval, so silence means that
+//! the connection has stalled or that the other worker is hung. Silence is counted in this end's
+//! own ticks. A pause of this thread therefore counts as one interval at most.
 
 use super::detector::SILENCE_MS;
 use quorate_base::rules::{Rule, enabled};
 
-/// The number of consecutive silent intervals after which a connection is stalled. One can be silent
-/// by chance, because the two ends' timers are not synchronised.
+/// The number of consecutive silent intervals after which a connection is stalled. One can be
+/// silent by chance, because the two ends' timers are not synchronised.
 const STALLED_INTERVALS: u64 = 2;
 
 /// The state of the incoming direction of a data connection.

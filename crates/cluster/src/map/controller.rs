@@ -1,8 +1,11 @@
-//! The controller, which carries out the plan one revision at a time.
+//! The controller, which takes the cluster towards the planned placement, one revision of the
+//! cluster map at a time.
 //!
-//! It runs on the node that leads the catalog. Every step is stored in the map before it starts, so
-//! a successor needs none of this controller's state. Two controllers can run at once, because only
-//! one of their revisions passes the compare-and-swap.
+//! It runs on the node that leads the catalog, and that node can fail in the middle of a move.
+//! Every step is therefore stored in the map before it starts, so a successor needs no other state.
+//!
+//! A deposed controller may still be running. If nodes 1 and 2 both derive a revision 8 from
+//! revision 7, only one passes the catalog's compare-and-swap, so no conflicting moves start.
 
 use super::pending_split::SplitPhase;
 use super::planner::{self, PlannedMove};
@@ -243,7 +246,8 @@ impl Controller {
         ControllerAction::Wait
     }
 
-    /// Starts a survey when one is due, or evaluates its answers. Returns `None` if that needs no action.
+    /// Starts a survey when one is due, or evaluates its answers. Returns `None` if that needs no
+    /// action.
     fn survey(&mut self, map: &ClusterMap, now_ms: u64) -> Option<ControllerAction> {
         surveyed_ranges(map).next()?;
         let age_ms = now_ms.saturating_sub(self.surveyed_ms);
@@ -315,8 +319,8 @@ impl Controller {
         self.reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
     }
 
-    /// Takes each move whose phase is complete to the next one, and abandons blocked moves and copies
-    /// to a node that no longer has room.
+    /// Takes each move whose phase is complete to the next one, and abandons blocked moves and
+    /// copies to a node that no longer has room.
     fn advance_moves(&mut self, map: &mut ClusterMap, now_ms: u64) {
         let mut leaders = BTreeMap::new();
         for (leader, report) in self.leader_reports() {
@@ -340,7 +344,8 @@ impl Controller {
                 let is_linked = |to: &NodeId| !map.members[to].unlinked.contains(leader);
                 let responds =
                     self.is_safe(&assignment.replicas, moving) && moving.to.iter().all(is_linked);
-                // A destination leads during the copy if `admin recover` has made it the only voter.
+                // A destination leads during the copy if `admin recover` has made it the only
+                // voter.
                 is_wanted && responds || moving.to.contains(leader)
             });
             if is_copying && is_progressing {
@@ -358,8 +363,8 @@ impl Controller {
         }
     }
 
-    /// Returns whether a moving partition will never have a leader again, because its only replica was
-    /// lost before the destinations became independent of it.
+    /// Returns whether a moving partition will never have a leader again, because its only replica
+    /// was lost before the destinations became independent of it.
     fn is_lost(&self, partition: PartitionId, assignment: &Assignment) -> bool {
         let (&[source], Some(moving)) = (&assignment.replicas[..], &assignment.moving) else {
             return false;
@@ -373,9 +378,12 @@ impl Controller {
     /// Activates one joining node, or removes one that has left. Returns whether such a change is
     /// waiting for reports.
     ///
-    /// A majority of the voters must know of the previous change first. Any two majorities that are
-    /// in use then overlap, as with Raft's single-server changes (Ongaro 2014, 4.1). If the nodes that
-    /// have left were the majority, all remaining voters must know of it instead.
+    /// The voters are the nodes that count towards a majority of the cluster. A majority of them
+    /// must know of the previous change first, as with Raft's single-server changes (Ongaro 2014,
+    /// 4.1). Otherwise nodes 1 and 2 could act as a majority of three, while nodes 3, 4 and 5 act
+    /// as a majority of five.
+    ///
+    /// If too many voters have left for such a majority, all remaining voters must know instead.
     fn change_voters(&self, map: &mut ClusterMap) -> bool {
         let is_current = |node: &NodeId| {
             self.reports.get(node).is_some_and(|report| report.revision >= map.voters_revision)
@@ -428,14 +436,16 @@ impl Controller {
         }
         let (mut free, mut headroom) = (free_bytes(map), planner::headroom(map));
         let mut first_steps = plan.to_vec();
-        // A closed table opens only once its partitions have all replicas, so they are added despite a pause.
+        // A closed table opens only once its partitions have all replicas, so they are added
+        // despite a pause.
         let closed = map.closed_tables();
         first_steps.retain(|step| {
             let tables = map.schema.tables_of(map.schema.range_of(step.partition));
             !map.moves.is_paused
                 || step.from.is_empty() && tables.iter().any(|table| closed.contains(table))
         });
-        // The children of a split or merge are built from their parents' replicas, also after a restart.
+        // The children of a split or merge are built from their parents' replicas, also after a
+        // restart.
         first_steps.retain(|step| {
             !map.schema.is_in(step.partition, Stage::Planned)
                 && map
@@ -447,7 +457,8 @@ impl Controller {
         first_steps.sort_by_key(|step| !is_rebuild(step));
         let mut is_waiting = false;
         for PlannedMove { partition, from, to } in first_steps {
-            // The replicas of an eventual table move one at a time, so that they never share a node.
+            // The replicas of an eventual table move one at a time, so that they never share a
+            // node.
             let is_moving = |copy: PartitionId| map.placement.assignments[&copy].moving.is_some();
             let is_busy = map.schema.copies_of(partition).any(is_moving);
             let Some(assignment) = map.placement.assignments.get_mut(&partition) else { continue };
@@ -471,7 +482,8 @@ impl Controller {
                 self.reports.get(node).is_some_and(|report| report.revision >= revision)
                     && transfers.get(node).is_none_or(|count| *count < MOVES_PER_NODE_MAX)
             };
-            // A node evicts keys only after a copy has arrived, so a full one receives one at a time.
+            // A node evicts keys only after a copy has arrived, so a full one receives one at a
+            // time.
             let must_wait = |to: &NodeId| free[to] < assignment.bytes && transfers.contains_key(to);
             if nodes().all(is_ready) && !moving.to.iter().any(must_wait) {
                 headroom.extend(room);
@@ -486,8 +498,8 @@ impl Controller {
         is_waiting
     }
 
-    /// Returns whether a move is safe if every reachable replica is up to date. Only the leader knows
-    /// whether they are, and repeats the check before it switches the voters.
+    /// Returns whether a move is safe if every reachable replica is up to date. Only the leader
+    /// knows whether they are, and repeats the check before it switches the voters.
     fn is_safe(&self, replicas: &[NodeId], moving: &Move) -> bool {
         let is_reachable = |node: &NodeId| self.reachable.contains(node);
         moving.to.iter().all(is_reachable)
@@ -495,7 +507,8 @@ impl Controller {
     }
 }
 
-/// Returns each member's capacity that remains after its replicas and the copies in progress, in bytes.
+/// Returns each member's capacity that remains after its replicas and the copies in progress, in
+/// bytes.
 fn free_bytes(map: &ClusterMap) -> BTreeMap<NodeId, u64> {
     let mut free: BTreeMap<_, _> =
         map.members.iter().map(|(id, one)| (*id, one.bytes_max())).collect();

@@ -48,11 +48,11 @@ pub enum MapEdit {
     Undrain(NodeId),
     /// Moves everything off a node, and then removes it.
     Decommission(NodeId),
-    /// Replaces the partitions whose only replica is on an unreachable node with empty ones on other
-    /// nodes. An eventual table refills them from its other replicas.
+    /// Replaces the partitions whose only replica is on an unreachable node with empty ones on
+    /// other nodes. An eventual table refills them from its other replicas.
     Abandon(NodeId),
-    /// Makes the other edits of the request conditional. Each step of `admin apply` includes a claim, so
-    /// a step fails if another run has taken one since the plan was made.
+    /// Makes the other edits of the request conditional. Each step of `admin apply` includes a
+    /// claim, so a step fails if another run has taken one since the plan was made.
     Claim {
         /// The token that the map must have.
         previous: Option<u64>,
@@ -333,8 +333,9 @@ fn drain(
     Ok(())
 }
 
-/// Returns a partition that needs `node` because other replicas are still being rebuilt, with the nodes
-/// of those replicas. The checks of [`MapEdit::Drain`] know only which nodes are reachable.
+/// Returns a partition that would be unavailable without `node`, because other replicas are still
+/// being rebuilt. Also returns the nodes of these replicas. [`MapEdit::Drain`] misses this case,
+/// because it counts every reachable replica as complete.
 ///
 /// `rebuilding` holds the partition and the node of each replica that is being rebuilt.
 pub fn needed_during_rebuild(
@@ -354,8 +355,8 @@ pub fn needed_during_rebuild(
     })
 }
 
-/// Returns the durable tables with a partition that has a replica on one of `nodes`, and that the other
-/// `running` nodes could not serve.
+/// Returns the durable tables with a partition that has a replica on one of `nodes`, and that the
+/// other `running` nodes could not serve.
 pub fn tables_that_need(
     map: &ClusterMap,
     nodes: &BTreeSet<NodeId>,
@@ -371,7 +372,8 @@ pub fn tables_that_need(
     ranges.flat_map(|(range, _)| map.schema.tables_of(range).iter()).collect()
 }
 
-/// Returns the `running` nodes other than `node` and the drained ones, which may be stopped at any time.
+/// Returns the `running` nodes other than `node` and the drained ones, which may be stopped at any
+/// time.
 fn remaining_after_drain(
     map: &ClusterMap,
     node: NodeId,
@@ -384,8 +386,8 @@ fn remaining_after_drain(
     running.iter().copied().filter(stays).collect()
 }
 
-/// Returns the nodes of a partition's replicas. For an eventual table, these include the nodes of the
-/// other partitions with the same keys.
+/// Returns the nodes of a partition's replicas. For an eventual table, these include the nodes of
+/// the other partitions with the same keys.
 fn holders_of_keys(map: &ClusterMap, partition: PartitionId) -> Vec<NodeId> {
     map.schema.copies_of(partition).flat_map(|id| map.placement.replicas(id)).copied().collect()
 }
@@ -401,8 +403,8 @@ fn is_served(map: &ClusterMap, partition: PartitionId, nodes: &BTreeSet<NodeId>)
     tables.map(|table| map.schema.options(table)).all(|one| left >= one.read.max(one.write).into())
 }
 
-/// Gives each selected partition whose only replica is on `node` an empty one on another node. So it
-/// does for an in-memory partition whose handover to `node` has stalled.
+/// Gives each selected partition whose only replica is on `node` an empty replica on another node.
+/// Does the same for an in-memory partition whose handover to `node` has stalled.
 fn abandon(
     map: &mut ClusterMap,
     node: NodeId,
@@ -484,7 +486,8 @@ fn cancel(map: &mut ClusterMap) {
     }
 }
 
-/// Returns the map after the whole plan, if the joining nodes arrive and the selected other nodes run.
+/// Returns the map after the whole plan, if the joining nodes arrive and the selected other nodes
+/// run.
 fn complete_with(map: &ClusterMap, is_running: impl Fn(NodeId) -> bool) -> ClusterMap {
     let mut future = map.clone();
     for (node, member) in &mut future.members {
@@ -497,12 +500,12 @@ fn complete_with(map: &ClusterMap, is_running: impl Fn(NodeId) -> bool) -> Clust
     planner::complete(&future)
 }
 
-/// Checks a decommission that the cluster would accept for risks that an operator must confirm. `after`
-/// is the map with the decommission.
+/// Checks a valid decommission for risks that an operator must confirm. `before` and `after` are
+/// the maps without and with the decommission.
 ///
 /// # Errors
-/// The risk and its remedy: the removal cannot finish with the `running` nodes, or it gives one zone a
-/// quorum.
+/// The risk and its remedy: the removal cannot finish with the `running` nodes, or it gives one
+/// zone a quorum.
 pub fn check_removal(
     before: &ClusterMap,
     after: &ClusterMap,

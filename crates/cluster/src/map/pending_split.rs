@@ -1,4 +1,5 @@
-//! The map's record of a split or merge in progress. [`repartition`](super::repartition) advances it.
+//! The map's record of a split or merge in progress. [`repartition`](super::repartition) advances
+//! it.
 
 use super::ClusterMap;
 use quorate_base::class::Class;
@@ -20,8 +21,8 @@ pub struct Repartition {
     pub nodes: Vec<NodeId>,
     /// The current step.
     pub phase: SplitPhase,
-    /// The revision that created the children, which numbers the seal. During `Gather`, it is the revision
-    /// that began that phase.
+    /// The revision that created the children, which numbers the seal. During `Gather`, it is the
+    /// revision that began that phase.
     pub attempt: u64,
 }
 
@@ -49,8 +50,9 @@ impl Repartition {
         }
     }
 
-    /// Returns the free disk space that each node needs. The parents' files stay until the children have snapshots.
-    /// A merged partition also needs room for a log of its own size, or it would soon raise the disk alarm.
+    /// Returns the free disk space that each node needs. The parents' files stay until the children
+    /// have snapshots. A merged partition also needs room for a log of its own size, or it would
+    /// soon raise the disk alarm.
     pub(super) fn disk_bytes(&self, map: &ClusterMap) -> u64 {
         let all = self
             .parents

@@ -3,25 +3,27 @@
 //! The plan starts from the current placement, including the moves in progress, and changes as
 //! little as possible. It treats each storage class separately:
 //!
-//! 1. **Repair.** Replace the replicas on leaving and dead nodes, and the replicas that put too many
-//!    into one zone. Add or remove replicas until each partition has its class's number.
+//! 1. **Repair.** Replace the replicas on leaving and dead nodes, and the replicas that put too
+//!    many into one zone. Add or remove replicas until each partition has its class's number.
 //! 2. **Relieve.** Move large replicas off a node that has almost reached its capacity.
 //! 3. **Balance.** Move replicas from the node with the most to the node with the fewest, while
 //!    their counts differ by at least two.
 //! 4. **Even out.** While a node holds far more or fewer bytes than the mean, swap a large replica
 //!    for a small one.
 //!
-//! The last two steps reduce the sum of the squared counts or, with equal counts, of the squared sizes,
-//! and no step fills a node so far that it needs relief. The plan therefore cannot oscillate. A replica without a valid destination stays where it is.
+//! The plan cannot move replicas back and forth. Each move of steps 3 and 4 reduces the sum of the
+//! nodes' squared replica counts or, with equal counts, of their squared sizes. No step fills a
+//! node so far that it needs relief. A replica without a valid destination stays where it is.
 //!
-//! They also skip a partition that still lacks replicas. For example, node 1 grows into a cluster of three,
-//! and only node 2 has joined so far. Balancing would move the only copy of half of the data to node 2.
+//! Steps 3 and 4 skip a partition that still lacks replicas. For example, node 1 grows into a
+//! cluster of three, and only node 2 has joined so far. Balancing would move the only copy of half
+//! of the data to node 2.
 //!
-//! A cache grows until its node is full, so the keys that it may evict do not count towards a node's
-//! memory.
+//! A cache grows until its node is full, so the keys that it may evict do not count towards a
+//! node's memory.
 //!
-//! The replicas of an eventual table are separate partitions. The planner treats them as the replicas
-//! of the first one.
+//! The replicas of an eventual table are separate partitions. The planner treats them as the
+//! replicas of the first one.
 
 mod leaders;
 
@@ -44,7 +46,8 @@ const FILL_PERCENT_MAX: u64 = 90;
 /// [`FILL_PERCENT_MAX`] keeps small changes of size from moving a replica back and forth.
 const RELIEF_PERCENT: u64 = 95;
 
-/// The amount by which a node may differ from the mean size: a tenth of it, or at least this many bytes.
+/// The amount by which a node may differ from the mean size: a tenth of it, or at least this many
+/// bytes.
 const EXCESS_BYTES_MAX: u64 = 64 << 20;
 
 /// The time in ms that each move adds for its destination apart from the copy, with several moves
@@ -94,7 +97,8 @@ pub fn remaining(map: &ClusterMap) -> Option<RemainingMoves> {
     let moving = map.placement.iter().filter_map(|(id, one)| Some((id, one.moving.clone()?.to)));
     let planned = plan(map).into_iter().map(|step| (step.partition, step.to));
     let (mut count, mut bytes, mut busy_ms) = (0, 0_u64, BTreeMap::<NodeId, u64>::new());
-    // A snapshot is written at the same rate before it is sent. Only the first write overlaps no transfer.
+    // A snapshot is written at the same rate before it is sent. Only the first write overlaps no
+    // transfer.
     let mut longest_ms = 0;
     for (partition, to) in moving.chain(planned) {
         count += 1;
@@ -149,8 +153,8 @@ pub fn is_complete(map: &ClusterMap) -> bool {
         .all(|(id, one)| one.moving.is_none() && one.replicas == planned.replicas(id))
 }
 
-/// Returns the bytes that each node can receive after the moves in progress before it needs relief, or
-/// `None` if it already does.
+/// Returns the bytes that each node can receive after the moves in progress before it needs relief,
+/// or `None` if it already does.
 pub fn headroom(map: &ClusterMap) -> BTreeMap<NodeId, Option<u64>> {
     PlanDraft::new(map).nodes.iter().map(|node| (node.id, node.headroom())).collect()
 }
@@ -165,10 +169,12 @@ pub fn full_nodes(map: &ClusterMap) -> Vec<NodeId> {
     nodes.iter().filter(|node| node.may_hold).filter(is_full).map(|node| node.id).collect()
 }
 
-/// Returns whether moving `amount` from a node to another one that has `gap` less is worth it.
+/// Returns whether it is worth moving `amount` of bytes or load between two nodes that differ by
+/// `gap`. The heavier node has `partitions` partitions.
 ///
-/// The difference stems from the first node's `partitions`, so a useful exchange moves at least half of
-/// its mean share. An exchange that would merely reverse the difference is useless.
+/// With a gap of 100 and 10 partitions, the amount must be from 5 to 75. Less than half of one
+/// partition's share of the gap gains too little. More than 3/4 of the gap mostly reverses the
+/// imbalance.
 fn narrows(gap: u64, amount: u64, partitions: usize) -> bool {
     let least = gap / (2 * partitions as u64).max(4);
     (least.max(1)..=gap - gap / 4).contains(&amount)
@@ -383,8 +389,8 @@ impl PlanDraft<'_> {
         }
     }
 
-    /// Returns whether a partition should stay in place until it can get its missing replicas. Even a full
-    /// or leaving node is a safer place than a single new one.
+    /// Returns whether a partition should stay in place until it can get its missing replicas. Even
+    /// a full or leaving node is a safer place than a single new one.
     fn awaits_joining_node(&self, partition: usize) -> bool {
         self.incomplete.contains(&partition)
             && self.map.nodes_in(MemberState::Joining).next().is_some()
@@ -408,8 +414,8 @@ impl PlanDraft<'_> {
         }
     }
 
-    /// Moves replicas off a node while it is almost full, the smallest first. Replicas below the node's
-    /// mean size stay, because they would free little space.
+    /// Moves replicas off a node while it is almost full, the smallest first. Replicas below the
+    /// node's mean size stay, because they would free little space.
     fn relieve(&mut self, from: usize) {
         while let node = &self.nodes[from]
             && node.headroom().is_none()
@@ -457,8 +463,8 @@ impl PlanDraft<'_> {
         }
     }
 
-    /// Returns a heavier and a lighter node, one of them far from the mean size, and the partitions that they
-    /// should exchange. The lighter node gives none if it has fewer.
+    /// Returns a heavier and a lighter node, one of them far from the mean size, and the partitions
+    /// that they should exchange. The lighter node gives none if it has fewer.
     fn best_swap(&self) -> Option<(usize, usize, usize, Option<usize>)> {
         let mut order: Vec<usize> =
             (0..self.nodes.len()).filter(|node| self.nodes[*node].may_hold).collect();
@@ -506,8 +512,9 @@ impl PlanDraft<'_> {
         node.bytes.saturating_add(self.bytes(partition)) <= node.percent(FILL_PERCENT_MAX)
     }
 
-    /// Returns the partitions of the class that may move between two nodes for the sake of balance. The
-    /// destination evicts keys for them only while it has fewer replicas in proportion to its capacity.
+    /// Returns the partitions of the class that may move between two nodes for the sake of balance.
+    /// The destination evicts keys for them only while it has fewer replicas in proportion to its
+    /// capacity.
     fn movable(&self, from: usize, to: usize) -> impl Iterator<Item = usize> {
         let may_evict =
             self.nodes[to].capacity_per_replica(1) >= self.nodes[from].capacity_per_replica(0);
@@ -552,7 +559,8 @@ impl PlanDraft<'_> {
                 <= node.percent(FILL_PERCENT_MAX)
     }
 
-    /// Returns whether node `to` has links to the partition's leader, and to the replicas that stay.
+    /// Returns whether node `to` has links to the partition's leader, and to the replicas that
+    /// stay.
     fn is_linked(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
         let unlinked = &self.nodes[to].member.unlinked;
         let leader = match &self.partitions[partition].1.replicas[..] {
@@ -571,7 +579,8 @@ impl PlanDraft<'_> {
         replicas: usize,
     ) -> Option<usize> {
         let nodes = (0..self.nodes.len()).filter(|to| self.accepts(partition, from, *to, replicas));
-        // If all nodes must evict keys, the one with the most capacity per replica loses the fewest.
+        // If all nodes must evict keys, the one with the most capacity per replica loses the
+        // fewest.
         let shortage = |node: usize| {
             (!self.has_room(partition, node))
                 .then(|| Reverse(self.nodes[node].capacity_per_replica(1)))
@@ -579,9 +588,12 @@ impl PlanDraft<'_> {
         nodes.min_by_key(|node| (shortage(*node), self.load(*node)))
     }
 
-    /// Returns the partition that is cheapest to move between two nodes. Redirecting a planned copy
-    /// costs nothing. Otherwise the partition with the fewest changes wins, so that moves can run
-    /// in parallel, and then the one whose size evens out the class on both nodes along with the counts.
+    /// Returns the partition that is cheapest to move between two nodes. The criteria are, in
+    /// order:
+    ///
+    /// 1. The fewest additional copies. Redirecting a copy that is only planned costs nothing.
+    /// 2. The fewest other moves of the partition, because its moves cannot run in parallel.
+    /// 3. The size that best evens out the two nodes' bytes in this storage class.
     fn best_partition(&self, from: usize, to: usize) -> Option<usize> {
         let (source, destination) = (&self.nodes[from], &self.nodes[to]);
         let surplus = source.partitions.len().saturating_sub(destination.partitions.len()).max(1);
@@ -625,9 +637,12 @@ impl PlanDraft<'_> {
 
     /// Returns the steps from a partition's current replicas to its planned ones.
     ///
-    /// A change of their number is one step, because a number in between can be weaker than both: of
-    /// four replicas in three zones, one zone holds half. Otherwise a dead replica is replaced first, and
-    /// a replica stays in its zone if it can, so that no step crowds a zone.
+    /// A change of the number of replicas is one step, because a number in between can be weaker.
+    /// In three zones, three or five replicas survive the loss of any zone. Four do not, because
+    /// one zone holds two of them.
+    ///
+    /// If the number stays the same, each step replaces one replica, starting with the dead ones.
+    /// It picks the planned node whose zone has the fewest replicas, so that no step crowds a zone.
     fn steps(&self, partition: usize) -> Vec<PlannedMove> {
         let (mut current, planned) = (self.current[partition].clone(), &self.planned[partition]);
         let id = self.partitions[partition].0;

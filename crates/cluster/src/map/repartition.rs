@@ -1,15 +1,21 @@
-//! The steps of a split or merge. Both replace adjacent *parents* with *children* that have the same
-//! slots and the same nodes, so no key crosses the network.
+//! The steps of a split or merge. Both replace adjacent *parents* with *children* that have the
+//! same slots and the same nodes, so no key crosses the network.
 //!
-//! | Phase | Work | The phase ends when |
-//! | --- | --- | --- |
-//! | `Gather` | The parents move to the same nodes. | All their replicas are up to date |
-//! | `Seal` | Each node creates empty replicas of the children. One transaction then *seals* all parents, and each node passes their keys to the children. | The parents have logged the seal, or its cancellation |
-//! | `Settle` | The children serve, and write snapshots. Until then, a restart rebuilds them from their parents' files. | No node needs those files |
+//! A parent and its child must never both accept writes for a slot. The parent is therefore
+//! *sealed*, which ends its writes for good, before the child serves. For example, partitions 1 and
+//! 2 merge into partition 3:
+//!
+//! 1. `Gather`: partitions 1 and 2 move to the same nodes, and all their replicas catch up.
+//! 2. `Seal`: each of these nodes creates an empty replica of partition 3. One transaction seals
+//!    both parents, and each node passes their keys to the child. The phase ends when the parents
+//!    have logged the seal, or its cancellation.
+//! 3. `Settle`: partition 3 serves. The phase ends when each of its replicas has a snapshot. Until
+//!    then, a restart rebuilds the replica from the parents' files.
 //!
 //! The seal locks whole partitions, as `FLUSHALL` does. The commit protocol therefore waits for the
-//! transactions in progress, and seals all parents or none. A sealed parent keeps its Raft group until no
-//! other partition can ask about its transactions. `docs/internals/splits.md` follows a split step by step.
+//! transactions in progress, and seals all parents or none. A sealed parent keeps its Raft group
+//! until no other partition can ask about its transactions. `docs/internals/splits.md` follows a
+//! split step by step.
 
 use super::pending_split::{Repartition, SplitPhase};
 use super::reports::PollReport;
@@ -31,11 +37,12 @@ pub(super) const PARTS_MAX: usize = 64;
 /// The time in ms in which the nodes must create the children. The attempt is cancelled otherwise.
 const CREATE_MS_MAX: u64 = 10_000;
 
-/// The time in ms without new automatic attempts after a cancelled one, which may have delayed clients.
+/// The time in ms without new automatic attempts after a cancelled one, which may have delayed
+/// clients.
 const RETRY_AFTER_MS: u64 = 10_000;
 
-/// The time in ms for which a sealed partition remains after its last transaction. A Coordinator that has
-/// lost a reply can get it meanwhile. Afterwards, it reports an unknown outcome.
+/// The time in ms for which a sealed partition remains after its last transaction. A Coordinator
+/// that has lost a reply can get it meanwhile. Afterwards, it reports an unknown outcome.
 const LINGER_MS: u64 = 10_000;
 
 /// The transactions that end the phase `Seal`.
@@ -45,15 +52,18 @@ pub struct SealOrder {
     pub parents: Vec<PartitionId>,
     /// See [`Repartition::attempt`].
     pub attempt: u64,
-    /// Whether to try the seal. In either case, a cancellation follows, and its result is the outcome.
+    /// Whether to try the seal. In either case, a cancellation follows, and its result is the
+    /// outcome.
     pub should_seal: bool,
 }
 
 impl ClusterMap {
-    /// Routes requests to the children of each split or merge that `is_sealed`. Returns whether there was one.
+    /// Routes requests to the children of each split or merge that `is_sealed`. Returns whether
+    /// there was one.
     ///
-    /// A node also applies this to its own copy as soon as a child has a leader, which proves the seal. Clients
-    /// thus wait neither for the next revision nor for the catalog.
+    /// The controller calls this for the next revision. Each node also calls it on its own copy of
+    /// the map as soon as a child has a leader, which proves that the parents are sealed. Clients
+    /// thus need not wait for that revision.
     pub fn switch_to_children(&mut self, is_sealed: impl Fn(&Repartition) -> bool) -> bool {
         let mut has_switched = false;
         for change in self
@@ -131,7 +141,8 @@ pub(super) fn begin(
     let largest =
         parents.iter().rev().map(|id| &map.placement.assignments[id]).max_by_key(|one| one.bytes);
     let mut nodes = largest.map(Assignment::replicas_after_move).unwrap_or_default();
-    // The catalog's partition may have more replicas than its class. The children take them from all zones in turn.
+    // The catalog's partition may have more replicas than its class. The children take them from
+    // all zones in turn.
     let order = nodes.clone();
     nodes.sort_by_key(|node| in_zone(map, order.iter().take_while(|other| *other != node), node));
     nodes.truncate(map.class_of(parents[0]).replicas.into());
@@ -246,8 +257,8 @@ fn check_gathering(
 /// The controller's timers for splits and merges. A successor can do without them.
 #[derive(Debug, Default)]
 pub(super) struct Repartitioner {
-    /// The time in ms since which each first parent has waited for its seal, or each sealed partition has
-    /// been finished.
+    /// The time in ms since which each first parent has waited for its seal, or each sealed
+    /// partition has been finished.
     since_ms: BTreeMap<PartitionId, u64>,
     /// Whether each attempt that has ended has sealed its parents, by first parent.
     outcomes: BTreeMap<(PartitionId, u64), bool>,
@@ -264,9 +275,11 @@ impl Repartitioner {
         !map.are_splits_paused && map.table_change.is_none() && now_ms >= self.retry_at_ms
     }
 
-    /// Starts the splits and merges that lead to the fixed counts. Returns whether any count is not reached.
+    /// Starts splits and merges for the tables whose `partitions` setting fixes the number of
+    /// partitions. Returns whether any such table still lacks its final partitions.
     ///
-    /// The partitions first split at all boundaries that they should have, and then merge between them.
+    /// Partitions first split at all wanted boundaries, and the pieces then merge. To turn two
+    /// halves into thirds, the halves split at 1/3 and 2/3, and the two middle pieces merge.
     pub(super) fn approach_fixed_counts(
         &self,
         map: &mut ClusterMap,
@@ -304,8 +317,8 @@ impl Repartitioner {
         !pending.is_empty()
     }
 
-    /// Takes each split or merge whose phase is complete to the next one, and deletes the sealed partitions that
-    /// are no longer needed. Returns the seals that are due.
+    /// Takes each split or merge whose phase is complete to the next one, and deletes the sealed
+    /// partitions that are no longer needed. Returns the seals that are due.
     pub(super) fn advance(
         &mut self,
         map: &mut ClusterMap,
@@ -399,7 +412,8 @@ impl Repartitioner {
     }
 }
 
-/// Returns the elastic ranges whose partitions differ from those of their fixed count, each with that count.
+/// Returns the elastic ranges whose partitions differ from those of their fixed count, each with
+/// that count.
 pub fn unreached_counts(map: &ClusterMap) -> Vec<(usize, u16)> {
     let elastic = map.schema.classes().filter(|(_, class)| class.is_elastic());
     let fixed = elastic.filter_map(|(range, _)| Some((range, map.schema.fixed_count(range)?)));

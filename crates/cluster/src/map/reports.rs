@@ -14,7 +14,8 @@ pub struct RepartitionReport {
     pub founding: Vec<PartitionId>,
     /// The partitions of which the node's replica has a snapshot.
     pub saved: Vec<PartitionId>,
-    /// The sealed partitions that the node leads, and whose commits all participants have confirmed.
+    /// The sealed partitions that the node leads, and whose commits all participants have
+    /// confirmed.
     pub finished: Vec<PartitionId>,
 }
 
@@ -23,12 +24,12 @@ pub struct RepartitionReport {
 pub struct PollReport {
     /// The revision that the node has persisted and acts on.
     pub revision: u64,
-    /// The node's [`Member::capacity`].
+    /// The node's [capacity](super::Member::capacity).
     pub capacity: u64,
     /// The partitions that the node leads.
     pub led: Vec<LeaderReport>,
-    /// The moving partitions with one replica that can still elect a leader, because this node has that
-    /// replica or knows voters that are a quorum without it.
+    /// The moving partitions with one replica that can still elect a leader, because this node has
+    /// that replica or knows voters that are a quorum without it.
     pub viable: Vec<PartitionId>,
     /// The node's load, and its progress in a change of the tables.
     pub details: ReportDetails,
@@ -66,7 +67,7 @@ impl PollReport {
     }
 }
 
-/// A node's load, and its progress in a [change of the tables](tables).
+/// A node's load, and its progress in a [change of the tables](super::tables).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDetails {
     /// The cumulative number of operations in each partition that the node leads.
@@ -81,11 +82,11 @@ pub struct ReportDetails {
     pub evictable: Vec<(PartitionId, u64)>,
     /// The members that the node does not reach.
     pub unreachable: Vec<NodeId>,
-    /// See [`Member::is_disk_bound`].
+    /// See [`super::Member::is_disk_bound`].
     pub is_disk_bound: bool,
-    /// See [`Member::free_disk`].
+    /// See [`super::Member::free_disk`].
     pub free_disk: Option<u64>,
-    /// The generation of the node's data directory, for [`Assignment::founders`].
+    /// The generation of the node's data directory, for [`crate::placement::Assignment::founders`].
     pub generation: u32,
     /// The node's progress in splits and merges.
     pub repartitions: RepartitionReport,

@@ -1,19 +1,23 @@
 //! The decisions to split and merge partitions, and to move a leader to its clients.
 //!
-//! Every five seconds, each node reports the CPU usage of its threads and a sample of its clients' requests.
-//! A sample has the lowest and the highest slot of one request. The samples thus show where a boundary would
-//! divide the load, and how many requests would have to cross it.
+//! Every five seconds, each node reports the CPU usage of its threads and a sample of its clients'
+//! requests. A sample has the lowest and the highest slot of one request. The samples thus show
+//! where a boundary would divide the load, and how many requests would have to cross it.
 //!
-//! Each rule has a wide gap to the rule that would undo it, so that no steady or daily load oscillates:
+//! The thresholds for a split and for the opposite merge are far apart, so that a steady or daily
+//! load does not alternate between them:
 //!
-//! | Reason | Split | Merge |
-//! | --- | --- | --- |
-//! | CPU | A thread is above the trigger for 15 s. | The peaks of 25 hours add up to half of the trigger. |
-//! | Requests across partitions | At most 12% would cross the new boundary. | At least 30% cross one, for `merge_after`. |
-//! | Size of the tables | It exceeds `spread_above`, and some node holds no replica. | It is below half of that. |
-//! | Size of a partition | It has 1.5 times the target. | The result has at most 2/3 of the target. |
+//! - **CPU.** A partition splits if its thread stays at or above `cpu_percent` for 15 s. Neighbours
+//!   merge if their peaks, over 25 hours by default, add up to at most half of that.
+//! - **Requests across partitions.** A split for CPU needs a boundary that at most 12% of the
+//!   requests would cross. Partitions merge if at least 30% cross one for `merge_after`.
+//! - **Size of the tables.** Tables above `spread_above` get a target size for their partitions, if
+//!   there are more nodes than replicas. They lose it below half of `spread_above`.
+//! - **Size of a partition.** A partition splits at 1.5 times the target. A merged one may have at
+//!   most 2/3 of the target.
 //!
-//! A slow cluster looks idle, and merging would slow it down further. That is why merges go by the peak.
+//! Merges use the peak CPU usage because a cluster that is temporarily slow looks idle, and merging
+//! would slow it down further.
 
 #[cfg(test)]
 mod tests;
@@ -34,25 +38,29 @@ pub const COSTLY_SHARE: f64 = 0.3;
 /// The number of consecutive surveys that must agree before a partition splits or a leader moves.
 const AGREEING_SURVEYS: u32 = 3;
 
-/// The work of a request across two partitions for each of them, relative to a request in one partition.
+/// The work of a request across two partitions for each of them, relative to a request in one
+/// partition.
 const SPANNING_COST: f64 = 3.0;
 
 /// The largest share of a partition's work that its busier child may keep.
 const REMAINING_WORK_MAX: f64 = 0.8;
 
-/// The most load that an exchange of leaders may give a node, relative to the mean. The planner allows 1.25.
+/// The most load that an exchange of leaders may give a node, relative to the mean. The planner
+/// allows 1.25.
 const NODE_LOAD_MAX: f64 = 1.2;
 
 /// The requests per second below which samples decide nothing.
 const RATE_MIN: f64 = 20.0;
 
-/// The number of replicas per node of a spread table. One replica more or less is then 6% of a node's data.
+/// The number of replicas per node of a spread table. One replica more or less is then 6% of a
+/// node's data.
 const REPLICAS_PER_NODE: u64 = 16;
 
 /// The window of the peak load, as a multiple of `merge_after`. By default it exceeds a day.
 const PEAK_WINDOWS: u64 = 300;
 
-/// The number of times that the windows double for tables that split again after a merge, as under a weekly load.
+/// The number of times that the windows double for tables that split again after a merge, as under
+/// a weekly load.
 const BACKOFF_MAX: u32 = 3;
 
 /// The shortest time between two moves of one leader to its clients, in ms.
@@ -77,7 +85,8 @@ struct PartitionHistory {
     /// The node whose clients send most of the requests.
     origin: Streak<Option<NodeId>>,
     leader_stays_until_ms: u64,
-    /// The observed time in ms and the highest CPU usage of the current window, and that usage in the last full one.
+    /// The observed time in ms and the highest CPU usage of the current window, and that usage in
+    /// the last full one.
     window_ms: u64,
     peak: u8,
     last_peak: Option<u8>,
@@ -85,7 +94,8 @@ struct PartitionHistory {
 
 #[derive(Debug, Default)]
 struct RangeHistory {
-    /// The time in ms for which requests across partitions have been costly. Idle time does not count.
+    /// The time in ms for which requests across partitions have been costly. Idle time does not
+    /// count.
     costly_ms: u64,
     has_merged: bool,
     backoff: u32,
@@ -97,7 +107,8 @@ struct PartitionLoad<'a> {
     slots: SlotRange,
     bytes: u64,
     leader: Option<&'a PartitionSurvey>,
-    /// The node, the slots and the rate per second of the requests whose lowest slot is in the partition.
+    /// The node, the slots and the rate per second of the requests whose lowest slot is in the
+    /// partition.
     requests: Vec<(NodeId, SlotRange, f64)>,
 }
 
@@ -110,8 +121,9 @@ impl PartitionLoad<'_> {
         self.requests.iter().filter(|(_, slots, _)| is_counted(*slots)).map(|(.., rate)| rate).sum()
     }
 
-    /// Returns a boundary that would relieve the thread. The middle wins if it is nearly ideal, because the median
-    /// of a few samples is imprecise, and uniform keys should get equal partitions.
+    /// Returns a boundary that would relieve the thread. The middle wins if it is nearly ideal,
+    /// because the median of a few samples is imprecise, and uniform keys should get equal
+    /// partitions.
     fn cut_for_load(&self) -> Option<u16> {
         let (total, mut sum) = (self.rate(), 0.0);
         let work = |cut: u16| {
@@ -223,7 +235,8 @@ impl<'a> ThreadLoads<'a> {
         loads
     }
 
-    /// Returns the thread of partition `id` on the preferred leader of partition `of`, if it has a replica there.
+    /// Returns the thread of partition `id` on the preferred leader of partition `of`, if it has a
+    /// replica there.
     fn thread(
         &self,
         map: &ClusterMap,
@@ -242,7 +255,8 @@ impl<'a> ThreadLoads<'a> {
         self.rates.entry(node).and_modify(|rates| rates[thread] += rate);
     }
 
-    /// Counts each partition at the other's leader, if all threads involved are then clearly below that of `hot`.
+    /// Counts each partition at the other's leader, if all threads involved are then clearly below
+    /// that of `hot`.
     fn try_exchange(
         &mut self,
         map: &ClusterMap,
@@ -270,7 +284,8 @@ impl<'a> ThreadLoads<'a> {
 /// A split or merge that a survey calls for: its parents, its cuts and its reason.
 type Proposal = (Vec<PartitionId>, Vec<u16>, String);
 
-/// The controller's memory of earlier surveys. A successor starts without it, and so only waits longer.
+/// The controller's memory of earlier surveys. A successor starts without it, and so only waits
+/// longer.
 #[derive(Debug, Default)]
 pub(super) struct Sizer {
     partitions: BTreeMap<PartitionId, PartitionHistory>,
@@ -291,8 +306,8 @@ pub(super) fn surveyed_ranges(map: &ClusterMap) -> impl Iterator<Item = usize> {
 }
 
 impl Sizer {
-    /// Applies the conclusions of a survey to `map`, which must have the current sizes. Starts splits and merges
-    /// only if it `may_begin` them.
+    /// Applies the conclusions of a survey to `map`, which must have the current sizes. Starts
+    /// splits and merges only if it `may_begin` them.
     pub(super) fn decide(
         &mut self,
         map: &mut ClusterMap,
@@ -335,7 +350,8 @@ impl Sizer {
         }
     }
 
-    /// A partition becomes the busiest one with two thirds of all requests, and stays so with half of them.
+    /// A partition becomes the busiest one with two thirds of all requests, and stays so with half
+    /// of them.
     fn choose_busiest(
         &mut self,
         map: &mut ClusterMap,
@@ -388,9 +404,12 @@ impl Sizer {
 
     /// Relieves the saturated threads that lead several busy partitions.
     ///
-    /// The planner balances nodes, and knows nothing of their threads. If partitions 1 and 9 both run on thread 1
-    /// of node A, then 9 exchanges its leader with a partition of node B whose thread has room on A. Each node keeps
-    /// its number of leaders and stays near the mean load, so the planner undoes nothing.
+    /// The planner balances nodes, and ignores their threads. Suppose that node A leads the busy
+    /// partitions 1 and 9 on thread 1, and node B leads partition 2 on thread 2. If the other
+    /// thread of each node has room, B takes over partition 9, and A takes over partition 2.
+    ///
+    /// Each node keeps its number of leaders and stays near the mean load, so the planner does not
+    /// undo the exchange.
     fn exchange_leaders(
         &mut self,
         map: &mut ClusterMap,
@@ -479,7 +498,8 @@ impl Sizer {
         let split = |one: &PartitionLoad| {
             let &PartitionSurvey { thread_percent, own_percent, .. } = one.leader?;
             let share = (f64::from(own_percent) / all).max(one.rate() / load.rate);
-            // A split needs other threads to take the work, and must not create more busy partitions than threads.
+            // A split needs other threads to take the work, and must not create more busy
+            // partitions than threads.
             let is_saturated = thread_percent >= map.splits.cpu_percent
                 && own_percent >= thread_percent / 3
                 && mean <= REMAINING_WORK_MAX * f64::from(thread_percent)
@@ -523,7 +543,8 @@ impl Sizer {
         self.idle_merges(map, load, window_ms * PEAK_WINDOWS)
     }
 
-    /// Merges adjacent partitions that would be small together, and far from saturated even at their peaks.
+    /// Merges adjacent partitions that would be small together, and far from saturated even at
+    /// their peaks.
     fn idle_merges(&mut self, map: &ClusterMap, load: &RangeLoad, window_ms: u64) -> Vec<Proposal> {
         let mut runs: Vec<(Vec<PartitionId>, u64, u32)> = Vec::new();
         for one in &load.partitions {

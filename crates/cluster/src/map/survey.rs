@@ -28,7 +28,8 @@ pub struct PartitionSurvey {
     pub thread_percent: u8,
     /// The partition's part of that usage, in proportion to its operations.
     pub own_percent: u8,
-    /// The slots that divide the partition's bytes into [`QUANTILES`](super::QUANTILES) equal parts, if the survey asked for them.
+    /// The slots that divide the partition's bytes into [`QUANTILES`](super::sizing::QUANTILES)
+    /// equal parts, if the survey asked for them.
     pub quantiles: Vec<u16>,
 }
 

@@ -1,18 +1,21 @@
 //! Changes of the tables while the cluster serves.
 //!
 //! A table that has keys keeps its partitions, and only their settings change. An empty table can
-//! move to another storage class. No node may write to its old partitions afterwards, so the table is
-//! *closed* first, and rejects all commands until the change ends:
+//! move to another storage class, which has other partitions.
 //!
-//! | Phase | Every node | The phase ends when |
-//! | --- | --- | --- |
-//! | `Closing` | Closes the tables, and syncs each class that will be synced | All members have finished their earlier requests and synced their logs |
-//! | `Verifying` | Counts the keys of the closed tables | All leaders have found none |
-//! | `Opening` | Uses the new schema, and creates its partitions | The tables' partitions have leaders and all their replicas |
+//! Nodes adopt a new map at different times. If node 1 already used the table's new partitions
+//! while node 2 wrote a key to the old ones, that key would be lost. So the table is *closed*
+//! first, and rejects all commands until the change ends:
+//!
+//! 1. `Closing`: every node closes the tables, and starts syncing each class that the new schema
+//!    syncs. It finishes its earlier requests, and syncs its log.
+//! 2. `Verifying`: all leaders check that the closed tables are empty. A key cancels the change.
+//! 3. `Opening`: every node adopts the new schema, and creates its partitions. The tables open when
+//!    these partitions have leaders and all their replicas.
 //!
 //! The first two phases need all members, and are abandoned after a timeout. A new partition starts
-//! with all its voters, so the last phase survives the loss of a minority. After its timeout the tables
-//! open anyway, and a partition without a leader affects only its own keys.
+//! with all its voters, so the last phase survives the loss of a minority. After its timeout the
+//! tables open anyway, and a partition without a leader affects only its own keys.
 
 use super::reports::PollReport;
 use super::{ClusterMap, planner, policies};
@@ -193,8 +196,8 @@ pub(super) fn advance(
     }
 }
 
-/// Returns the map with the new schema in force, and with replicas for its new partitions. `generations`
-/// has the generation of each member's data directory.
+/// Returns the map with the new schema in force, and with replicas for its new partitions.
+/// `generations` has the generation of each member's data directory.
 fn with_schema(
     map: &ClusterMap,
     next: &Schema,

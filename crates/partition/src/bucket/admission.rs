@@ -1,5 +1,5 @@
-//! The checks of a request against the Bucket's memory budget, before it runs. Its growth is measured
-//! afterwards, in `local/metering.rs`.
+//! The checks of a request against the Bucket's memory budget, before it runs. Its growth is
+//! measured afterwards, in `local/metering.rs`.
 
 use super::{EventualReplicas, Evictor};
 use crate::Partition;
@@ -11,10 +11,11 @@ use quorate_batch::refusal::Refusal;
 use quorate_store::tables::TableSizes;
 use quorate_txn::protocol::ToPartition;
 
-/// Checks an operation that adds data. A follower accepts it, because it redirects it to the leader.
+/// Checks an operation that adds data. A follower skips the check, because the operation will be
+/// redirected to the leader.
 ///
-/// A write to an eventual table cannot be undone, so the size of its value is estimated here. That size is
-/// added to the batch's `cost`.
+/// A write to an eventual table cannot be undone, so the size of its value is estimated here. That
+/// size is added to the batch's `cost`.
 #[inline(never)]
 pub(super) fn admit_op<M: StateMachine>(
     memory: &Evictor,

@@ -2,8 +2,8 @@
 //!
 //! A batch runs in passes: prefetch the hash slots, the items and the collection contents, then
 //! execute. Its cache misses thus overlap, which is the largest single gain on the hot path. An
-//! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the batch's
-//! replies. The batch is parked until all holes are closed.
+//! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the
+//! batch's replies. The batch is parked until all holes are closed.
 
 use super::admission::admit_op;
 use super::parking::ParkedBatch;
@@ -73,8 +73,10 @@ impl BatchRun {
 
 impl<M: StateMachine> Bucket<M> {
     /// Runs a batch's operations in order, stopping early if the replies or the cost grow too
-    /// large. The batch is parked if an operation must wait for the log or a lock. `replies` must
-    /// be an empty buffer, which is reused for the result. It may have an allowance.
+    /// large. The batch is parked if an operation must wait for the log or a lock.
+    ///
+    /// `replies` must be empty, and is reused for the result. It may carry an *allowance*: the
+    /// requester's limit on the size of the replies in bytes.
     pub fn execute(
         &mut self,
         batch: Batch,
@@ -111,7 +113,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Runs the first operation of a batch that has no reply yet. Returns whether the batch may continue.
+    /// Runs the first operation of a batch that has no reply yet. Returns whether the batch may
+    /// continue.
     #[inline(always)]
     pub(super) fn execute_next(
         &mut self,
@@ -175,7 +178,8 @@ impl<M: StateMachine> Bucket<M> {
             return false;
         }
         replies.end();
-        // Replication between eventual replicas repeats a whole batch that stops, so it would never finish.
+        // Replication between eventual replicas repeats a whole batch that stops, so it would never
+        // finish.
         let is_outdated = self.memory.budget.needs_measurement() && M::is_metered(op.head.code);
         run.cost <= BATCH_COST_MAX && !is_outdated
     }

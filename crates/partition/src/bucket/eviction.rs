@@ -32,10 +32,12 @@ const STEPS_MAX: usize = 64 * STEPS;
 /// suspension therefore causes no errors.
 const SUSPENDED_EXCESS_PART: usize = 8;
 
-/// Up to 1/n of a cache may be over its limit until the next tick divides that excess among the pools.
+/// Up to 1/n of a cache may be over its limit until the next tick divides that excess among the
+/// pools.
 const SLACK_PART: usize = 5;
 
-/// The time in ms for which another node's report is valid. A node that is cut off must not block writes.
+/// The time in ms for which another node's report is valid. A node that is cut off must not block
+/// writes.
 const REPORT_MS: u64 = 2_500;
 
 /// The state of the node's process, which only an actor can observe.
@@ -96,7 +98,7 @@ struct Cache {
     pool: TableUsage,
     /// The pool's bytes at the end of the previous round.
     previous: usize,
-    /// The bytes that the pool must still evict in this tick, and those that it had to at the start.
+    /// The bytes that the pool must still evict in this tick, out of the `assigned` total.
     debt: usize,
     assigned: usize,
     /// The pool's part of the largest excess that a follower has reported in this tick.
@@ -191,7 +193,8 @@ impl Evictor {
     fn node_usage(&self) -> MemoryUsage {
         let mut node = self.others;
         node += &self.own;
-        // Deleted collections can share blocks, which then count several times. The heap is an upper bound.
+        // Deleted collections can share blocks, which then count several times. The heap is an
+        // upper bound.
         if let heap @ 1.. = meter::heap() {
             let shared = node.total.saturating_sub(heap).min(node.garbage);
             (node.total, node.garbage) = (node.total - shared, node.garbage - shared);
@@ -248,7 +251,8 @@ impl Evictor {
         partitions.activate_all();
     }
 
-    /// Sets the state of the node's process for the next update of the budget. Returns whether it has changed.
+    /// Sets the state of the node's process for the next update of the budget. Returns whether it
+    /// has changed.
     #[inline]
     pub fn set_conditions(&mut self, conditions: NodeConditions) -> bool {
         std::mem::replace(&mut self.conditions, conditions) != conditions
@@ -339,8 +343,8 @@ impl Evictor {
         (limits.capacity < self.conditions.capacity).then_some(*node)
     }
 
-    /// Returns the most bytes that concurrent writes may leave in a key of an eventual table. It does not
-    /// depend on the usage, so that a backup can be restored in any order.
+    /// Returns the most bytes that concurrent writes may leave in a key of an eventual table. It
+    /// does not depend on the usage, so that a backup can be restored in any order.
     pub(super) fn record_bytes_max(&self) -> usize {
         self.limits.available.part(quorate_base::size::MEMORY_PER_RECORD)
     }
@@ -443,7 +447,8 @@ impl Evictor {
                 cache.assigned = cache.part_of(excess).max(reported);
                 cache.debt = cache.assigned;
             }
-            // Between ticks, a pool compensates for its own growth unless the other pools soon will.
+            // Between ticks, a pool compensates for its own growth unless the other pools soon
+            // will.
             let others = excess.evictable.saturating_sub(cache.pool.evictable);
             let slack =
                 (excess.evictable / SLACK_PART).min(self.limits.available.part(OVERDRAFT_PART));

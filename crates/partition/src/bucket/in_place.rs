@@ -1,13 +1,18 @@
-//! Execution of a batch of scripts directly on the leader of their keys, without locks or a
-//! Coordinator.
+//! Execution of a batch of scripts directly on the leader of their keys. Nothing else runs on the
+//! Bucket meanwhile, so the scripts need no locks and no Coordinator.
 //!
-//! A script may use any of the Bucket's in-memory partitions, and its effects are applied
-//! immediately. Alternatively it may use one logged partition. It then runs on that partition's tables,
-//! which undo its writes if it is abandoned. Otherwise they go into one entry, and its reply waits for
-//! that entry. A key cannot be opened if its leader is elsewhere, or it is locked.
+//! A script's writes must take effect atomically, which entries in two logs would not. A batch may
+//! therefore use only one of the following:
 //!
-//! The batch may also contain ordinary operations on that logged partition. They run between the scripts,
-//! so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.
+//! - Any of the Bucket's in-memory partitions. The writes are applied immediately.
+//! - One partition with a log. A script runs on that partition's tables, its writes go into one
+//!   entry, and its reply waits for the commit. The writes of an abandoned script are undone.
+//!
+//! A script *opens* each key before using it. Opening fails if the key breaks this rule, is locked,
+//! or has its leader elsewhere.
+//!
+//! The batch may also contain ordinary operations on the partition with the log. They run between
+//! the scripts, so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.
 
 use super::batches::BatchRun;
 use super::{Bucket, Executed, Outbox};
@@ -38,8 +43,8 @@ pub struct InPlace<'a, M> {
     /// in-memory partitions.
     logged: Option<PartitionId>,
     is_unlogged: bool,
-    /// Whether the batch has read or made an uncommitted write. If so, even the replies of read-only
-    /// scripts are held.
+    /// Whether the batch has read or made an uncommitted write. If so, even the replies of
+    /// read-only scripts are held.
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
     timestamp: Option<Millis>,
@@ -50,7 +55,8 @@ pub struct InPlace<'a, M> {
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Starts a batch of scripts that was sent to the partition `home`. `replies` is the batch's empty buffer.
+    /// Starts a batch of scripts that was sent to the partition `home`. `replies` is the batch's
+    /// empty buffer.
     pub fn in_place(&mut self, home: PartitionId, replies: &Replies, now: Now) -> InPlace<'_, M> {
         let run = self.begin_batch(replies);
         InPlace {
@@ -71,8 +77,9 @@ impl<M: StateMachine> Bucket<M> {
 impl<M: StateMachine> InPlace<'_, M> {
     /// Runs an ordinary operation and appends its reply. Returns whether the batch may continue.
     ///
-    /// An operation that would have to wait for a lock or a leader ends the batch unanswered. The sender
-    /// repeats everything from the first unanswered request on, so no later one may take effect.
+    /// An operation that would have to wait for a lock or a leader ends the batch unanswered. The
+    /// sender repeats everything from the first unanswered request on, so no later one may take
+    /// effect.
     pub fn execute(&mut self, op: &Op<'_>, replies: &mut Replies, out: &mut Outbox) -> bool {
         let is_ready = |home: &Partition<M>| {
             home.local.kind.executes_ahead()
@@ -88,10 +95,12 @@ impl<M: StateMachine> InPlace<'_, M> {
         may_continue
     }
 
-    /// Returns whether a key of the batch's partition still has its watched version, or `None` if it cannot be opened.
+    /// Returns whether a watched key is unchanged since its `WATCH`, or `None` if the key cannot be
+    /// used in place, for example because it is locked.
     ///
-    /// The transaction then runs on copies. An undone write would count as a change, so the transaction would
-    /// fail its own `WATCH` if it had to run again under locks.
+    /// After this call, the transaction runs on copies of its keys, because it may yet be abandoned
+    /// and retried under locks. A write to the real tables counts as a change even if it is undone,
+    /// so the retry would fail its own `WATCH`.
     pub fn is_unchanged(&mut self, watched: &Watched) -> Option<bool> {
         self.is_watching = true;
         let key = self.partition(self.home)?.replica().tables().key(watched.table, &watched.key);
@@ -103,8 +112,11 @@ impl<M: StateMachine> InPlace<'_, M> {
         )
     }
 
-    /// Completes the script at position `index` in the batch, and executes its effects unless they `have_run`.
-    /// In a logged partition, holds the reply unless the script has only read committed data under a lease.
+    /// Completes the script at position `index` in the batch. `effects` are its writes, which are
+    /// executed now unless they `have_run` on the tables already.
+    ///
+    /// In a partition with a log, the reply waits for a commit, unless the batch has only read
+    /// committed data and the leader holds its lease.
     pub fn commit(&mut self, index: usize, effects: &Batch, have_run: bool) {
         let (now, first_event) = (self.now, self.close_tables(have_run));
         (self.timestamp, self.is_watching) = (None, false);
@@ -131,8 +143,8 @@ impl<M: StateMachine> InPlace<'_, M> {
         }
     }
 
-    /// Ends the running script's access to the tables, and undoes its changes unless they are `kept`.
-    /// Returns the index of its first keyspace event.
+    /// Ends the running script's access to the tables, and undoes its changes unless they are
+    /// `kept`. Returns the index of its first keyspace event.
     #[inline]
     fn close_tables(&mut self, kept: bool) -> Option<usize> {
         let attempt = self.before.take()?;
@@ -142,11 +154,13 @@ impl<M: StateMachine> InPlace<'_, M> {
         attempt.first_event
     }
 
-    /// Checks that the running script's writes fit. `sent` is the size of its effects if it adds data.
-    /// `on_copies` returns their growth if they have not run on the tables.
+    /// Checks that the running script's writes fit in the memory budget.
+    ///
+    /// `sent` is the size of the write commands in bytes, or `None` if they add no data. If the
+    /// script ran on copies of its keys, `on_copies` is called for the growth of each table.
     ///
     /// # Errors
-    /// Returns the reason if they do not. The caller must then commit no effects.
+    /// Returns the reason if the writes do not fit. The caller must then commit none of them.
     #[inline]
     pub fn admit(
         &self,
@@ -171,8 +185,8 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.bucket.memory.budget.needs_measurement()
     }
 
-    /// Returns the size of a batch's replies above which the remaining scripts are left for the sender to
-    /// resubmit.
+    /// Returns the size of a batch's replies above which the remaining scripts are left for the
+    /// sender to resubmit.
     pub fn reply_bytes_max(&self) -> usize {
         self.bucket.reply_bytes_max
     }

@@ -43,9 +43,12 @@ const ORDERED_CAMPAIGN_MS: u64 = 2_000;
 #[derive(Debug)]
 pub struct LeaderBalancer {
     placement: Arc<Placement>,
-    /// Overrides of the placement's preferred leader, by partition. An override ends when it has
-    /// caused a failback, because nodes can disagree: if node 2 forgets its override in a restart, it
-    /// returns the partition to node 1, which must not send it back for ever.
+    /// Overrides of the placement's preferred leader, by partition.
+    ///
+    /// An override is dropped after one automatic transfer, because nodes can disagree. Suppose
+    /// that the placement prefers node 1 and an override names node 2. Node 2 forgets the override
+    /// in a restart, and returns the partition to node 1. If node 1 kept its override, the two
+    /// would pass the leadership back and forth for ever.
     overrides: BTreeMap<PartitionId, NodeId>,
     /// The incarnation of each connected node, and the monotonic time in ms since which it has been
     /// connected. Leadership returns to a node only after `FAILBACK_AFTER_MS` of connection.

@@ -1,5 +1,5 @@
-//! The periodic work on a Bucket's tables, and the settings that control it: snapshots, backups, expiry, and the
-//! incremental growing and freeing of tables.
+//! The periodic work on a Bucket's tables, and the settings that control it: snapshots, backups,
+//! expiry, and the incremental growing and freeing of tables.
 
 use super::partition_set::TICKS_A_SECOND;
 use super::{Outbox, PartitionSet};
@@ -12,8 +12,8 @@ use quorate_store::collection::Thresholds;
 /// The number of active expiry steps per tick that a partition with a backlog gets at least.
 const EXPIRE_STEPS_MAX: usize = 16;
 
-/// The number of steps per tick that a Bucket's partitions share, so that one large partition keeps up as
-/// well as several small ones. These steps take a few milliseconds.
+/// The number of steps per tick that a Bucket's partitions share, so that one large partition keeps
+/// up as well as several small ones. These steps take a few milliseconds.
 pub(super) const EXPIRE_SHARED_STEPS_MAX: usize = 64;
 
 /// The time in which active expiry tries to visit all keys.
@@ -34,7 +34,8 @@ pub struct Maintenance {
     /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
     /// larger, its size applies instead.
     pub snapshot_after: u64,
-    /// The most bytes that backups may retain in this Bucket. Above that, all of them are abandoned.
+    /// The most bytes that backups may retain in this Bucket. Above that, all of them are
+    /// abandoned.
     pub backup_bytes_max: usize,
     /// Whether any client subscribes to keyspace events.
     pub(super) events_enabled: bool,
@@ -78,8 +79,8 @@ impl Maintenance {
             .for_each(|partition| partition.local.replica.set_thresholds(thresholds));
     }
 
-    /// Applies the settings to a partition, which lacks them after it has installed a snapshot. Requests a
-    /// snapshot if one is due. `is_full` is whether the node's memory is exhausted.
+    /// Applies the settings to a partition, which lacks them after it has installed a snapshot.
+    /// Requests a snapshot if one is due. `is_full` is whether the node's memory is exhausted.
     pub(super) fn visit<M: StateMachine>(
         &self,
         partition: &mut Partition<M>,

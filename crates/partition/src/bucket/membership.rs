@@ -4,13 +4,16 @@
 //!
 //! - A node has announced a new *generation* of its replica, because the old one lost acknowledged
 //!   state. See [`Group::replacement`].
-//! - The placement has a [`Move`] for the partition. The leader carries out the move's current phase,
-//!   and reports the result to the controller.
+//! - The placement has a [`Move`] for the partition. The leader carries out the move's current
+//!   phase, and reports the result to the controller.
 //!
-//! A leader's placement may be out of date. It therefore adds a replica only if the node announced it
-//! for the same assignment, and switches the voters only in the term that the move names.
+//! A leader's placement may be out of date, and must not revive an aborted move. The leader
+//! therefore adds a replica only if the replica's node announced it for the assignment that the
+//! leader knows. It switches the voters only in the term that the move names: a switch approved for
+//! term 5 is not carried out by the leader of term 6.
 //!
-//! A change of leader would restart a backup, so the leader's own replica does not leave during one.
+//! A change of leader would restart a backup, so the leader's own replica does not leave during
+//! one.
 
 use super::Bucket;
 use super::leadership::transferee;
@@ -55,7 +58,7 @@ impl Reconciler<'_> {
             && !self.liveness.is_unavailable(replica.node())
     }
 
-    /// Returns the healthy learners on those of the `nodes` that have no voter.
+    /// Returns the healthy learners whose node is among `nodes` and has no voter.
     fn promotable(&self, nodes: &[NodeId]) -> Vec<ReplicaId> {
         let members = self.group.members();
         let is_promotable = |learner: &ReplicaId| {
@@ -99,8 +102,8 @@ impl Reconciler<'_> {
             .or_else(|| self.move_step(active?))
     }
 
-    /// Returns the change that restores voters after an unsafe recovery has made them learners. It keeps
-    /// the number of voters odd: two voters survive fewer failures than one.
+    /// Returns the change that restores voters after an unsafe recovery has made them learners. It
+    /// keeps the number of voters odd: two voters survive fewer failures than one.
     fn regrowth(&self, nodes: &[NodeId]) -> Option<MemberChange> {
         let mut new = self.promotable(nodes);
         if (self.group.members().voters.len() + new.len()).is_multiple_of(2) {
@@ -126,8 +129,8 @@ impl Reconciler<'_> {
             .or_else(|| self.switch(moving).filter(|_| may_switch))
     }
 
-    /// Returns the change to the voters after the move, if all new replicas are healthy and the group
-    /// would be no weaker afterwards.
+    /// Returns the change to the voters after the move, if all new replicas are healthy and the
+    /// group would be no weaker afterwards.
     fn switch(&self, moving: &Move) -> Option<MemberChange> {
         let (voters, nodes) = (&self.group.members().voters, self.assignment.replicas_after_move());
         let new = self.promotable(&nodes);
@@ -185,8 +188,8 @@ impl<M: StateMachine> Bucket<M> {
                 }
                 continue;
             }
-            // A handover that has begun must finish despite a backup, because a sole replica then needs
-            // both nodes.
+            // A handover that has begun must finish despite a backup, because a sole replica then
+            // needs both nodes.
             let is_ready =
                 |one: &Progress| reconciler.is_healthy(one.id) && group.knows_members(one.id);
             if let Some(successor) =
@@ -197,8 +200,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Adds this Bucket's partitions to the report of node `own`. A change of the tables needs to know
-    /// of all leaders.
+    /// Adds this Bucket's partitions to the report of node `own`. A change of the tables needs to
+    /// know of all leaders.
     pub fn report(&self, own: NodeId, are_tables_changing: bool, report: &mut PollReport) {
         let is_viable = |partition: &&Partition<M>| {
             let assignment = self.leaders.placement().assignment(partition.id());
@@ -216,8 +219,8 @@ impl<M: StateMachine> Bucket<M> {
         report.led.extend(self.leader_reports(are_tables_changing));
     }
 
-    /// Returns whether a partition is led here and may be sealed: all voters would soon learn of that, and no
-    /// backup would have to start again.
+    /// Returns whether a partition is led here and may be sealed for a split or merge. All voters
+    /// must be keeping up, so that they soon apply the seal, and no backup may be running.
     pub(super) fn is_steady(&self, partition: &Partition<M>) -> bool {
         let (id, liveness) = (partition.id(), &self.liveness);
         let Some((pipeline, assignment)) =
@@ -260,8 +263,8 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions().filter(|one| one.is_led_here() && !is_pinned(one)).map(report).collect()
     }
 
-    /// Adds the load and the evictable bytes of the partitions that this node leads to a report, and
-    /// whether they have keys of the `closed` tables.
+    /// Adds the load and the evictable bytes of the partitions that this node leads to a report,
+    /// and whether they have keys of the `closed` tables.
     pub fn report_details(&mut self, closed: TableSet, now: Now, details: &mut ReportDetails) {
         let led = self.partitions().filter(|one| one.is_led_here());
         let led: Vec<_> = led.map(|one| (one.id(), one.operations())).collect();
@@ -272,7 +275,8 @@ impl<M: StateMachine> Bucket<M> {
         }
         for (id, _) in led.into_iter().filter(|_| !closed.is_empty()) {
             let Some(partition) = self.partition_mut(id) else { continue };
-            // A deposed leader lacks later writes, and an acknowledged one may still hold its locks.
+            // A deposed leader lacks later writes, and an acknowledged one may still hold its
+            // locks.
             let leads = partition.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now));
             let is_locked = partition.locks().is_some_and(|locks| locks.holds_any_of(closed));
             let tables = partition.replica().tables();
@@ -312,7 +316,8 @@ impl<M: StateMachine> Bucket<M> {
         for &id in partitions {
             let Some(partition) = self.partition_mut(id) else { continue };
             let has_resigned = partition.pipeline_mut().is_some_and(|one| one.group_mut().resign());
-            // An in-memory partition never steps down. It is dropped only if an operator has abandoned it.
+            // An in-memory partition never steps down. It is dropped only if an operator has
+            // abandoned it.
             if has_resigned || partition.pipeline().is_some() && partition.has_waiting_requests() {
                 is_done = false;
                 continue;
@@ -333,8 +338,9 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Starts the first election of a new group, if the local replica is its only voter or its preferred
-    /// leader. A replica that joins an existing group knows no voters, and does not campaign.
+    /// Starts the first election of a new group, if the local replica is its only voter or its
+    /// preferred leader. A replica that joins an existing group knows no voters, and does not
+    /// campaign.
     pub fn campaign_if_founder(&mut self, id: PartitionId) {
         let (is_running, preferred) = (!self.participation.is_paused(), self.leaders.preferred(id));
         let pipeline = self.partition_mut(id).and_then(Partition::pipeline_mut);
@@ -345,8 +351,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Lets these in-memory partitions continue without the logs of their moves, and returns whether all
-    /// do. Otherwise the caller must flush, and try again.
+    /// Lets these in-memory partitions continue without the logs of their moves, and returns
+    /// whether all do. Otherwise the caller must flush, and try again.
     pub fn close_logs(&mut self, ids: &[PartitionId], now: Now, out: &mut super::Outbox) -> bool {
         let (mut is_done, mut turn) = (true, self.ready_output.take().unwrap_or_default());
         for &id in ids {
@@ -358,9 +364,9 @@ impl<M: StateMachine> Bucket<M> {
         is_done
     }
 
-    /// Records that a node has been removed from the cluster. It counts as restarted for good, so the
-    /// partitions finish its transactions and discard their outcomes. Returns false if the removal
-    /// was already known.
+    /// Records that a node has been removed from the cluster. It counts as restarted for good, so
+    /// the partitions finish its transactions and discard their outcomes. Returns false if the
+    /// removal was already known.
     pub fn node_removed(&mut self, node: NodeId, now: Now, out: &mut super::Outbox) -> bool {
         let is_new = self.liveness.incarnations.get(&node) != Some(&Incarnation::REMOVED);
         if is_new {
@@ -390,8 +396,9 @@ fn propose(
             if let ([old], [new]) = (&old[..], &new[..]) {
                 log::info!(target: "raft", "partition {id}: replica {new} replaces {old}");
             }
-            // A follower sets its clock from the latest timestamp, which is old in an idle partition.
-            // This entry changes nothing, but gives a new voter the current time before it can lead.
+            // A follower sets its clock from the latest timestamp, which is old in an idle
+            // partition. This entry changes nothing, but gives a new voter the current time before
+            // it can lead.
             let node = pipeline.group().id().node();
             pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
         }

@@ -5,14 +5,14 @@
 //! has reached one of them. A full cache therefore never causes an error in another table; it
 //! shrinks instead.
 //!
-//! Only a leader can evict, so each Bucket is responsible for the partitions that it leads: its *pool*. Once
-//! per tick, all pools shed the same fraction of their keys, so that a cache behaves as one pool per node.
-//! A node reports its excess to the leaders on other nodes.
+//! Only a leader can evict, so each Bucket is responsible for the partitions that it leads: its
+//! *pool*. Once per tick, all pools shed the same fraction of their keys, so that a cache behaves
+//! as one pool per node. A node reports its excess to the leaders on other nodes.
 //!
 //! # Example
 //!
-//! A full cache of 24 MB has four pools of 6 MB, and 3 MB are written to one of them. The excess is a ninth
-//! of the cache. At the next tick, that pool evicts 1 MB, and each of the others 0.67 MB.
+//! A full cache of 24 MB has four pools of 6 MB, and 3 MB are written to one of them. The excess is
+//! a ninth of the cache. At the next tick, that pool evicts 1 MB, and each of the others 0.67 MB.
 
 use crate::budget::MemoryBudget;
 use quorate_base::eviction::EvictionPolicy;
@@ -22,11 +22,13 @@ use quorate_base::meter;
 use quorate_store::eviction::CacheExcess;
 use quorate_store::tables::TableUsage;
 
-/// Caches leave 1/n of the capacity unused. Evicted keys become overhead until their pages are empty, which
-/// lowers the capacity. Without this margin, a cache would therefore evict until it is empty.
+/// Caches leave 1/n of the capacity unused. Evicted keys become overhead until their pages are
+/// empty, which lowers the capacity. Without this margin, a cache would therefore evict until it is
+/// empty.
 const CACHE_MARGIN_PART: usize = 12;
 
-/// The overdraft is 1/n of the node's memory. A cache may exceed its limit by as much until the next tick.
+/// The overdraft is 1/n of the node's memory. A cache may exceed its limit by as much until the
+/// next tick.
 pub(super) const OVERDRAFT_PART: usize = 32;
 
 /// The fewest allocated bytes between two measurements.
@@ -56,7 +58,8 @@ pub struct TableLimit {
 /// The memory usage of a Bucket or a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// The bytes that count towards the node's limit: the client tables, and data that is being freed.
+    /// The bytes that count towards the node's limit: the client tables, and data that is being
+    /// freed.
     pub total: usize,
     /// The part of `total` that is being freed, or that a snapshot or backup has buffered. Evicting
     /// keys would increase it.
@@ -103,8 +106,8 @@ impl MemoryLimits {
         MemoryBudget { rooms, capacity, overdraft, volume_max, ..MemoryBudget::unlimited() }
     }
 
-    /// Returns the bytes that a table's replicas must shed on a node with this usage and capacity. If the node
-    /// is over its limit, each table sheds the same fraction of its evictable bytes.
+    /// Returns the bytes that a table's replicas must shed on a node with this usage and capacity.
+    /// If the node is over its limit, each table sheds the same fraction of its evictable bytes.
     pub(super) fn excess(
         &self,
         table: TableIndex,

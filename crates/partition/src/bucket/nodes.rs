@@ -1,5 +1,5 @@
-//! A Bucket's reactions to its cluster: the placement of replicas, the formation, and other nodes that come
-//! and go.
+//! A Bucket's reactions to its cluster: the placement of replicas, the formation, and other nodes
+//! that come and go.
 
 use super::{Bucket, Outbox};
 use crate::Partition;
@@ -43,8 +43,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Records the replicas that a node has announced. Its replicas of earlier generations have lost
-    /// their state.
+    /// Records the replicas that a node has announced. Its replicas of earlier generations have
+    /// lost their state.
     pub fn record_replicas(&mut self, node: NodeId, replicas: &[AnnouncedReplica]) {
         for replica in replicas.iter().filter(|one| one.since != AnnouncedReplica::WRITER) {
             self.liveness.announcements.record(node, *replica);
@@ -52,7 +52,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Starts transferring the partitions that are led here. See [`super::LeaderBalancer::hand_over`].
+    /// Starts transferring the partitions that are led here. See
+    /// [`super::LeaderBalancer::hand_over`].
     pub fn hand_over(&mut self) -> usize {
         self.leaders.hand_over(&mut self.partitions, &self.liveness)
     }

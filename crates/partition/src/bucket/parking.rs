@@ -1,5 +1,9 @@
 //! Parked batches: storage for batches that wait for the log or a lock, and delivery of their
 //! missing replies.
+//!
+//! A Bucket never blocks, yet it returns a batch's replies together and in order. Take `GET a`,
+//! `GET b` with `a` locked. `GET b` runs at once, and the batch is parked with a *hole* in place of
+//! the first reply. Once `a` is unlocked, `GET a` fills the hole and the batch completes.
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;
@@ -21,8 +25,8 @@ use std::marker::PhantomData;
 #[derive(Debug)]
 pub(super) struct ParkedBatch {
     batch: Batch,
-    /// The replies that were computed immediately, including the held ones. An operation that has not
-    /// run has an empty reply here.
+    /// The replies that were computed immediately, including the held ones. An operation that has
+    /// not run has an empty reply here.
     replies: Replies,
     /// The concatenated replies that arrived later. `places` gives each operation's byte range in
     /// this buffer, and is empty until the first one arrives.
@@ -37,8 +41,9 @@ impl ParkedBatch {
         ParkedBatch { batch, replies, late: Vec::new(), places: Vec::new(), holes }
     }
 
-    /// Replaces an operation's reply with the bytes of `late` from `start` on. Returns false if the batch
-    /// has stopped at that operation and dropped its reply, so that the sender resubmits it anyway.
+    /// Replaces an operation's reply with the bytes of `late` from `start` on. Returns false if the
+    /// batch has stopped at that operation and dropped its reply, so that the sender resubmits it
+    /// anyway.
     fn replace_reply(&mut self, index: u32, start: usize) -> bool {
         self.places.resize(self.replies.len(), NO_LATE_REPLY);
         let place = self.places.get_mut(index as usize);
@@ -59,7 +64,8 @@ pub struct Parking<M> {
     /// A slab with reusable slots, each with its generation.
     places: Vec<(u32, Option<ParkedBatch>)>,
     free: Vec<u32>,
-    /// The operations that wait for a lock, each with its partition and its deadline on `timeout_clock`.
+    /// The operations that wait for a lock, each with its partition and its deadline on
+    /// `timeout_clock`.
     tickets: BTreeMap<Ticket, (OpWaiter, PartitionId, u64)>,
     last_ticket: u64,
     lock_wait_ms: u64,
@@ -136,7 +142,8 @@ impl<M: StateMachine> Parking<M> {
         partition.wait(ticket, lock_requests, &mut out.effects);
     }
 
-    /// Resumes a request that the lock manager has granted: an operation of a batch, or a transaction.
+    /// Resumes a request that the lock manager has granted: an operation of a batch, or a
+    /// transaction.
     pub(super) fn granted(
         &mut self,
         partition: &mut Partition<M>,
@@ -179,8 +186,8 @@ impl<M: StateMachine> Parking<M> {
         }
     }
 
-    /// Delivers the outcomes of a partition's ready cycle, and removes them from `turn`. If the partition has lost
-    /// its leadership, its operations that wait for locks are redirected.
+    /// Delivers the outcomes of a partition's ready cycle, and removes them from `turn`. If the
+    /// partition has lost its leadership, its operations that wait for locks are redirected.
     #[inline]
     pub(super) fn deliver(
         &mut self,

@@ -1,8 +1,12 @@
 //! Decides which of a Bucket's replicas take part in raft.
 //!
-//! A replica that has lost data could vote twice in a term, or help to elect a leader that lacks a committed
-//! entry. It is therefore a *suspect*, and ignores raft, until the node has decided whether it needs a new
-//! identity. With an empty disk, a node learns that only when the cluster is formed, so it pauses all groups.
+//! A replica that has lost data could vote twice in a term, or help to elect a leader that lacks a
+//! committed entry. Suppose that nodes 1 and 2 commit entry 9, and node 2 then loses it. If node 2
+//! voted for node 3, which never had the entry, an acknowledged write would vanish.
+//!
+//! A replica that may have lost data is therefore a *suspect*. It ignores raft until its node has
+//! decided whether it needs a new replica id. A node with an empty disk may be new or wiped, and
+//! learns which only when the cluster is formed. Until then it pauses all its groups.
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;
@@ -17,8 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of raft messages buffered while the raft groups are paused.
 const PAUSED_MESSAGES_MAX: usize = 4096;
 
-/// How long a new partition's raft messages wait for its keys, in ms, and how many may wait. A replica that answers
-/// without its keys is sent a snapshot, although the keys are usually only a millisecond away.
+/// How long a new partition's raft messages wait for its keys, in ms, and how many may wait. A
+/// replica that answers without its keys is sent a snapshot, although the keys are usually only a
+/// millisecond away.
 const KEYS_WAIT_MS: u64 = 2_000;
 const WAITING_MESSAGES_MAX: usize = 256;
 
@@ -51,8 +56,8 @@ impl Participation {
         self.waiting.remove(&id);
     }
 
-    /// Makes a replica a suspect until [`Participation::resolve_unverified`], because it may have lost
-    /// acknowledged data.
+    /// Makes a replica a suspect until [`Participation::resolve_unverified`], because it may have
+    /// lost acknowledged data.
     pub fn mark_unverified(&mut self, id: PartitionId) {
         self.suspects.insert(id);
         self.unverified.insert(id);
@@ -68,8 +73,8 @@ impl Participation {
         self.unverified.iter().copied()
     }
 
-    /// Lets a suspect participate in raft again. It takes the new identity in `setup`, or keeps its own if
-    /// `setup` is `None`.
+    /// Lets a suspect participate in raft again. It takes the new identity in `setup`, or keeps its
+    /// own if `setup` is `None`.
     ///
     /// # Errors
     /// Returns a description if the replica cannot take the new identity.
@@ -107,12 +112,14 @@ impl Participation {
         }
     }
 
-    /// Holds a replica's raft messages back for a while, because a split or merge is about to supply its keys.
+    /// Holds a replica's raft messages back for a while, because a split or merge is about to
+    /// supply its keys.
     pub(super) fn wait_for_keys(&mut self, id: PartitionId) {
         self.waiting.insert(id, Vec::new());
     }
 
-    /// Delivers the messages of the replica that `has_keys` now, and of those that have waited too long.
+    /// Delivers the messages of the replica that `has_keys` now, and of any that has waited too
+    /// long.
     pub(super) fn end_waits<M: StateMachine>(
         &mut self,
         partitions: &mut PartitionSet<M>,
@@ -124,7 +131,7 @@ impl Participation {
                 || messages.first().is_some_and(|(at, _)| at + KEYS_WAIT_MS <= now.mono)
         });
         for (id, messages) in ended.collect::<Vec<_>>() {
-            // The next message of a faulty sender is reported.
+            // Ignore errors: a faulty sender is reported when its next message arrives.
             messages.iter().for_each(|(_, message)| _ = self.deliver(partitions, id, message, now));
         }
     }
@@ -178,8 +185,8 @@ impl Participation {
         Ok(())
     }
 
-    /// Reports the unverified replicas that have become voters and are no longer suspects, and the replicas that
-    /// have diverged.
+    /// Reports the unverified replicas that have become voters and are no longer suspects, and the
+    /// replicas that have diverged.
     pub(super) fn verify<M: StateMachine>(
         &mut self,
         partitions: &PartitionSet<M>,

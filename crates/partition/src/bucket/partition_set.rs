@@ -3,8 +3,8 @@
 //! A partition is *dirty* while it needs a ready cycle, which the next flush runs.
 //!
 //! A replicated partition becomes *dormant* once its raft group is quiescent and none of its timers
-//! is needed. A request or raft message that gives it work makes it active again. The cost of an idle
-//! Bucket is thus almost independent of its number of partitions.
+//! is needed. A request or raft message that gives it work makes it active again. The cost of an
+//! idle Bucket is thus almost independent of its number of partitions.
 //!
 //! Every partition is still visited every five seconds. That suffices for the slow timers, such as
 //! the expiry of watches and the snapshot of a mostly obsolete log.
@@ -38,7 +38,8 @@ pub struct PartitionSet<M> {
     leader_only: BTreeSet<PartitionId>,
     dirty: Vec<PartitionId>,
 
-    /// Whether a partition has become active or dormant since [`PartitionSet::take_activity_change`].
+    /// Whether a partition has become active or dormant since
+    /// [`PartitionSet::take_activity_change`].
     has_activity_changed: bool,
     /// Whether an active partition may have running raft timers.
     pub(super) needs_raft_ticks: bool,
@@ -226,8 +227,8 @@ impl<M: StateMachine> PartitionSet<M> {
         self.held.iter_mut().filter(|one| one.is_active).map(|one| &mut one.partition)
     }
 
-    /// Returns whether [`Bucket::tick_raft`](super::Bucket::tick_raft) may have work. Any call of the Bucket
-    /// can make this true again.
+    /// Returns whether [`Bucket::tick_raft`](super::Bucket::tick_raft) may have work. Any call of
+    /// the Bucket can make this true again.
     #[inline]
     pub fn needs_raft_ticks(&self) -> bool {
         self.needs_raft_ticks

@@ -115,8 +115,8 @@ impl EventualReplicas {
         (own != op.head.partition).then(|| (own, M::quorum(op, usual)))
     }
 
-    /// Returns the quorum requests that the first `count` operations of a batch need before or after
-    /// their execution. Usually there are none.
+    /// Returns the quorum requests that the first `count` operations of a batch need before or
+    /// after their execution. Usually there are none.
     pub fn quorum_requests<M: StateMachine>(
         &self,
         partitions: &PartitionSet<M>,

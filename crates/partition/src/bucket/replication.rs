@@ -5,10 +5,13 @@
 //! number of writes. The queues are held only in memory. If the process exits or a queue overflows,
 //! anti-entropy finds the differences.
 //!
-//! Every message carries the receiver's address, which a flush of the table changes. A flush locks
-//! all replicas before any of them commits, and a sender learns addresses only while it has no
-//! pending transaction. A sender that knows a post-flush address has therefore applied the flush
-//! itself.
+//! A delayed message must not bring back keys after a `FLUSHDB`. Every message therefore carries
+//! the receiver's *address*: its writer ID and flush state. If node 1 sends `k` before a flush and
+//! node 2 receives it afterwards, the address is outdated and node 2 rejects the message.
+//!
+//! Node 1 must not retry with the new address while it still has `k`. A flush is a transaction that
+//! locks all replicas before any of them commits, and a sender learns addresses only while it has
+//! no pending transaction. Node 1 has thus applied the flush before it learns the new address.
 
 pub mod anti_entropy;
 pub mod tombstones;
@@ -103,7 +106,7 @@ pub(super) struct HandoffQueue {
     /// The monotonic time in ms at which the hash tree leaves were last compared.
     pub(super) compared: Option<u64>,
     /// The remote replica's clock at the time of `compared`. Garbage collection extrapolates from
-    /// it to tell whether a record has expired everywhere.
+    /// it to decide whether a record has expired everywhere.
     pub(super) timestamp: Millis,
     /// The number of keys that anti-entropy has compared individually. `repairs` counts those that
     /// differed.
@@ -276,8 +279,8 @@ impl EventualReplicas {
         let Some(shared) = self.virtuals.get(&id).cloned() else { return };
         let first = match partition.pipeline() {
             Some(pipeline) => pipeline.group().id(),
-            // Without a log, a replica starts empty and needs a new writer ID. It can start more than
-            // once in an incarnation, but only with another assignment.
+            // Without a log, a replica starts empty and needs a new writer ID. It can start more
+            // than once in an incarnation, but only with another assignment.
             None if enabled(Rule::LostReplicasGetNewIds) => {
                 let number = incarnation.0.wrapping_add(since.wrapping_mul(0x9e37_79b9));
                 ReplicaId::new(node, number as u32)
@@ -304,20 +307,22 @@ impl EventualReplicas {
         self.collectors.remove(&id);
     }
 
-    /// Sets the cluster's partitions of eventual tables, for the replicas that are placed afterwards.
+    /// Sets the cluster's partitions of eventual tables, for the replicas that are placed
+    /// afterwards.
     pub fn set_partitions(&mut self, virtuals: Vec<VirtualPartition>) {
         for shared in virtuals.into_iter().map(Arc::new) {
             self.virtuals.extend(shared.copies.iter().map(|copy| (*copy, shared.clone())));
         }
     }
 
-    /// Sets the writer IDs that the data directory records. Call this before [`super::Bucket::place`].
+    /// Sets the writer IDs that the data directory records. Call this before
+    /// [`super::Bucket::place`].
     pub fn set_writers(&mut self, writers: BTreeMap<PartitionId, u32>) {
         self.writers = writers;
     }
 
-    /// Maps a virtual partition to the local replica that serves it. Other partition IDs are returned
-    /// unchanged.
+    /// Maps a virtual partition to the local replica that serves it. Other partition IDs are
+    /// returned unchanged.
     #[inline]
     pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
         self.served_by.get(requested).copied().unwrap_or(requested)

@@ -1,5 +1,8 @@
-//! A node's part in a [split or merge](quorate_cluster::map::repartition): the transfer of keys from its sealed
-//! replicas to its replicas of their children, which may be on other threads.
+//! A node's part in a [split or merge](quorate_cluster::map::repartition).
+//!
+//! The old partitions are the *parents*, and the new ones their *children*. A parent logs a *seal*,
+//! after which its keys never change. Each node then passes the keys from its replica of the parent
+//! to its replicas of the children, which may be on other threads.
 //!
 //! ```text
 //!  parent    serving ── seal applied ──▶ keyless
@@ -9,9 +12,9 @@
 //!                 └─────────────────── the leader's snapshot ──▶ an ordinary follower
 //! ```
 //!
-//! All replicas of a parent have the same keys after the seal, so all replicas of a child start alike. The lower
-//! path is for a node that has missed the seal. Its replica votes on both paths, so such a node counts as a follower
-//! that lags, and not as a lost one.
+//! All replicas of a parent have the same keys after the seal, so all replicas of a child start
+//! alike, and no key crosses the network. A node that has missed the seal takes the lower path. Its
+//! replica of the child may still vote in elections, like any follower that lags.
 
 use super::{Bucket, Outbox};
 use crate::partition::Partition;
@@ -31,7 +34,8 @@ pub struct Succession {
     parents: BTreeMap<PartitionId, Successors>,
     /// The slots of each child.
     children: BTreeMap<PartitionId, SlotRange>,
-    /// The local replicas that wait for their keys: their groups' first voters, and the keys so far.
+    /// The local replicas that wait for their keys: their groups' first voters, and the keys so
+    /// far.
     waiting: BTreeMap<PartitionId, (Vec<ReplicaId>, Vec<Inheritance>)>,
 }
 
@@ -82,8 +86,8 @@ impl Succession {
     ) {
         let has_passed =
             partition.replica().intents().is_empty() && self.take_keys(partition, now, out);
-        // Clients wait for the children. The seal's outcome, and then the commit index, must therefore reach the
-        // followers now, and not with the next tick or heartbeat.
+        // Clients wait for the children. The seal's outcome, and then the commit index, must
+        // therefore reach the followers now, and not with the next tick or heartbeat.
         let timestamp = partition.replica().last_timestamp();
         if let Some(pipeline) =
             partition.pipeline_mut().filter(|one| one.leads() && (has_passed || one.has_markers()))
@@ -120,7 +124,8 @@ impl Succession {
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Makes an empty replica wait for the keys of its parents. It then founds its group with these `voters`.
+    /// Makes an empty replica wait for the keys of its parents. It then founds its group with these
+    /// `voters`.
     pub fn await_keys(&mut self, id: PartitionId, voters: Vec<ReplicaId>) {
         self.succession.waiting.insert(id, (voters, Vec::new()));
         self.participation.wait_for_keys(id);
@@ -163,8 +168,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Returns the keys of a sealed partition whose log is being replayed. At the log's end, `is_final` ignores the
-    /// transactions that an unsafe recovery has left in doubt.
+    /// Returns the keys of a sealed partition whose log is being replayed. At the log's end,
+    /// `is_final` ignores the transactions that an unsafe recovery has left in doubt.
     pub fn take_recovered_keys(&mut self, id: PartitionId, is_final: bool) -> Vec<Inheritance> {
         let mut out = Outbox::default();
         if let Some(partition) = self.partitions.get_mut(id)
@@ -176,7 +181,8 @@ impl<M: StateMachine> Bucket<M> {
         out.inheritances
     }
 
-    /// Ends the waits that have timed out or become pointless, and retries the transfers that lacked a map.
+    /// Ends the waits that have timed out or become pointless, and retries the transfers that
+    /// lacked a map.
     pub(super) fn tick_succession(&mut self, now: Now, out: &mut Outbox) {
         self.participation.end_waits(&mut self.partitions, None, now);
         let is_saved =

@@ -20,8 +20,9 @@ pub struct Surveyor {
 }
 
 impl Surveyor {
-    /// Returns the thread's part of a survey, without its requests. `cpu_ms` is the thread's total CPU time. Only the
-    /// `oversized` partitions report their quantiles, which take a few milliseconds.
+    /// Returns the thread's part of a survey, without its requests. `cpu_ms` is the thread's total
+    /// CPU time. Only the `oversized` partitions report their quantiles, which take a few
+    /// milliseconds.
     pub fn survey<M: StateMachine>(
         &mut self,
         bucket: &Bucket<M>,

@@ -17,7 +17,8 @@ pub struct TailBudget {
 }
 
 impl TailBudget {
-    /// Makes these partitions keep entries. The node's `buckets` may keep `bytes_max` bytes together.
+    /// Makes these partitions keep entries. The node's `buckets` may keep `bytes_max` bytes
+    /// together.
     pub fn configure<M: StateMachine>(
         &mut self,
         all: &mut PartitionSet<M>,
@@ -37,8 +38,11 @@ impl TailBudget {
         partition.local.tail.is_enabled = self.partitions.contains(&partition.id());
     }
 
-    /// Shortens the longest tails until all fit beside the bytes that `others` hold, and returns their size. The archive
-    /// gives way to clients once the node has no free memory.
+    /// Drops the oldest entries of the longest tails until this Bucket is within its limit, and
+    /// returns the bytes that remain. `others` is the size of the other Buckets' tails.
+    ///
+    /// The limit is the larger of an equal share of the node's limit, and the room that `others`
+    /// leave. When the node runs out of memory, it falls as far as an eighth of that share.
     pub fn enforce<M: StateMachine>(&self, all: &mut PartitionSet<M>, others: usize) -> usize {
         if self.partitions.is_empty() {
             return 0;

@@ -1,7 +1,11 @@
-//! Confirmations that commits are logged here, so that the other participants can discard them.
+//! Confirmations that this partition has logged a transaction's commit.
 //!
-//! No client waits for confirmations, so many are batched into one message and one mutation. The
-//! batch is sent before the recipient would resend the commits.
+//! Another participant retains each commit for as long as this partition might query it. A
+//! confirmation lets that participant discard the record.
+//!
+//! No client waits for confirmations, so they are buffered until the next tick and share one
+//! message per recipient. The tick comes before the recipient would time out and resend the
+//! commits.
 
 use crate::effect::PartitionEffect;
 use crate::local::LocalReplica;

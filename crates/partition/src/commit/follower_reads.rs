@@ -1,12 +1,13 @@
-//! Grants of interactive transactions that a follower serves.
+//! Reads of locked keys that a follower serves, for transactions such as scripts. A *grant* is the
+//! answer to a lock request, and carries the keys' values.
 //!
-//! Large values need not cross the network if the Coordinator's node has a replica. The leader
-//! delegates the grant to that replica as a *follower read*, together with its applied index. The
-//! keys are locked, so every replica that has reached that index has the same values. If the locks
-//! are lost meanwhile, the transaction can neither prepare nor confirm.
+//! Large values need not cross the network if the Coordinator's node has a replica. Suppose that a
+//! script on node 2 locks `a` at the leader, node 1, which has applied entry 40. Node 1 sends that
+//! index instead of the value, and node 2 reads its own replica once it has applied entry 40 too.
+//! The lock keeps the two values equal. If the lock is lost meanwhile, the attempt cannot commit.
 //!
-//! The replica must also have applied an entry of the leader's term. After a power loss on a majority, it
-//! may have reached the index with entries that the leader has lost.
+//! The replica must also have applied an entry of the leader's term. After a power loss on a
+//! majority, it may have reached the index with entries that the leader has lost.
 
 use super::CommitContext;
 use crate::effect::PartitionEffect;

@@ -251,7 +251,8 @@ impl Leader {
     }
 }
 
-/// Returns whether a request is the node's own. A standby marks its reads with a key of the catalog, which no script can lock.
+/// Returns whether a request is the node's own. A standby marks its reads with a key of the
+/// catalog, which no script can lock.
 fn is_maintenance<M: StateMachine>(Lock { part, .. }: &Lock) -> bool {
     let is_marked = part
         .locks
@@ -261,8 +262,8 @@ fn is_maintenance<M: StateMachine>(Lock { part, .. }: &Lock) -> bool {
         && part.batch.heads().all(|head| M::is_maintenance(head.code))
 }
 
-/// Returns the size of the requested keys' values, unless they exceed a transaction's cost limits. Large
-/// collections are not counted if they `are_shared` rather than copied.
+/// Returns the size of the requested keys' values, unless they exceed a transaction's cost limits.
+/// Large collections are not counted if they `are_shared` rather than copied.
 fn collected_bytes(
     tables: &Tables,
     lock_requests: &[LockRequest],

@@ -160,11 +160,13 @@ impl Leader {
         self.propose(Mutation::Decide(txn, Decision::Abort), completion, cx);
     }
 
-    /// Answers another participant's query about an outcome.
+    /// Answers a participant that queries a transaction's outcome because the primary has lost its
+    /// state.
     ///
-    /// The requester relies on the answer. A transaction that has not prepared here is therefore
-    /// aborted first. The answer "undecided" is sent only once no outcome can arrive any more;
-    /// until then the requester retries.
+    /// The requester aborts if no answer reports a commit, so the answer must stay true. If the
+    /// transaction has not prepared here, it is aborted first, which blocks a late prepare. If it
+    /// has, "undecided" is sent only once no commit can arrive from the primary or the Coordinator.
+    /// Until then there is no answer, and the requester retries.
     pub(super) fn on_status_query<M: StateMachine>(
         &mut self,
         txn: TxnId,

@@ -1,9 +1,13 @@
 //! Polling for missing votes. The Coordinator polls the voters, or the primary does so in its
 //! place.
 //!
-//! A voter's first log record about an attempt is its permanent vote: either the prepare, or a
-//! rejection that a poll caused it to log. Every poll therefore reaches the same outcome, at any
-//! time and under any leader.
+//! A transaction commits once all its voters have logged their prepares, so a timeout alone must
+//! not abort it. Instead, a polled voter that has no prepare logs a rejection. Its first log record
+//! about an attempt is its permanent vote, so every poll reaches the same outcome under any leader.
+//!
+//! Suppose that partition 1 has prepared, and the prepare for partition 2 is delayed. Partition 1
+//! polls partition 2, which logs a rejection, and the attempt aborts. Without that record, the late
+//! prepare would commit an attempt that partition 1 has already aborted.
 
 use super::{CommitContext, Deferred, Leader};
 use crate::local::LocalReplica;
@@ -96,9 +100,12 @@ impl Leader {
 
     /// Aborts an attempt that a voter has rejected.
     ///
-    /// A voter also rejects an attempt that it committed and then discarded, after a later leader
-    /// of the primary confirmed the commit. The abort is therefore sent to the other participants
-    /// only after a log entry commits, which proves that no such leader exists.
+    /// The rejection can mislead a primary that has been deposed without knowing it. Its successor
+    /// may have committed the attempt. The voter then discards its record of the commit, and
+    /// rejects this leader's poll as if it had never prepared.
+    ///
+    /// The other participants are therefore sent the abort only after this leader has committed
+    /// another log entry, which proves that it has no such successor.
     fn resolve_as_aborted<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
         let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
         let mut others = intent.participants.clone();

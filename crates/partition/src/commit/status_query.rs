@@ -2,13 +2,13 @@
 //! it.
 //!
 //! The participants query each other and the Coordinator (cooperative termination: Bernstein,
-//! Hadzilacos and Goodman 1987, section 7.4). The requester relies on the answers, so a participant
-//! that has not prepared yet rejects the prepare from then on.
+//! Hadzilacos and Goodman 1987, section 7.4). The requester commits if any answer reports a commit,
+//! and otherwise aborts. A queried participant that has not prepared therefore never will.
 //!
-//! The answer "undecided" is valid only if no commit message can still reach the participant. It
-//! therefore answers only after it has itself observed that the primary is gone, and that the
-//! Coordinator is gone too or has no commit to send. Until then, their messages may still be in
-//! flight.
+//! Suppose that the primary sends a commit to partition 2 and dies. If partition 2 answered
+//! "undecided" to partition 3 with that commit still in flight, 3 would abort and 2 would commit. A
+//! participant therefore gives this answer only after it has itself observed that the primary is
+//! gone, and that the Coordinator is gone too or has no commit to send.
 
 use super::CommitContext;
 use crate::effect::PartitionEffect;

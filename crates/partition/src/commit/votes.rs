@@ -86,7 +86,8 @@ impl Leader {
         self.prepare(prepare, cx);
     }
 
-    /// Continues a prepare that has acquired its locks after waiting from the monotonic time `since`.
+    /// Continues a prepare that has acquired its locks after waiting from the monotonic time
+    /// `since`.
     pub(crate) fn prepare_queued<M: StateMachine>(
         &mut self,
         prepare: Box<Prepare>,
@@ -99,8 +100,9 @@ impl Leader {
         }
     }
 
-    /// Continues a prepare that holds its locks, by proposing its intent. If a watched key has changed,
-    /// it first waits for the earlier proposals, because that change may not be committed yet.
+    /// Continues a prepare that holds its locks, by proposing its intent. If a watched key has
+    /// changed, it first waits for the earlier proposals, because that change may not be committed
+    /// yet.
     fn prepare<M: StateMachine>(&mut self, prepare: Box<Prepare>, cx: &mut CommitContext<'_, M>) {
         let timestamp = cx.local.timestamp(cx.now);
         let is_settled = watched(&prepare).is_empty()
@@ -122,8 +124,8 @@ impl Leader {
         if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.is_finished(txn) {
             return self.vote_against(txn, cx);
         }
-        // No replica rejects a transaction that the leader has executed, so the leader must know whether
-        // a poll or a duplicate has finished it.
+        // No replica rejects a transaction that the leader has executed, so the leader must know
+        // whether a poll or a duplicate has finished it.
         if prepare.is_single_partition()
             && may_finish(txn, cx)
             && enabled(Rule::GrantsWaitForProposed)
@@ -152,8 +154,8 @@ impl Leader {
         let mut lock_requests = Vec::new();
         if let Some(held) = self.locks.owner_mut(txn) {
             held.unlogged = None;
-            // Borrow the claims while the entry is encoded. An in-memory partition applies the
-            // prepare immediately and may release the locks, so it needs a clone.
+            // Borrow the lock requests while the entry is encoded. An in-memory partition applies
+            // the prepare immediately and may release the locks, so it needs a clone.
             lock_requests = match cx.local.kind.pipeline() {
                 Some(_) => std::mem::take(&mut held.lock_requests),
                 None => held.lock_requests.clone(),
@@ -202,11 +204,12 @@ impl Leader {
             && (!part.watched.is_empty() || constant_replies::<M>(part.batch.iter()).is_none())
     }
 
-    /// Proposes a prepare. If its replies may be too large, sends `LargeReplies` to the Coordinator
-    /// instead and returns false. Likewise rejects a prepare for which the node lacks the memory.
+    /// Proposes a prepare, and returns whether the transaction still needs its locks.
     ///
-    /// Returns whether the transaction still needs its locks. A single-participant transaction does
-    /// not, because the log orders it like a single operation.
+    /// A transaction with no other participant does not, because the log orders it like a single
+    /// operation. Nor does a prepare that is rejected here, for lack of memory, because the
+    /// cluster's role forbids it, or because its replies may be too large. The Coordinator is then
+    /// sent the reason.
     fn propose_prepare<M: StateMachine>(
         &mut self,
         mut prepare: Box<Prepare>,

@@ -5,15 +5,16 @@ use crate::proposals::ProposalPipeline;
 /// The way in which a partition handles writes, together with its log.
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// A write is executed and answered at once. This kind also serves eventual tables without durability.
+    /// A write is executed and answered at once. This kind also serves eventual tables without
+    /// durability.
     InMemory,
-    /// The leader executes a write, logs it, and answers after the commit. An in-memory partition has this kind
-    /// while it moves.
+    /// The leader executes a write, logs it, and answers after the commit. An in-memory partition
+    /// has this kind while it moves.
     Replicated(Box<ProposalPipeline>),
     /// Like `Replicated`, but most writes skip the log. See [`super::leader_only`].
     LeaderOnly(Box<ProposalPipeline>),
-    /// A write is logged, and executed after the commit, because a replica of an eventual table sends its keys to
-    /// its peers as soon as they are in its tables.
+    /// A write is logged, and executed after the commit, because a replica of an eventual table
+    /// sends its keys to its peers as soon as they are in its tables.
     Eventual(Box<ProposalPipeline>),
 }
 

@@ -8,10 +8,10 @@
 //!
 //! 1. A write skips the log only under the leader lease. Like a local read, it therefore precedes
 //!    everything that a later leader does.
-//! 2. A new leader clears its tables after it has applied all entries of earlier terms. They may
-//!    hold logged writes that were overwritten later, or its own keys from an earlier term.
+//! 2. A new leader clears its tables after it has applied all entries of earlier terms. The tables
+//!    may hold logged writes that were overwritten later, or its own keys from an earlier term.
 //! 3. A write skips the log only if no uncommitted write and no intent concerns its keys. Its reply
-//!    would reveal the former, and the latter depends on the values that the write would change.
+//!    could reveal the uncommitted write, and an intent needs its keys unchanged until it commits.
 //! 4. An inherited intent was prepared on keys that are gone, so replaying `INCR` would produce a
 //!    value that never existed. Its keys are evicted before they are unlocked.
 //! 5. Followers serve no reads.

@@ -2,15 +2,16 @@
 //!
 //! | Request | Runs | If it needs too much |
 //! | --- | --- | --- |
-//! | A read | On the tables | Its reply is dropped. |
-//! | A heavy write, or a transaction within one partition | On the tables, after a savepoint | It is undone. |
-//! | A part of a transaction across partitions | On copies of its keys | The leader rejects the prepare. |
+//! | A read | On the tables | Its reply becomes an error. |
+//! | A heavy write or one-partition transaction | On the tables, with a savepoint | It is undone. |
+//! | A part of a transaction across partitions | On copies of its keys | The prepare is rejected. |
 //!
-//! A follower therefore applies only entries that have fit. For example, a `MULTI` of 35 large `ZUNIONSTORE`s
-//! stops at the second one, and never reaches the log.
+//! No replica can reject a committed entry, so an oversized one could exhaust the memory of them
+//! all. Take a `MULTI` of 35 large `ZUNIONSTORE`s, with room for one result. The leader stops at
+//! the second command and undoes the first, and nothing reaches the log.
 //!
-//! A savepoint makes a write copy the blocks that it changes. Light writes such as `LPUSH` therefore run
-//! without one until memory is short.
+//! A savepoint makes a write copy the blocks that it changes. Light writes such as `LPUSH`
+//! therefore run without one until memory is short.
 
 use super::LocalReplica;
 use crate::budget::MemoryBudget;
@@ -30,7 +31,8 @@ use quorate_txn::protocol::{Prepare, Prepared};
 /// The most bytes that the operations of a prepare may touch without a dry run.
 const LIGHT_PART_BYTES_MAX: usize = 32 << 10;
 
-/// The growth and the reply of a write that runs only after its commit. Until then it counts as if it had run.
+/// Memory that is reserved for the growth and the reply of a write that runs only after its commit.
+/// Without the reservation, later writes would be admitted into the same room.
 #[derive(Debug)]
 pub(super) struct Promise {
     /// The number of mutations that were proposed before the write.
@@ -75,7 +77,8 @@ impl<M: StateMachine> LocalReplica<M> {
         has_effect
     }
 
-    /// Runs a write that is final at once, unless it needs too much memory. The undo log must be empty.
+    /// Runs a write that is final at once, unless it needs too much memory. The undo log must be
+    /// empty.
     #[inline(never)]
     pub(super) fn write_measured_unlogged(
         &mut self,
@@ -109,7 +112,8 @@ impl<M: StateMachine> LocalReplica<M> {
         result.inspect_err(|refusal| replace_reply::<M>(reply, start, refusal)).is_ok()
     }
 
-    /// Runs the operations of a transaction that has no other participant, and returns their replies.
+    /// Runs the operations of a transaction that has no other participant, and returns their
+    /// replies.
     pub(super) fn run_part_measured(
         &mut self,
         prepare: &Prepare,
@@ -174,10 +178,11 @@ impl<M: StateMachine> LocalReplica<M> {
         tables.release_nested();
     }
 
-    /// Checks that the writes of a prepare will fit when they commit, because a vote cannot be retracted.
+    /// Checks that the writes of a prepare will fit when they commit, because a vote cannot be
+    /// retracted.
     ///
-    /// Returns false if the replies of all parts together may be too large. The Coordinator must then see them before
-    /// it decides.
+    /// Returns false if the replies of all participants together may be too large. The prepare must
+    /// then not count as a vote: the Coordinator has to see the replies while it can still abort.
     pub(crate) fn admit_prepare(
         &mut self,
         prepare: &Prepare,
@@ -211,8 +216,9 @@ impl<M: StateMachine> LocalReplica<M> {
         Ok(true)
     }
 
-    /// Returns the reason why a standby has no room for more changes. It ignores `maxmemory`, as a Redis replica does. Otherwise
-    /// a standby that is as full as its primary could never reach the deletions that follow.
+    /// Returns the reason why a standby has no room for more changes. It ignores `maxmemory`, as a
+    /// Redis replica does. Otherwise a standby that is as full as its primary could never reach the
+    /// deletions that follow.
     pub(super) fn replay_refusal(&self) -> Option<Refusal> {
         let meter::RequestLimits { least, most, followers, .. } = meter::limits();
         let is_short = least < most && meter::grant().min(followers) < 2 * least;
@@ -223,7 +229,7 @@ impl<M: StateMachine> LocalReplica<M> {
 
     fn needs_dry_run(&self, ops: &Batch) -> bool {
         let tables = self.replica.tables();
-        // `MSET` reads nothing. Any other operation may return or copy what the earlier ones have written.
+        // `MSET` reads nothing. Other operations may return or copy the batch's earlier writes.
         let touched = |op: Op<'_>| match M::is_blind(&op) {
             true => 0,
             false => value_bytes::<M>(tables, &op) + ops.bytes(),

@@ -124,10 +124,10 @@ impl<M: StateMachine> Partition<M> {
                 log::info!(target: "raft", "partition {id}: replicas {voters} are now voters");
             }
             turn.members.extend(members.voters.iter().chain(&members.learners));
-            // The offered snapshot has the old membership. A new member would reject it, and other
-            // replicas would not learn of that member from it. A replica that needs a snapshot
-            // requests a new one. None is needed otherwise, because a restart replays the
-            // membership changes from the log.
+            // Stop offering the current snapshot to followers: it lists the old members, so a new
+            // member would reject it, and other replicas would not learn of that member. A new
+            // snapshot is taken only when a follower needs one. The old one still serves for a
+            // restart, which replays the membership change from the log.
             pipeline.group_mut().withdraw_snapshot();
         }
         turn.snapshot_requests.extend(
@@ -349,8 +349,8 @@ impl<M: StateMachine> Partition<M> {
         self.reject_unproposed(unproposed, now, effects, turn);
     }
 
-    /// Fails the completions of mutations that could not be proposed. None has had an effect, so single
-    /// operations and Coordinators receive `NotLeader` and may retry.
+    /// Fails the completions of mutations that could not be proposed. None has had an effect, so
+    /// single operations and Coordinators receive `NotLeader` and may retry.
     #[cold]
     fn reject_unproposed(
         &mut self,

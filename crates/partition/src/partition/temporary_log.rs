@@ -1,8 +1,10 @@
 //! The Raft log that an in-memory partition has while it moves to another node.
 //!
-//! The source founds a group on top of its keys. The move then works as for any other partition with
-//! one replica, and the destination discards the log afterwards. To clients and Coordinators, both
-//! steps look like a change of leader.
+//! A move copies data through Raft, but an in-memory partition has no group. To move one from node
+//! 1 to node 2, node 1 creates a group with itself as the only voter and its keys as the initial
+//! state. Node 2 joins, replaces node 1, and discards the log.
+//!
+//! To clients and Coordinators, opening and closing the log each look like a change of leader.
 
 use super::{LINGER, Partition, ReadyOutput};
 use crate::effect::PartitionEffect;
@@ -14,16 +16,16 @@ use quorate_batch::machine::StateMachine;
 use quorate_consensus::Group;
 
 impl<M: StateMachine> Partition<M> {
-    /// Continues in a new group: after replaying the log, or as the only voter of an in-memory partition. In the
-    /// second case, the next ready cycle ends the current term.
+    /// Continues in a new group: after replaying the log, or as the only voter of an in-memory
+    /// partition. In the second case, the next ready cycle ends the current term.
     pub(crate) fn open_log(&mut self, group: Group) {
         let is_leader_only = self.local.kind.is_leader_only();
         self.local.kind = Kind::Replicated(Box::new(ProposalPipeline::new(group)));
         self.local.set_kind(is_leader_only);
     }
 
-    /// Takes a step towards continuing without the log, and returns whether the log is gone. A ready
-    /// cycle must run between two calls.
+    /// Takes a step towards continuing without the log, and returns whether the log is gone. A
+    /// ready cycle must run between two calls.
     pub(crate) fn close_log(
         &mut self,
         now: Now,

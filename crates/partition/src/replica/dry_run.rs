@@ -23,7 +23,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(self.dry_run(ops, timestamp)?.1)
     }
 
-    /// Returns the growth of the tables and the bytes of the replies that a transaction part would cause.
+    /// Returns the growth of the tables and the bytes of the replies that a transaction part would
+    /// cause.
     pub(crate) fn measure(
         &mut self,
         ops: BatchRef<'_>,
@@ -36,7 +37,8 @@ impl<M: StateMachine> Replica<M> {
         measured
     }
 
-    /// Runs operations on copies of their keys, and returns the growth of the tables and the replies.
+    /// Runs operations on copies of their keys, and returns the growth of the tables and the
+    /// replies.
     fn dry_run(
         &mut self,
         ops: BatchRef<'_>,

@@ -1,12 +1,14 @@
 //! Finished transactions, which can no longer prepare.
 //!
-//! An attempt's outcome is retained until its Coordinator's low watermark passes it. All attempts
-//! of a Coordinator's earlier incarnations count as finished.
+//! A prepare can arrive late or twice, and must not run again after its attempt has finished. Each
+//! outcome is therefore retained until it is below the Coordinator's *low watermark*, under which
+//! all transactions have finished. With a watermark of 40, a prepare of transaction 38 is rejected
+//! by its number alone. So is any prepare from before the Coordinator's last restart.
 //!
-//! Commits of earlier incarnations are still retained, and in-memory partitions also retain
-//! outcomes just below the watermark. If a Coordinator and a primary die together, another
-//! participant may query this one for the outcome. By then the Coordinator may have advanced its
-//! watermark or restarted several times.
+//! Some outcomes stay longer, because another participant queries them if a Coordinator and an
+//! in-memory primary die together. A forgotten commit would be reported as an abort. The newest
+//! commits from before a restart are therefore retained, and in-memory partitions also retain the
+//! outcomes just below the watermark.
 
 use quorate_base::ids::{CoordinatorId, Incarnation, NodeId, TxnId};
 use quorate_base::rules::{Rule, enabled};

@@ -1,6 +1,7 @@
 //! The state that a new partition inherits in a split or merge: its keys and its time.
 //!
-//! It inherits no transaction. The seal has waited for all intents, and the parent keeps answering for the outcomes.
+//! No transaction state is inherited. The write that sealed the old partition has waited for all
+//! prepared transactions, and the old partition still answers queries about their outcomes.
 
 use super::Replica;
 use quorate_base::ids::{Millis, PartitionId};
@@ -17,7 +18,8 @@ pub struct Inheritance {
     parent: PartitionId,
     keys: SlotKeys,
     sealed_at: Millis,
-    /// The parent's current time, if its replica knows it. Unlike the other fields, it differs between nodes.
+    /// The parent's current time, if its replica knows it. Unlike the other fields, it differs
+    /// between nodes.
     pub(crate) clock: Option<Millis>,
 }
 
@@ -33,8 +35,8 @@ impl Inheritance {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Creates the state of a child before its first entry. It starts at the latest seal, because a client may
-    /// have seen a key of that parent expire.
+    /// Creates the state of a child before its first entry. Its time starts at the latest of its
+    /// parents' seals, so that no key reappears after a client has seen it expire.
     pub fn inherit(id: PartitionId, hasher: KeyHasher, parts: Vec<Inheritance>) -> Replica<M> {
         let timestamp = parts
             .iter()
@@ -52,12 +54,14 @@ impl<M: StateMachine> Replica<M> {
         replica
     }
 
-    /// Returns whether the replica began with its parents' keys, so that its log alone cannot rebuild it.
+    /// Returns whether the replica began with its parents' keys, so that its log alone cannot
+    /// rebuild it.
     pub(crate) fn is_inherited(&self) -> bool {
         !self.parents.is_empty()
     }
 
-    /// Returns the partitions whose keys the replica began with. A replica that began with a snapshot has none.
+    /// Returns the partitions whose keys the replica began with. A replica that began with a
+    /// snapshot has none.
     pub fn parents(&self) -> &[PartitionId] {
         &self.parents
     }
@@ -73,8 +77,8 @@ impl<M: StateMachine> Replica<M> {
         self.tables.seal().is_some() && !self.is_keyless
     }
 
-    /// Divides a sealed replica's keys among `recipients`, which are in order of slot. Its blocked clients rejoin the
-    /// queues there.
+    /// Divides a sealed replica's keys among `recipients`, which are in order of slot. Its blocked
+    /// clients rejoin the queues there.
     pub fn give_up_keys(
         &mut self,
         recipients: &[(PartitionId, SlotRange)],

@@ -198,7 +198,8 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Like [`Replica::run_alone`], at a leader that needs the replies and can still undo the writes.
+    /// Like [`Replica::run_alone`], at a leader that needs the replies and can still undo the
+    /// writes.
     pub(crate) fn run_ops_alone(
         &mut self,
         head: PrepareHead,

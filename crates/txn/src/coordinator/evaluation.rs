@@ -89,8 +89,8 @@ pub(super) fn evaluate<M: StateMachine>(
         return NextStep::Extend(more);
     }
 
-    // The partitions run the whole-partition operations themselves. A key that differs from the
-    // result of only those operations must be written explicitly.
+    // Each partition runs operations such as `FLUSHDB` itself. `baseline` is the result of only
+    // these operations, so a key whose final state differs from it must be written explicitly.
     let is_whole = |op: &Op<'_>| M::scope(op.head.code) == Scope::Partition;
     let mut baseline = None;
     for op in request.coordinator_ops.iter().filter(is_whole) {

@@ -1,15 +1,20 @@
 //! Interactive transactions: this node reads the locked keys and then chooses the next step.
 //!
 //! ```text
-//!  Lock ─ all Granted ─▶ choose ─▶ Extend ─ all Granted ─▶ choose ─ .. ─▶ Commit ─▶ Prepare or Confirm
+//!  Lock ─▶ all Granted ─▶ choose ─▶ Commit ─▶ Prepare, or Confirm if nothing is written
+//!               ▲            │
+//!               └── Extend ──┘
 //! ```
 //!
-//! For a Lua script, the client chooses. For a command such as `RENAME`, the Coordinator does
-//! ([`evaluation`]).
+//! For a Lua script, the *client* chooses: the code on this node that runs the script. For a
+//! command such as `RENAME`, the Coordinator does ([`evaluation`]).
 //!
-//! The transaction holds its locks while it acquires more, all with the same age, so wound-wait
-//! prevents deadlock. An aborted attempt restarts with all keys requested so far. The client
-//! detects the restart by the new attempt id.
+//! The keys may not be known in advance. For example, a script reads `a`, finds the name `b` in it,
+//! and extends its locks to `b`. It keeps `a` locked, so that the value stays valid. If an older
+//! transaction holds `b` and needs `a`, the script's attempt aborts, which prevents a deadlock.
+//!
+//! The next attempt locks all keys requested so far, here `a` and `b`. The client detects the
+//! restart by the new attempt id.
 
 use super::steps::{LockedRead, NextStep};
 use super::timestamp::Round;
@@ -85,8 +90,8 @@ impl<M: StateMachine> Transactions<M> {
                 self.confirm(id, Some(replies), effects);
             }
             NextStep::Commit(writes, replies) => {
-                // A table may have closed or split since its keys were locked. Its writes are then addressed
-                // to a partition that is not a participant, and could not commit.
+                // A table may have closed or split since its keys were locked. Its writes are then
+                // addressed to a partition that is not a participant, and could not commit.
                 let parts = &txn.request.parts;
                 let is_foreign =
                     |id: &&_| parts.binary_search_by_key(*id, |(part, _)| *part).is_err();

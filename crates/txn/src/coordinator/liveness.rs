@@ -26,7 +26,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         for (sequence, _) in self.using(|partition| partition == id) {
             self.on_leader_lost(sequence, id, now, effects);
-            // Waiting for the next tick would double the pause of a split.
+            // Retry now. Waiting for the next tick would double the clients' delay during a split.
             if self.active.get(&sequence).is_some_and(
                 |txn| matches!(txn.phase, Phase::Pausing { leaderless, .. } if leaderless == id),
             ) {
@@ -35,7 +35,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Adopts a new placement with the durability level of each partition. The `sealed` partitions have no keys any more.
+    /// Adopts a new placement with the durability level of each partition. The `sealed` partitions
+    /// have passed their keys on in a split or merge.
     pub fn set_placement(
         &mut self,
         placement: Arc<Placement>,
@@ -71,10 +72,12 @@ impl<M: StateMachine> Transactions<M> {
         self.active.iter().filter_map(|(sequence, txn)| Some((*sequence, first(txn)?))).collect()
     }
 
-    /// Updates one transaction after a partition lost its leader, whose unlogged locks are gone and
-    /// whose messages may be lost. A voting attempt polls its voters, and a deciding one resends
-    /// its request if the partition is the primary. An attempt in an earlier phase aborts and waits
-    /// for a new leader.
+    /// Updates one transaction after `partition` lost its leader. That leader's unlogged locks are
+    /// gone, and its responses may never arrive.
+    ///
+    /// - An attempt that awaits votes may have committed, so it polls its voters.
+    /// - An attempt that awaits a decision resends its request, if `partition` is the primary.
+    /// - Any other running attempt cannot have committed, so it aborts and waits for a new leader.
     pub(super) fn on_leader_lost(
         &mut self,
         sequence: u64,

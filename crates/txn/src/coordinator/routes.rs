@@ -1,9 +1,9 @@
 //! A Coordinator's knowledge of the partitions: their leaders, their durability, and whether they
 //! can be reached.
 //!
-//! This decides how a transaction runs before any message is sent. For example, if node 3 is down,
-//! a write to a partition that it led waits for the next leader. If node 3 had the only replica, no
-//! leader will come, and the write fails at once.
+//! The routes decide how a transaction runs before any message is sent. For example, if node 3 is
+//! down, a write to a partition that it led waits for the next leader. If the partition has no log
+//! and existed only in node 3's memory, the write fails at once.
 
 use super::{DurabilityLevel, Persistence};
 use crate::coordinator::{GATHERED_KEYS_MAX, Txn};
@@ -121,8 +121,11 @@ impl PartitionRoutes {
         self.leader(first_unreachable).map(Refusal::Unreachable)
     }
 
-    /// Returns whether a participant is a voter: it has a log and as many replicas as the primary.
-    /// The outcome can then be determined whenever the most durable tables are available.
+    /// Returns whether participant `id` is a voter, whose logged prepare is its vote to commit. A
+    /// transaction that its replies can still abort has no voters.
+    ///
+    /// A voter needs a log and as many replicas as the primary. Resolving the outcome may need
+    /// every voter, so one with fewer replicas could fail and leave the primary's keys locked.
     ///
     /// A partition without a log votes only if it is the sole participant and is led by this node,
     /// so that it cannot fail independently of the Coordinator.

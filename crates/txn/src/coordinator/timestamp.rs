@@ -1,19 +1,23 @@
 //! Chooses the timestamp at which all participants of a transaction evaluate expiry.
 //!
-//! Each partition has its own clock, and grants its locks at its own time. Every grant reports that
-//! time and the next expiry among its keys. The transaction's timestamp is the latest of the
-//! grants.
+//! Each partition has its own clock, and grants its locks at its own time. Suppose that `a` and `b`
+//! both expire at time 100, and `MGET a b` locks `a` at 99 and `b` at 101. Returning `a` without
+//! `b` would show a state that never existed.
 //!
-//! | After a round of grants | Next step |
-//! | --- | --- |
-//! | No key expires between its grant and the timestamp | Proceed: the grants are valid at the timestamp. |
-//! | A key does, or a TTL is read | Read again, *pinned* to the timestamp. |
-//! | The round was slow, and time matters | Repeat it. All locks are held now, so the next is fast. |
-//! | The clocks differ by more than [`SKEW_MAX_MS`] | Each partition uses the time of its own grant. |
+//! Every grant therefore reports its time and the next expiry among its keys. The transaction's
+//! timestamp is the latest of these grant times, here 101. After a round of grants:
 //!
-//! In the last case, keys that were given the same TTL expire within about a round trip of each
-//! other. A transaction that finds one key missing and another about to expire therefore waits for
-//! that expiry, like a read within its uncertainty interval in CockroachDB.
+//! - If no key expires between its grant and the timestamp, the transaction proceeds.
+//! - If a key does, like `a`, or a TTL is read, the keys are read again as of the timestamp. Such a
+//!   round is *pinned*.
+//! - If the round was slow, and a TTL is used or about to end, the round is repeated for fresher
+//!   times. All locks are held now, so the repeat is fast.
+//! - If the clocks differ by more than [`SKEW_MAX_MS`], each partition uses the time of its own
+//!   grant, so that a fast clock cannot expire another partition's keys early.
+//!
+//! In the last case, keys that were given the same TTL can expire about a round trip apart. A
+//! transaction that finds one key missing and another about to expire therefore waits for that
+//! expiry and reads again, like a read within its uncertainty interval in CockroachDB.
 
 use super::{Grant, Grants, Phase, Transactions, TxnEffect};
 use crate::protocol::{Mode, ReadKind, TxnRequest};
@@ -102,7 +106,8 @@ impl Round {
             if is_slow && may_repeat && (uses_clock || near.is_some()) {
                 return Next::RepeatAfter(0);
             }
-            // Near the limit, the transaction that set the TTLs may have measured a larger skew.
+            // Wait from half the skew limit on. The transaction that set the TTLs may have measured
+            // a skew above the limit, and so given its keys different expiry times.
             let any_missing = grants.values().any(|grant| grant.expiries.any_missing);
             if let Some(left) = near.filter(|_| any_missing && skew > SKEW_MAX_MS / 2) {
                 return Next::RepeatAfter(left.min(UNCERTAINTY_MS) + 1);

@@ -5,8 +5,12 @@
 //! Coordinator.
 //!
 //! After sending the prepares, the Coordinator may therefore abort only if a voter reports that it
-//! will never prepare. To finish an attempt early, the Coordinator polls the voters that have not
-//! responded.
+//! will never prepare. For example, partition 1 has voted for `MSET a 1 b 2`, and partition 2 is
+//! silent. If only the response was lost, the attempt is committed, and an abort on timeout could
+//! discard `a` while `b` is applied.
+//!
+//! The Coordinator *polls* partition 2 instead. A polled voter repeats its vote if it has logged
+//! the prepare, and otherwise refuses the prepare permanently.
 
 use super::{
     Awaiting, DECIDE_MAX_MS, PartReplies, Phase, Transactions, Txn, TxnEffect, VoterPrepares,
@@ -202,10 +206,13 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Polls late voters, and reports an unknown outcome if they do not respond in time.
     ///
-    /// A read after an unknown outcome is conclusive only if no prepare can be logged later. The
-    /// timeout therefore runs only while every missing voter is out of contact or has received a
-    /// poll. A node rejects prepares from a node with which it has lost contact, and a poll arrives
-    /// after the prepare.
+    /// A client that gets an unknown outcome may read the keys to see whether its write happened. A
+    /// prepare that is still in flight could commit the write after that read. The timeout
+    /// therefore runs only while one of these holds for every missing voter:
+    ///
+    /// - It has acknowledged a poll. Polls arrive after the prepare, so none is still in flight.
+    /// - Its leader is out of contact. A node rejects prepares from a node with which it has lost
+    ///   contact.
     pub(super) fn tick_voting(&mut self, id: TxnId, waited: u64, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get_mut(&id.sequence) else { return };
         let Phase::Voting(votes) = &mut txn.phase else { return };

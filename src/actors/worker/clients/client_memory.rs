@@ -1,11 +1,12 @@
 //! The memory that a thread's clients hold, and the choice of the clients to disconnect.
 //!
-//! A connection is charged for its buffers, its `MULTI` queue, its watches and its subscriptions. If all
-//! clients of the node hold too much, each thread that exceeds an equal part of the limit disconnects the
-//! largest connections of the user who holds the most. All unauthenticated clients count as one user.
+//! A connection is charged for its buffers, its `MULTI` queue, its watches and its subscriptions.
+//! If the node's clients exceed their limit, each thread above its equal part of that limit
+//! disconnects clients. It picks the user with the most memory, and closes that user's largest
+//! connections. All unauthenticated clients count as one user.
 //!
-//! For example, 3,000 connections of one user hold 20 KiB each, and another user is sending a value of 1 MiB.
-//! That request is the largest, but the first user loses connections.
+//! For example, 3,000 connections of one user hold 20 KiB each, and another user is sending a value
+//! of 1 MiB. That request is the largest, but the first user loses connections.
 
 use super::{ClientEntry, Clients};
 use crate::actors::worker::backlog::HeldBytes;
@@ -21,10 +22,12 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The change in bytes after which a thread updates the node's total and checks the limit.
 const STEP_BYTES: usize = 32 << 10;
 
-/// A thread that disconnects clients frees 1/n more than it must, because the search visits all of them.
+/// A thread that disconnects clients frees 1/n more than it must, because the search visits all of
+/// them.
 const MARGIN_PART: usize = 8;
 
-/// While memory is short, a user starts no large request while its disconnected clients still hold 1/n of the node.
+/// While memory is short, a user starts no large request while its disconnected clients still hold
+/// 1/n of the node.
 const LEAVING_PART: usize = 16;
 
 /// The account of a worker thread's clients.
@@ -64,7 +67,8 @@ impl ClientMemory {
         }
     }
 
-    /// Sets the bytes that a client holds outside its output buffer. This may disconnect any client.
+    /// Sets the bytes that a client holds outside its output buffer. This may disconnect any
+    /// client.
     #[inline]
     pub fn charge(&self, entry: &ClientEntry, bytes: usize) {
         if entry.charge.get() != bytes {
@@ -80,7 +84,8 @@ impl ClientMemory {
             return user.leaving.update(change);
         }
         self.held.update(change);
-        // A request that waits for a slow leader outlives its client. New requests must not keep replacing such ones.
+        // A request that waits for a slow leader keeps its memory after its client is closed. A
+        // user must not pile up such requests by reconnecting.
         if bytes > before + STEP_BYTES
             && self.setup.memory.is_short()
             && entry.login.account.borrow().leaving.get()
@@ -123,8 +128,8 @@ impl ClientMemory {
         }
     }
 
-    /// Disconnects clients until they hold less than `allowed` bytes, including those `in_kernel`. `CLIENT NO-EVICT`
-    /// protects a client unless the node `is_in_danger`.
+    /// Disconnects clients until they hold less than `allowed` bytes, including those `in_kernel`.
+    /// `CLIENT NO-EVICT` protects a client unless the node `is_in_danger`.
     fn evict(&self, allowed: usize, is_in_danger: bool, in_kernel: fn(RawFd) -> usize) {
         let Some(clients) = self.clients.upgrade() else { return };
         let (now, mut candidates, mut rest, mut all_queued) =

@@ -172,8 +172,9 @@ impl OutputBuffer {
         self.messages.waiting.borrow().len() + self.messages.held.borrow().bytes()
     }
 
-    /// Returns the bytes of the buffered and held output, and their weight in the choice of a client to disconnect.
-    /// Size alone would blame a fast reader that has just been sent a large message.
+    /// Returns the bytes of the buffered and held output, and their weight in the choice of a
+    /// client to disconnect. Size alone would blame a fast reader that has just been sent a large
+    /// message.
     pub(crate) fn unread(&self, now: Millis) -> (usize, usize) {
         let bytes = self.backlog.borrow().bytes() + self.messages.held.borrow().bytes();
         let behind_ms = now.0.saturating_sub(self.behind_since.get().0).min(1_000) as usize;
@@ -181,7 +182,7 @@ impl OutputBuffer {
     }
 
     /// Returns the total number of bytes that were buffered and later written. The Session uses its
-    /// growth to tell a slow reader from one that has stopped.
+    /// growth to distinguish a slow reader from one that has stopped.
     pub fn taken(&self) -> u64 {
         self.taken.get()
     }

@@ -18,7 +18,8 @@ const EXCESS_LOAD_MAX: u64 = 1_000;
 pub fn choose_leaders(map: &mut ClusterMap, is_balancing: bool) {
     let leads = |member: &&Member| member.state == MemberState::Active && !member.is_dead;
     let eligible: Vec<NodeId> = map.members.values().filter(leads).map(|one| one.node.id).collect();
-    // The busiest partition follows its clients, and a partition without keys has no work to balance.
+    // The busiest partition follows its clients, and a partition without keys has no work to
+    // balance.
     let mut classes: BTreeMap<_, Vec<&mut Assignment>> = BTreeMap::new();
     for (&id, assignment) in &mut map.placement.assignments {
         let is_alone = map.busiest == Some(id) || !map.schema.is_in(id, Stage::Serving);
@@ -99,8 +100,8 @@ impl Leaders<'_> {
         false
     }
 
-    /// Lets the busiest node exchange a busy partition for a quiet one, if its load is far above the
-    /// mean. Returns `None` if no exchange is needed or helps.
+    /// Lets the busiest node exchange a busy partition for a quiet one, if its load is far above
+    /// the mean. Returns `None` if no exchange is needed or helps.
     fn swap(&mut self) -> Option<()> {
         let load = |partition: usize| self.assignments[partition].load;
         let total =

@@ -1,4 +1,8 @@
-//! Anti-entropy between the replicas of an eventual table.
+//! Anti-entropy: the repair of writes that a replica of an eventual table has missed.
+//!
+//! A replica's *watermark* gives, for each writer, the point up to which the replica has seen all
+//! writes. Another replica may adopt it only after receiving these writes, or it would mistake a
+//! missing write for a deleted one.
 //!
 //! Each replica runs rounds against each other replica. A round has four steps:
 //!
@@ -91,8 +95,8 @@ pub enum RepairRequest {
 }
 
 impl EventualReplicas {
-    /// Returns whether a partition is a replica of an eventual table that the other replicas have not
-    /// all repaired since it was empty. One repair is not enough, because its sender may be empty too.
+    /// Returns whether a replica of an eventual table, having started empty, still lacks a complete
+    /// round from some other replica. One round is not enough, because its sender may be empty too.
     pub fn awaits_refill<M: StateMachine>(
         &self,
         partitions: &PartitionSet<M>,

@@ -1,8 +1,12 @@
 //! Garbage collection in the replicas of eventual tables.
 //!
-//! A replica removes a tombstone as soon as its watermark covers it, without waiting for other
-//! replicas. The watermark then rejects the deleted writes, and anti-entropy deletes them at a
-//! replica that was offline.
+//! A tombstone keeps a deleted write from coming back, but occupies memory. A replica's *watermark*
+//! gives, for each writer, the point up to which the replica has seen all writes. Once the
+//! watermark covers a tombstone, the replica removes the tombstone without waiting for its peers.
+//!
+//! Suppose that write 7 of node 1 sets `k`, and `k` is deleted while node 3 is offline. Node 3
+//! later sends `k` to node 2, whose watermark for node 1 is 9. Node 2 has seen write 7 and no
+//! longer stores it, so it rejects the write as deleted. Anti-entropy then deletes `k` on node 3.
 //!
 //! Removing an expired record deletes it for all replicas. One wrong clock must not cause that, so
 //! the record stays until it has expired by the clocks of all replicas. Its values are freed
@@ -79,7 +83,7 @@ impl TombstoneCollector {
     }
 
     /// Returns a summary for the replica to apply to itself, if its watermark, log timestamp or set
-    /// of retired writers has to advance. An idle replica logs nothing. `is_alone` tells whether the
+    /// of retired writers has to advance. An idle replica logs nothing. `is_alone` is true if the
     /// Raft group has no other member.
     fn advance(
         &mut self,
