@@ -568,6 +568,7 @@ impl ProposalPipeline {
     /// may not include.
     pub(crate) fn skip_to(&mut self, index: u64, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
         while let Some(entry) = self.in_flight.pop_front_if(|entry| entry.position.index <= index) {
+            self.resolved += entry.completions.len() as u64 + entry.rejected;
             entry.fail(OpOutcome::Unknown, outcomes);
         }
     }

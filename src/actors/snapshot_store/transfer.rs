@@ -264,6 +264,8 @@ impl SnapshotStore {
     fn offer_next(&mut self, to: NodeId) {
         let front = self.transfers.sending.get_mut(&to).and_then(VecDeque::front_mut);
         if let Some(sending) = front {
+            // The time in the queue does not count as silence of the receiver.
+            sending.last_activity = Instant::now();
             let offer = sending.offer();
             self.send_transfer(to, offer);
         }
