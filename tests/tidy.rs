@@ -43,7 +43,7 @@ const NOT_FOR_CORES: &[&str] = &[
     "quorate-sys",
     "quorate-transport",
     "quorate-wal",
-    "rand",
+    "rand.",
     "tokio",
 ];
 
@@ -392,7 +392,7 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     let mut imports = BTreeSet::new();
     for (user, paths) in &modules {
         for (path, _) in paths.iter().filter(|(_, is_export)| !is_export || !user.is_empty()) {
-            let used = defining_module(&modules, path);
+            let Some(used) = defining_module(&modules, path) else { continue };
             let shared = user.iter().zip(used).take_while(|(one, other)| one == other).count();
             let sibling = |module: &[String]| {
                 module.get(..=shared).map_or("lib".into(), |names| names.join("::"))
@@ -417,19 +417,24 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
 /// The names in a path, starting below the crate's root.
 type ItemPath = Vec<String>;
 
-/// Returns the module that defines an item, by following imports.
+/// Returns the module that defines an item, or `None` if that is re-exported from another crate.
 fn defining_module<'a>(
     modules: &'a BTreeMap<ItemPath, Vec<(ItemPath, bool)>>,
     path: &'a [String],
-) -> &'a [String] {
-    let is_module = |names: &[String]| modules.keys().any(|module| module.starts_with(names));
+) -> Option<&'a [String]> {
+    let is_module = |names: &[String]| {
+        modules.range(names.to_vec()..).next().is_some_and(|(module, _)| module.starts_with(names))
+    };
     let depth = (1..=path.len()).take_while(|depth| is_module(&path[..*depth])).count();
     let (module, name) = (&path[..depth], path.get(depth));
-    let mut imports = modules.get(module).into_iter().flatten().map(|(import, _)| import);
-    let is_source = |import: &&ItemPath| {
-        import.last() == name && import.len() > depth + 1 && is_module(&import[..import.len() - 1])
-    };
-    imports.find(is_source).map_or(module, |import| defining_module(modules, import))
+    let mut paths = modules.get(module).into_iter().flatten();
+    match paths.find(|(source, is_export)| *is_export && source.last() == name) {
+        Some((source, _)) if source != path && is_module(&source[..source.len() - 1]) => {
+            defining_module(modules, source)
+        }
+        Some(_) => None,
+        None => Some(module),
+    }
 }
 
 /// Returns the paths in a module's code, each with whether it is re-exported. A path of another crate
@@ -688,9 +693,9 @@ fn without_tests(code: &str) -> String {
     out
 }
 
-/// Attributes that mark test-only items. Literals are already blanked, so feature names cannot be
+/// Attributes that mark items for tests or docs only. Literals are already blanked, so feature names cannot be
 /// matched.
-const TEST_ONLY: &[&str] = &["#[cfg(test)]", "#[test]", "#[cfg(all(test,"];
+const TEST_ONLY: &[&str] = &["#[cfg(test)]", "#[test]", "#[cfg(all(test,", "#[cfg(doc)]"];
 
 /// Returns the end of the item whose attribute starts at `at`: just past its `;`, or past the `}`
 /// that closes its first `{`.

@@ -406,7 +406,11 @@ impl Handler<Formed> for UserStore {
 impl Handler<Linked> for UserStore {
     type Result = ();
 
-    fn handle(&mut self, Linked(node): Linked, _: &mut Context<Self>) {
+    fn handle(&mut self, Linked(node): Linked, ctx: &mut Context<Self>) {
+        // The new link may lead to the catalog. Clients would otherwise wait for the next round.
+        if !self.is_confirmed() {
+            self.refresh_from_catalog(ctx);
+        }
         self.send_to(node, self.lease.gossip(self.known.revision(), Some((self.clock)())));
     }
 }
