@@ -1,6 +1,6 @@
 //! Security settings: users, certificates and secrets.
 //!
-//! A [`Config`] stores only the locations of secrets. A node reads a secret when it needs it, so
+//! A `Config` stores only the locations of secrets. A node reads a secret when it needs it, so
 //! tools can use the same file on a machine that has none of the secrets.
 
 mod read;

@@ -34,7 +34,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Returns the settings that a [`Schema`](quorate_base::schema::Schema) records.
+    /// Returns the settings that a [`Schema`] records.
     pub fn definition(&self) -> (Class, TableOptions) {
         let Table {
             name,

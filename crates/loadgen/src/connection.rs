@@ -13,7 +13,7 @@ use std::time::Instant;
 /// A client connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    /// The index of the server in [`Load::targets`].
+    /// The index of the server in `Load::targets`.
     pub(crate) target: usize,
     /// The socket, or `None` while the connection is being replaced.
     pub(crate) channel: Option<Channel<TcpStream>>,

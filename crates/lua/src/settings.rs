@@ -41,7 +41,7 @@ impl RunSettings {
 /// The maximum nesting depth, regardless of the configured options.
 pub(super) const DEPTH_MAX: i32 = 1000;
 
-/// The options of one `cjson` instance. An on/off option is stored as an index into [`SWITCH`].
+/// The options of one `cjson` instance. An on/off option is stored as an index into `SWITCH`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JsonOptions {
     pub(crate) sparse_convert: i32,
@@ -65,7 +65,7 @@ pub(super) enum Registration {
     /// to detect duplicates.
     Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
     /// The top-level code is running again before a call. Only the function with this name is kept,
-    /// in [`RegistrySlot::Callback`].
+    /// in `RegistrySlot::Callback`.
     Seeking(SmallVec<[u8; 32]>),
 }
 

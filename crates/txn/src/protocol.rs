@@ -184,9 +184,10 @@ pub enum ToPartition {
     },
     /// Requests the outcome from the primary. Sent by a participant that has an old intent.
     ///
-    /// If the primary does not know the outcome yet, it polls the other voters if it has voted
-    /// itself, and otherwise logs an abort. The response is [`ToPartition::Decide`] or
-    /// [`ToPartition::Lost`].
+    /// The primary responds with [`ToPartition::Decide`]. If it has voted but lacks the outcome, it
+    /// first polls the other voters. If it has no record of the attempt, it logs an abort. An
+    /// in-memory primary that has restarted may have forgotten a commit, so it responds with
+    /// [`ToPartition::Lost`] instead.
     Resolve {
         /// The transaction whose outcome is requested.
         txn: TxnId,

@@ -18,7 +18,7 @@ pub struct Options {
     pub retain_bytes: u64,
     /// The written size in bytes above which the log is too long, so that snapshots or bulk copying
     /// are used to free its oldest segment. Large snapshots raise the limit
-    /// ([`SegmentLog::is_long`]).
+    /// (`SegmentLog::is_long`).
     pub long_bytes: u64,
     /// Whether to use direct I/O where supported. It is faster if every batch is synced, and slower
     /// if many batches share a sync.

@@ -21,7 +21,7 @@
 //! before the marker reaches the disk, corruption in the last synced batch looks like a torn tail.
 //! A clean shutdown avoids this by appending an empty batch ([`SegmentLog::finish`]).
 //!
-//! The data directory records the newest segment's number ([`super::log::Options::newest`]), so an
+//! The data directory records the newest segment's number ([`Options::newest`]), so an
 //! empty log directory or a missing last segment is detected too.
 //!
 //! # Recovered segments are never appended to

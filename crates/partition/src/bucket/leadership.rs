@@ -101,7 +101,7 @@ impl LeaderBalancer {
         self.overrides.get(&id).copied().or_else(|| self.placement.preferred(id))
     }
 
-    /// Starts transferring each locally led partition to the reachable replica with the least lag,
+    /// Starts transferring each locally led partition to the reachable voter with the least lag,
     /// before shutdown.
     ///
     /// Returns the number of partitions that are still led here and have an eligible successor.

@@ -1,4 +1,4 @@
-//! Decodes a stream in the format that [`stream`](super::stream) describes.
+//! Decodes a stream in the format that [`stream`](crate::dump::stream) describes.
 //!
 //! A large stream is decoded in parts that [`Stream::merge`](quorate_store::stream::Stream::merge)
 //! reassembles. The format lists a group's pending entries first, and their owners afterwards. If a
