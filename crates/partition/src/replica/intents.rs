@@ -417,14 +417,15 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Prefetches the keys that these intents are about to write, so that their cache misses
-    /// overlap.
+    /// overlap. Skips an intent with several keys, because [`Self::run_writes`] prefetches them.
     pub(crate) fn prefetch_intents(&self, txns: impl Iterator<Item = TxnId>) {
         let intents = txns.filter_map(|txn| self.intents.get(&txn));
         // A leader has already applied the intents for which it logs commit markers, so stop early.
         let open = intents.take_while(|intent| !intent.is_applied());
-        let keys = open
-            .flat_map(|intent| intent.lock_requests.borrow().iter())
-            .filter_map(|lock_request| lock_request.key);
+        let keys = open.filter_map(|intent| {
+            let mut locks = intent.lock_requests.borrow().iter();
+            locks.next().filter(|_| locks.next().is_none())?.key
+        });
         let keyspace = &self.tables.keyspace;
         let keys = keys.take(PREFETCHED_OPS);
         let keys: SmallVec<[_; PREFETCHED_OPS]> = keys
