@@ -21,7 +21,7 @@ use bytes::Bytes;
 use quorate_base::lz4;
 
 const MAGIC: &[u8; 4] = b"QRAR";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 30;
 const ID: std::ops::Range<usize> = 6..14;
 
@@ -69,14 +69,11 @@ pub(crate) struct Blocks(Vec<Vec<u8>>);
 impl Blocks {
     /// Appends bytes.
     pub(crate) fn push(&mut self, content: &[u8]) {
-        self.0.extend(content.chunks(BLOCK_BYTES).map(|chunk| {
+        for chunk in content.chunks(BLOCK_BYTES) {
             let block = lz4::compress(chunk);
-            [
-                [block.len(), chunk.len()].map(|bytes| (bytes as u32).to_le_bytes()).as_flattened(),
-                &block,
-            ]
-            .concat()
-        }));
+            let lengths = [block.len(), chunk.len()].map(|bytes| (bytes as u32).to_le_bytes());
+            self.0.extend([lengths.concat(), block]);
+        }
     }
 }
 
@@ -163,7 +160,9 @@ impl Codec {
             .and_then(|(rest, _)| rest.split_at_checked(HEADER_BYTES))
             .ok_or_else(|| damaged("checksum mismatch"))?;
         if header[4] != VERSION {
-            return Err(usage("has an unsupported format: upgrade Quorate"));
+            return Err(usage(
+                "has an unsupported format: use the version of Quorate that wrote it",
+            ));
         }
         if Codec::id_of(header) != self.id {
             return Err(damaged("it belongs to another archive"));

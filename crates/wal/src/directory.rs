@@ -123,7 +123,7 @@ struct IdentityFile {
 }
 
 /// The format of the directory, as the field `directory_format` of the identity file gives it.
-const FORMAT: &str = "2";
+const FORMAT: &str = "3";
 const IDENTITY: &str = "identity";
 /// An empty file that marks the directory as a stale copy. The node does not start while it exists.
 const STALE: &str = "stale";
@@ -636,7 +636,7 @@ pub fn check_format<D: Disk>(disk: &D, path: &Path) -> Result<()> {
         _ if !has_valid_checksum(&text) => return Ok(()),
         (Some(FORMAT), _) | (None, None) => return Ok(()),
         // The earliest development builds numbered their formats in another field.
-        (Some(format @ "1"), _) | (None, Some(format)) => format!(
+        (Some(format @ ("1" | "2")), _) | (None, Some(format)) => format!(
             "was written by an unsupported development build (format {format}); run `admin export` \
              with that build, start this one with an empty directory, and run `admin import`"
         ),

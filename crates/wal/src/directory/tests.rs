@@ -53,7 +53,7 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\ndirectory_format: 2\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\ndirectory_format: 3\n\
          cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\nfounding_version: 0\n\
          layout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
@@ -270,9 +270,9 @@ fn power_loss_leaves_old_or_new_identity() {
 #[test]
 fn directory_of_another_format_is_refused_and_left_unchanged() {
     let old = |format| (format!("format: {format}"), &["`admin export`", "`admin import`"][..]);
-    let newer = ("directory_format: 3".to_owned(), &["unknown format 3; upgrade Quorate"][..]);
+    let newer = ("directory_format: 4".to_owned(), &["unknown format 4; upgrade Quorate"][..]);
     for (format, remedy) in
-        (1..=11).map(old).chain([("directory_format: 1".to_owned(), old(1).1), newer])
+        (1..=11).map(old).chain([("directory_format: 2".to_owned(), old(1).1), newer])
     {
         let (disk, dir) = (FaultyDisk::new(1), Path::new(DIR));
         disk.make_dir(dir).expect("made");
