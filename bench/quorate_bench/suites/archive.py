@@ -20,6 +20,7 @@ URL = "s3://archive/bench"
 
 suite = Suite(rounds=5, seconds=4, clients=50)
 suite.option("--restored", type=positive(int), default=12_000_000, help="keys to restore")
+suite.option("--http", action="store_true", help="reach the store without TLS, so that uploads are hashed and signed")
 
 
 def _start(bench, topology):
@@ -31,18 +32,24 @@ def _start(bench, topology):
     directory = bench.fleet.new_server(bench.ours).directory
     identity = {"name": "bench", "credentials": [{"accessKey": "bench", "secretKey": "bench"}], "actions": ["Admin"]}
     (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    certs, config = directory / "certs", directory / "cluster.yaml"
+    config.write_text("cluster: store\nnodes: [{ id: 1, host: 127.0.0.1, client: 1, peer: 2, http: 3 }]\n")
+    output_of([bench.ours.path, "--role", "certs", certs, "--config", config])
+    tls = [] if bench.options.http else [f"-s3.cert.file={certs}/node-1.crt", f"-s3.key.file={certs}/node-1.key"]
     store = bench.fleet.spawn("weed", [
         "weed", "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.port.iceberg=0",
         "-master.volumeSizeLimitMB=1000", "-volume.max=100", f"-dir={directory}", f"-s3.config={directory}/s3.json",
-        *(f"-{name}={port}" for name, port in ports.items())], {"http": ports["metricsPort"]})
-    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+        *tls, *(f"-{name}={port}" for name, port in ports.items())], {"http": ports["metricsPort"]})
+    endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{ports['s3.port']}"
     store.wait_ready(lambda: output_of(["curl", "-fsS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "bench:bench",
-                                        "-X", "PUT", f"{endpoint}/archive"]))
+                                        "--cacert", certs / "ca.crt", "-X", "PUT", f"{endpoint}/archive"]))
     # The user's own endpoint and credentials must not apply.
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         del os.environ[name]
-    os.environ.update(AWS_ENDPOINT=endpoint, AWS_ALLOW_HTTP="true", AWS_ACCESS_KEY_ID="bench",
+    os.environ.update(AWS_ENDPOINT=endpoint, SSL_CERT_FILE=f"{certs}/ca.crt", AWS_ACCESS_KEY_ID="bench",
                       AWS_SECRET_ACCESS_KEY="bench", NO_PROXY="127.0.0.1")
+    if not tls:
+        os.environ["AWS_ALLOW_HTTP"] = "true"
     server = bench.fleet.start(bench.ours, replace(topology, extra=f"archive: {{ url: '{URL}' }}"))
     _wait_until_archived(server)
     return store, server

@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest and the longest wait for the locks of a cut. Writers queue behind a waiting cut, so
-/// the wait doubles only if cuts keep failing, for example on slow disks. The attempts then become
-/// rarer by the same factor.
+/// the wait grows only if cuts are slow or fail, for example on slow disks. A failed attempt is
+/// followed by a pause of ten times its wait.
 const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(800);
 
@@ -147,6 +147,7 @@ pub async fn run(
         reached: BTreeSet::new(),
         lock_wait: LOCK_WAIT_MIN,
         next_lock: Instant::now(),
+        retry: None,
     };
     let others = try_join4(
         archiver.store_snapshots(),
@@ -372,6 +373,8 @@ struct LogWriter<'a> {
     reached: BTreeSet<PartitionId>,
     lock_wait: Duration,
     next_lock: Instant,
+    /// The time of an early round, if this round's cut has failed.
+    retry: Option<Instant>,
 }
 
 impl LogWriter<'_> {
@@ -388,7 +391,8 @@ impl LogWriter<'_> {
             }
             // The replicas have limited memory for entries, so a bulk load needs shorter rounds.
             let is_busy = draft.borrow().mark.volume - volume > setup.segment_bytes as u64 / 2;
-            sleep_until(begun + if is_busy { INTERVAL / 4 } else { INTERVAL }).await;
+            let next = begun + if is_busy { INTERVAL / 4 } else { INTERVAL };
+            sleep_until(self.retry.take().map_or(next, |retry| retry.min(next))).await;
         }
     }
 
@@ -513,15 +517,23 @@ impl LogWriter<'_> {
 
     /// Returns the ends of these partitions at one instant, unless the last attempt was too recent.
     async fn lock(&mut self, partitions: &[PartitionId]) -> Option<Vec<LogEnd>> {
-        if Instant::now() < self.next_lock {
+        let begun = Instant::now();
+        if begun < self.next_lock {
             return None;
         }
         let ends = self.archiver.source.cut(partitions, self.lock_wait).await;
-        self.next_lock =
-            Instant::now() + if ends.is_some() { INTERVAL * 3 / 4 } else { self.lock_wait * 10 };
-        self.lock_wait = if ends.is_some() { self.lock_wait * 7 / 8 } else { self.lock_wait * 2 }
-            .clamp(LOCK_WAIT_MIN, LOCK_WAIT_MAX);
+        let (next_lock, lock_wait) = match ends {
+            // Under load, a cut that took 40 ms may well take 80 ms next time.
+            Some(_) => (
+                Instant::now() + INTERVAL * 3 / 4,
+                (self.lock_wait * 7 / 8).max(begun.elapsed() * 3),
+            ),
+            None => (Instant::now() + self.lock_wait * 10, self.lock_wait * 2),
+        };
+        (self.next_lock, self.lock_wait) =
+            (next_lock, lock_wait.clamp(LOCK_WAIT_MIN, LOCK_WAIT_MAX));
         if ends.is_none() {
+            self.retry = Some(next_lock);
             self.archiver.report(
                 "a long transaction or a slow disk keeps the partitions from being locked together"
                     .into(),

@@ -97,9 +97,7 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
         ..RetryConfig::default()
     };
     let store: Box<dyn ObjectStore> = match scheme {
-        "s3" => Box::new(
-            AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build()?,
-        ),
+        "s3" => Box::new(s3_builder().with_bucket_name(bucket).with_retry(retry).build()?),
         "gs" => Box::new(
             GoogleCloudStorageBuilder::from_env()
                 .with_bucket_name(bucket)
@@ -123,6 +121,20 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
         store,
         root: Path::parse(root).map_err(|error| invalid(error.to_string()))?,
     }))
+}
+
+/// Reads the S3 settings from the environment. A request's signature covers its body only if plain
+/// HTTP is allowed, or if `AWS_UNSIGNED_PAYLOAD` is false. TLS protects the body anyway, and SHA-256
+/// takes a quarter of the archiver's time on a CPU without instructions for it.
+fn s3_builder() -> AmazonS3Builder {
+    let builder = AmazonS3Builder::from_env();
+    if ["AWS_ALLOW_HTTP", "AWS_UNSIGNED_PAYLOAD"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some())
+    {
+        return builder;
+    }
+    builder.with_unsigned_payload(true)
 }
 
 /// Checks a URL without creating or contacting anything.
