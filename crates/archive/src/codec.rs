@@ -88,11 +88,11 @@ fn decompress(mut body: &[u8]) -> Option<Vec<u8>> {
             bytes,
         ));
     }
-    let mut content = Vec::with_capacity(blocks.iter().map(|(_, bytes)| bytes).sum());
+    // At this crate's optimisation level, `Vec::resize` would be 15 times as slow as the decompression.
+    let mut content = vec![0; blocks.iter().map(|(_, bytes)| bytes).sum()];
+    let mut rest = &mut content[..];
     for (block, bytes) in blocks {
-        let start = content.len();
-        content.resize(start + bytes, 0);
-        lz4::decompress(block, &mut content[start..]).then_some(())?;
+        lz4::decompress(block, rest.split_off_mut(..bytes)?).then_some(())?;
     }
     Some(content)
 }

@@ -156,18 +156,19 @@ impl LogTail {
     }
 
     fn append(&mut self, position: LogPosition, data: &[u8]) {
-        let fits =
-            |run: &mut LogRun| run.bytes.len() + data.len() + size_of::<LogPosition>() <= RUN_BYTES;
-        let mut run =
-            self.runs.pop_back_if(fits).unwrap_or(LogRun { start: self.end, bytes: Vec::new() });
-        self.bytes -= run.bytes.capacity();
-        if run.bytes.is_empty() && !self.runs.is_empty() {
+        let (needed, start) =
+            (data.len() + size_of::<LogPosition>(), std::mem::replace(&mut self.end, position));
+        if self.runs.back().is_none_or(|run| run.bytes.len() + needed > RUN_BYTES) {
             // A partition that has filled one run will probably fill the next.
-            run.bytes.reserve_exact(RUN_BYTES.max(data.len() + size_of::<LogPosition>()));
+            let bytes =
+                Vec::with_capacity(if self.runs.is_empty() { 0 } else { RUN_BYTES.max(needed) });
+            self.bytes += bytes.capacity();
+            self.runs.push_back(LogRun { start, bytes });
         }
+        let Some(run) = self.runs.back_mut() else { return };
+        self.bytes -= run.bytes.capacity();
         run.push(position, data);
-        (self.bytes, self.end) = (self.bytes + run.bytes.capacity(), position);
-        self.runs.push_back(run);
+        self.bytes += run.bytes.capacity();
     }
 }
 
