@@ -4,12 +4,12 @@ use crate::error::{ArchiveError, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use quorate_base::archive::ArchiveStatus;
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
@@ -124,17 +124,16 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
 }
 
 /// Reads the S3 settings from the environment. A request's signature covers its body only if plain
-/// HTTP is allowed, or if `AWS_UNSIGNED_PAYLOAD` is false. TLS protects the body anyway, and SHA-256
-/// takes a quarter of the archiver's time on a CPU without instructions for it.
+/// HTTP is allowed, or if the operator has chosen a checksum. TLS protects the body anyway, and
+/// SHA-256 takes a quarter of the archiver's time on a CPU without instructions for it.
 fn s3_builder() -> AmazonS3Builder {
     let builder = AmazonS3Builder::from_env();
-    if ["AWS_ALLOW_HTTP", "AWS_UNSIGNED_PAYLOAD"]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some())
-    {
-        return builder;
+    let allows_http =
+        builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
+    match (allows_http.as_deref(), builder.get_config_value(&AmazonS3ConfigKey::Checksum)) {
+        (None | Some("false"), None) => builder.with_unsigned_payload(true),
+        _ => builder,
     }
-    builder.with_unsigned_payload(true)
 }
 
 /// Checks a URL without creating or contacting anything.
