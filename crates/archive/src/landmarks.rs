@@ -14,7 +14,7 @@
 use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_batch::{BatchRef, Layout};
 use quorate_commands::Redis;
-use quorate_commands::spec::effects::{LOAD, landmark};
+use quorate_commands::spec::effects::{LOAD, landmarks};
 use quorate_partition::record::{Entry, EntryWriter, Section};
 use quorate_partition::replica::Replica;
 use quorate_partition::tail::LogPosition;
@@ -93,13 +93,7 @@ impl LandmarkFinder {
         data: &[u8],
         layout: &mut Layout,
     ) -> Option<()> {
-        let find = |ops: BatchRef<'_>| {
-            ops.iter()
-                .enumerate()
-                .filter_map(|(at, op)| Some((landmark(&op)?, at)))
-                .take(LANDMARKS_MAX)
-                .collect::<Vec<_>>()
-        };
+        let find = |ops: BatchRef<'_>| landmarks(ops, LANDMARKS_MAX);
         let mut entry = Entry::read(data).ok()?;
         while let (offset, Some(section)) = (entry.at(), entry.next_section().ok()?) {
             let (commands, txn) = match section {

@@ -56,12 +56,43 @@ pub enum Response {
     Nothing,
 }
 
-/// Encodes a request or a response.
+impl Response {
+    /// Encodes the response as its entries or chunk, its other fields, and the offset of those fields.
+    /// In this order, neither side copies the bulk of the bytes.
+    pub fn encode(mut self) -> Vec<u8> {
+        let mut bytes = self.bulk().map(std::mem::take).unwrap_or_default();
+        let fields = [&encode(&self)[..], &(bytes.len() as u64).to_le_bytes()].concat();
+        bytes.reserve_exact(fields.len());
+        bytes.extend_from_slice(&fields);
+        bytes
+    }
+
+    /// Decodes a response, or returns `None` if the bytes are something else.
+    pub fn decode(mut bytes: Vec<u8>) -> Option<Response> {
+        let (rest, offset) = bytes.split_last_chunk()?;
+        let offset = usize::try_from(u64::from_le_bytes(*offset)).ok()?;
+        let mut response: Response = decode(rest.get(offset..)?)?;
+        if let Some(bulk) = response.bulk() {
+            bytes.truncate(offset);
+            *bulk = bytes;
+        }
+        Some(response)
+    }
+
+    fn bulk(&mut self) -> Option<&mut Vec<u8>> {
+        match self {
+            Response::Entries(_, LogRun { bytes, .. }) | Response::Chunk(_, bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+}
+
+/// Encodes a request.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec(message).unwrap_or_default()
 }
 
-/// Decodes a request, a response or the reply to a cut.
+/// Decodes a request, or the reply to a cut.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rmp_serde::from_slice(bytes).ok()
 }

@@ -39,6 +39,15 @@ impl Arena {
         self.chunk.extend_from_slice(&self.scratch);
         self.chunk.split().freeze()
     }
+
+    /// Returns a clone that may be kept for long. A value that could be part of a chunk is copied,
+    /// so that 40 bytes do not keep 4 KiB alive.
+    pub fn detach(value: &Bytes) -> Bytes {
+        match value.len() {
+            ..=SHARED_BYTES_MAX => Bytes::copy_from_slice(value),
+            _ => value.clone(),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,19 +1,25 @@
 //! The committed entries that a replica keeps in memory until the archive has them.
 //!
-//! A snapshot lets the WAL discard entries at any time, so the archiver reads this copy instead.
+//! A snapshot lets the WAL discard entries at any time, so the archiver reads this *tail* instead.
 //! Followers keep one too, because they may lead next, and a restart refills it while it replays
-//! the WAL.
+//! the WAL. A tail shares the buffers in which the entries arrived, so it costs little CPU.
 //!
-//! The copy never delays a write. If the object store is unreachable until the copies reach their
+//! A tail never delays a write. If the object store is unreachable until the tails reach their
 //! memory limit, the Bucket drops the oldest entries, and the archive starts again from a snapshot.
 
+use bytes::Bytes;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TxnId};
+use quorate_consensus::Arena;
 use quorate_store::eventual::record::SiblingRule;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// The size in bytes from which entries go into a new run. Memory is freed in whole runs.
 const RUN_BYTES: usize = 64 << 10;
+
+/// The estimated memory of an entry besides its data, in bytes: its place in a run, its reference
+/// count, and the header of the message that carried it.
+const ENTRY_OVERHEAD: usize = 128;
 
 /// A place in a partition's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,12 +83,22 @@ pub struct LogEnd {
     pub eventual: Option<(PartitionId, [Option<SiblingRule>; TABLES])>,
 }
 
+/// A part of a tail.
+#[derive(Debug)]
+struct SharedRun {
+    /// The position before the first entry.
+    start: LogPosition,
+    /// Each entry, with the position after it.
+    entries: Vec<(LogPosition, Bytes)>,
+    bytes: usize,
+}
+
 /// The newest committed entries of one replica.
 #[derive(Debug, Default)]
 pub struct LogTail {
     /// Whether entries are kept. Otherwise only the position advances.
     pub(crate) is_enabled: bool,
-    runs: VecDeque<LogRun>,
+    runs: VecDeque<SharedRun>,
     end: LogPosition,
     bytes: usize,
 }
@@ -104,7 +120,7 @@ impl LogTail {
     pub fn read(&self, start: LogPosition, last: u64, bytes_max: usize) -> Option<LogRun> {
         let first =
             self.runs.partition_point(|run| run.start.index <= start.index).checked_sub(1)?;
-        let mut entries = self.runs.range(first..).flat_map(LogRun::iter);
+        let mut entries = self.runs.range(first..).flat_map(|run| &run.entries);
         if self.runs[first].start != start
             && entries.find(|(position, _)| position.index == start.index)?.0 != start
         {
@@ -118,7 +134,7 @@ impl LogTail {
             if run.bytes.len() >= bytes_max {
                 break;
             }
-            run.push(position, data);
+            run.push(*position, data);
         }
         (!run.bytes.is_empty()).then_some(run)
     }
@@ -132,7 +148,7 @@ impl LogTail {
 
     /// Records an applied entry.
     #[inline]
-    pub(crate) fn push(&mut self, position: LogPosition, data: &[u8]) {
+    pub(crate) fn push(&mut self, position: LogPosition, data: &Bytes) {
         match self.is_enabled && position.index == self.end.index + 1 {
             true => self.append(position, data),
             false => self.restart_at(position),
@@ -150,25 +166,23 @@ impl LogTail {
 
     /// Drops the oldest run, and returns its size in bytes.
     pub(crate) fn drop_oldest(&mut self) -> usize {
-        let bytes = self.runs.pop_front().map_or(0, |run| run.bytes.capacity());
+        let bytes = self.runs.pop_front().map_or(0, |run| run.bytes);
         self.bytes -= bytes;
         bytes
     }
 
-    fn append(&mut self, position: LogPosition, data: &[u8]) {
-        let (needed, start) =
-            (data.len() + size_of::<LogPosition>(), std::mem::replace(&mut self.end, position));
-        if self.runs.back().is_none_or(|run| run.bytes.len() + needed > RUN_BYTES) {
-            // A partition that has filled one run will probably fill the next.
-            let bytes =
-                Vec::with_capacity(if self.runs.is_empty() { 0 } else { RUN_BYTES.max(needed) });
-            self.bytes += bytes.capacity();
-            self.runs.push_back(LogRun { start, bytes });
+    fn append(&mut self, position: LogPosition, data: &Bytes) {
+        let (bytes, start) =
+            (data.len() + ENTRY_OVERHEAD, std::mem::replace(&mut self.end, position));
+        let entry = (position, Arena::detach(data));
+        match self.runs.back_mut() {
+            Some(run) if run.bytes + bytes <= RUN_BYTES => {
+                run.entries.push(entry);
+                run.bytes += bytes;
+            }
+            _ => self.runs.push_back(SharedRun { start, entries: vec![entry], bytes }),
         }
-        let Some(run) = self.runs.back_mut() else { return };
-        self.bytes -= run.bytes.capacity();
-        run.push(position, data);
-        self.bytes += run.bytes.capacity();
+        self.bytes += bytes;
     }
 }
 
@@ -181,9 +195,19 @@ mod tests {
     }
 
     #[test]
+    fn large_entry_is_shared_and_a_small_one_does_not_pin_its_buffer() {
+        let mut tail = LogTail { is_enabled: true, ..LogTail::default() };
+        let buffer = Bytes::from(vec![0; 4096]);
+        tail.push(at(1), &buffer.slice(..40));
+        assert!(buffer.is_unique());
+        tail.push(at(2), &buffer);
+        assert!(!buffer.is_unique());
+    }
+
+    #[test]
     fn read_must_start_at_a_position_of_this_log() {
         let mut tail = LogTail { is_enabled: true, ..LogTail::default() };
-        (1..=9).for_each(|index| tail.push(at(index), &[0; RUN_BYTES / 3]));
+        (1..=9).for_each(|index| tail.push(at(index), &vec![0; RUN_BYTES / 3].into()));
         tail.trim(3);
         let read = |start| {
             Some(Vec::from_iter(

@@ -17,7 +17,7 @@ impl Bucket {
     ) {
         let (id, request) = (batch.head(0).partition, source::decode(batch.op(0).args.get(0)));
         let respond = move |response: Response| {
-            replies.bytes = source::encode(&response);
+            replies.bytes = response.encode();
             replies.end();
             answer.send(batch, replies);
         };

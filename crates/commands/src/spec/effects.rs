@@ -22,7 +22,7 @@ use crate::key_spec::NO_KEYS;
 use crate::{codes, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
+use quorate_batch::{Args, Batch, BatchRef, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::{Encoding, ValueBuf};
@@ -94,9 +94,22 @@ pub(crate) fn push_postponement(
 /// The [`landmark`] of a bulk load.
 pub const LOAD: &str = "LOAD";
 
-/// Describes an operation or effect that replaces whole tables, such as `FLUSHDB 3`. Returns `None` for all others.
-#[inline]
-pub fn landmark(op: &Op<'_>) -> Option<String> {
+/// Describes the first `max` operations or effects that replace whole tables, such as `FLUSHDB 3`,
+/// and gives their indexes.
+pub fn landmarks(ops: BatchRef<'_>, max: usize) -> Vec<(String, usize)> {
+    let mut found = Vec::new();
+    for at in 0..ops.len() {
+        if let Some(command) = landmark(&ops.op(at))
+            && found.len() < max
+        {
+            found.push((command, at));
+        }
+    }
+    found
+}
+
+#[inline(always)]
+fn landmark(op: &Op<'_>) -> Option<String> {
     let (code, args) = match op.head.code {
         codes::EFFECT | codes::GROWING_EFFECT => {
             read(op.args).map(|(_, code, args)| (code, args))?
