@@ -94,6 +94,8 @@ const IO_PATHS: &[(&str, &[&str])] = &[
             "src/main",
             "src/cli",
             "src/actors/metrics",
+            // Cloud credentials come from the environment. The simulator has its own store.
+            "crates/archive/src/store",
             "crates/config/src/environment",
             "crates/config/src/security",
             "crates/tools",

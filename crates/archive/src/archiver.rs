@@ -16,6 +16,7 @@
 use crate::archive::{Archive, OWNER, PART_BYTES, PackedRuns, foreign, segment_name};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Upload};
+use crate::pacing::{CutPacer, INTERVAL};
 use crate::retention;
 use crate::source::{ChunkRequest, Request, Response, Scope, Source};
 
@@ -30,15 +31,6 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-/// The interval between two cuts.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The shortest and the longest wait for the locks of a cut. Writers queue behind a waiting cut, so
-/// the wait grows only if cuts are slow or fail, for example on slow disks. A failed attempt is
-/// followed by a pause of ten times its wait.
-const LOCK_WAIT_MIN: Duration = Duration::from_millis(50);
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(800);
 
 /// The timeouts for the end of a log, and for entries or a chunk of a snapshot.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -145,9 +137,7 @@ pub async fn run(
         skipped: BTreeMap::new(),
         scope: Scope::new(),
         reached: BTreeSet::new(),
-        lock_wait: LOCK_WAIT_MIN,
-        next_lock: Instant::now(),
-        retry: None,
+        pacer: CutPacer::new(Instant::now()),
     };
     let others = try_join4(
         archiver.store_snapshots(),
@@ -371,10 +361,7 @@ struct LogWriter<'a> {
     scope: Scope,
     /// The partitions that the last cut has reached. One more may make the next cut restorable.
     reached: BTreeSet<PartitionId>,
-    lock_wait: Duration,
-    next_lock: Instant,
-    /// The time of an early round, if this round's cut has failed.
-    retry: Option<Instant>,
+    pacer: CutPacer,
 }
 
 impl LogWriter<'_> {
@@ -385,20 +372,20 @@ impl LogWriter<'_> {
             let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
             draft.borrow_mut().mark.uptime =
                 uptime.saturating_add(started.elapsed().as_millis() as u64);
-            self.round().await?;
+            self.round(begun).await?;
             if draft.borrow().writer.is_final {
                 return Ok(());
             }
             // The replicas have limited memory for entries, so a bulk load needs shorter rounds.
             let is_busy = draft.borrow().mark.volume - volume > setup.segment_bytes as u64 / 2;
-            let next = begun + if is_busy { INTERVAL / 4 } else { INTERVAL };
-            sleep_until(self.retry.take().map_or(next, |retry| retry.min(next))).await;
+            let period = if is_busy { INTERVAL / 4 } else { INTERVAL };
+            sleep_until(self.pacer.next_round(begun, period)).await;
         }
     }
 
     /// Stores the new entries, with a cut if one is possible. Sends nothing to the store if nothing
     /// has changed.
-    async fn round(&mut self) -> Result<()> {
+    async fn round(&mut self, begun: Instant) -> Result<()> {
         let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
         let (scope, is_demoting) = (source.scope(), self.archiver.setup.is_demoting);
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
@@ -411,7 +398,7 @@ impl LogWriter<'_> {
             || strong.is_empty();
         if !is_cut
             && ends.len() == strong.len()
-            && let Some(locked) = self.lock(&strong).await
+            && let Some(locked) = self.lock(&strong, begun).await
         {
             (ends, time, is_cut) =
                 (strong.iter().copied().zip(locked).collect(), source.now(), true);
@@ -516,24 +503,13 @@ impl LogWriter<'_> {
     }
 
     /// Returns the ends of these partitions at one instant, unless the last attempt was too recent.
-    async fn lock(&mut self, partitions: &[PartitionId]) -> Option<Vec<LogEnd>> {
+    async fn lock(&mut self, partitions: &[PartitionId], round: Instant) -> Option<Vec<LogEnd>> {
         let begun = Instant::now();
-        if begun < self.next_lock {
-            return None;
-        }
-        let ends = self.archiver.source.cut(partitions, self.lock_wait).await;
-        let (next_lock, lock_wait) = match ends {
-            // Under load, a cut that took 40 ms may well take 80 ms next time.
-            Some(_) => (
-                Instant::now() + INTERVAL * 3 / 4,
-                (self.lock_wait * 7 / 8).max(begun.elapsed() * 3),
-            ),
-            None => (Instant::now() + self.lock_wait * 10, self.lock_wait * 2),
-        };
-        (self.next_lock, self.lock_wait) =
-            (next_lock, lock_wait.clamp(LOCK_WAIT_MIN, LOCK_WAIT_MAX));
-        if ends.is_none() {
-            self.retry = Some(next_lock);
+        let ends = self.archiver.source.cut(partitions, self.pacer.allowed_wait(begun)?).await;
+        if ends.is_some() {
+            self.pacer.succeeded(round, begun.elapsed());
+        } else {
+            self.pacer.failed(Instant::now());
             self.archiver.report(
                 "a long transaction or a slow disk keeps the partitions from being locked together"
                     .into(),

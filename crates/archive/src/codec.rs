@@ -220,6 +220,20 @@ mod tests {
     }
 
     #[test]
+    fn object_of_another_version_is_refused() {
+        let codec = Codec { id: 7, key: None };
+        for version in [VERSION - 1, VERSION + 1] {
+            let mut object = codec.seal("a", b"content").unwrap().to_vec();
+            object.truncate(object.len() - 4);
+            object[MAGIC.len()] = version;
+            object.extend(checksum("a", &object));
+            assert!(
+                codec.open("a", &object).unwrap_err().to_string().contains("unsupported format")
+            );
+        }
+    }
+
+    #[test]
     fn encryption_detects_a_renamed_object_with_a_valid_checksum() {
         let codec = Codec { id: 7, key: ArchiveKey::new(&[1; 32]).ok() };
         let mut object = codec.seal("a", b"secret").unwrap().to_vec();

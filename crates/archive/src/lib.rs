@@ -33,6 +33,7 @@ pub mod error;
 pub mod history;
 pub mod landmarks;
 pub mod manifest;
+mod pacing;
 pub mod replay;
 mod retention;
 pub mod source;

@@ -123,17 +123,23 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
     }))
 }
 
-/// Reads the S3 settings from the environment. A request's signature covers its body only if plain
-/// HTTP is allowed, or if the operator has chosen a checksum. TLS protects the body anyway, and
-/// SHA-256 takes a quarter of the archiver's time on a CPU without instructions for it.
+/// Reads the S3 settings from the environment.
 fn s3_builder() -> AmazonS3Builder {
     let builder = AmazonS3Builder::from_env();
-    let allows_http =
-        builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
-    match (allows_http.as_deref(), builder.get_config_value(&AmazonS3ConfigKey::Checksum)) {
-        (None | Some("false"), None) => builder.with_unsigned_payload(true),
+    // The builder cannot tell an explicit `false` from its default.
+    match std::env::var_os("AWS_UNSIGNED_PAYLOAD") {
+        None if !needs_signed_body(&builder) => builder.with_unsigned_payload(true),
         _ => builder,
     }
+}
+
+/// Returns whether plain HTTP is allowed, or the operator has chosen a checksum. Otherwise TLS
+/// protects the body, and signing it would take a quarter of the archiver's time on a CPU without
+/// SHA-256 instructions.
+fn needs_signed_body(builder: &AmazonS3Builder) -> bool {
+    let http = builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
+    http.is_some_and(|allowed| allowed != "false")
+        || builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some()
 }
 
 /// Checks a URL without creating or contacting anything.
@@ -258,5 +264,19 @@ impl From<object_store::Error> for ArchiveError {
             word.split_once('?').filter(|(url, _)| url.contains("://")).map_or(word, |(url, _)| url)
         });
         ArchiveError::Unavailable(words.take(100).collect::<Vec<_>>().join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use object_store::aws::Checksum;
+
+    #[test]
+    fn body_is_signed_without_tls_or_with_a_checksum() {
+        let new = AmazonS3Builder::new;
+        assert!(!needs_signed_body(&new()));
+        assert!(needs_signed_body(&new().with_allow_http(true)));
+        assert!(needs_signed_body(&new().with_checksum_algorithm(Checksum::SHA256)));
     }
 }

@@ -271,9 +271,8 @@ fn power_loss_leaves_old_or_new_identity() {
 fn directory_of_another_format_is_refused_and_left_unchanged() {
     let old = |format| (format!("format: {format}"), &["`admin export`", "`admin import`"][..]);
     let newer = ("directory_format: 4".to_owned(), &["unknown format 4; upgrade Quorate"][..]);
-    for (format, remedy) in
-        (1..=11).map(old).chain([("directory_format: 2".to_owned(), old(1).1), newer])
-    {
+    let older = |format| (format!("directory_format: {format}"), old(1).1);
+    for (format, remedy) in (1..=11).map(old).chain([older(1), older(2), newer]) {
         let (disk, dir) = (FaultyDisk::new(1), Path::new(DIR));
         disk.make_dir(dir).expect("made");
         put_identity(&disk, &format!("{HEAD}{format}\ncluster: shop\nnode: 2\nformed: yes\n"));

@@ -338,7 +338,8 @@ impl<'a> ShardFollower<'a> {
 fn fill(buffer: &mut Vec<u8>, reader: &mut SpoolReader, wanted: usize) -> Result<(), String> {
     let start = buffer.len();
     let length = reader.available().min(wanted.saturating_sub(start) as u64) as usize;
-    buffer.resize(start + length, 0);
+    // `resize` would write byte by byte, because this crate is optimised for size.
+    buffer.append(&mut vec![0; length]);
     let unreadable = |error: io::Error| format!("cannot read the buffered stream: {error}");
     reader.read_exact(&mut buffer[start..]).map_err(unreadable)
 }

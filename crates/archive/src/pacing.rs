@@ -1,0 +1,74 @@
+//! When the archiver may lock all partitions for a cut, and how long it waits for the locks.
+//!
+//! Writers queue behind a waiting cut, so the wait is short, and grows only if cuts are slow or
+//! fail. A failed attempt is followed by a pause of ten times its wait. Behind a long script, the
+//! archiver thus waits 50 ms and pauses 0.5 s, then waits 100 ms and pauses 1 s, and so on. Other
+//! writers lose less than a tenth of their time.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The interval between two cuts.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest and the longest wait for the locks.
+const WAIT_MIN: Duration = Duration::from_millis(50);
+const WAIT_MAX: Duration = Duration::from_millis(800);
+
+/// The schedule of the attempts to lock.
+pub(crate) struct CutPacer {
+    /// The earliest time of the next attempt.
+    due: Instant,
+    wait: Duration,
+}
+
+impl CutPacer {
+    pub(crate) fn new(now: Instant) -> CutPacer {
+        CutPacer { due: now, wait: WAIT_MIN }
+    }
+
+    /// Returns how long an attempt may wait for its locks, or `None` if it is too early for one.
+    pub(crate) fn allowed_wait(&self, now: Instant) -> Option<Duration> {
+        (now >= self.due).then_some(self.wait)
+    }
+
+    /// Records a cut that has taken `duration`, in the round that began at `round`.
+    pub(crate) fn succeeded(&mut self, round: Instant, duration: Duration) {
+        self.due = round + INTERVAL.max(duration + INTERVAL * 3 / 4);
+        // Under load, a cut that took 40 ms may well take 80 ms next time.
+        self.wait = (self.wait * 7 / 8).max(duration * 3).clamp(WAIT_MIN, WAIT_MAX);
+    }
+
+    pub(crate) fn failed(&mut self, now: Instant) {
+        self.due = now + self.wait * 10;
+        self.wait = (self.wait * 2).min(WAIT_MAX);
+    }
+
+    /// Returns the start of the round after the one that began at `round`: `period` later, or as
+    /// soon as a pause ends.
+    pub(crate) fn next_round(&self, round: Instant, period: Duration) -> Instant {
+        if self.due > round { self.due.min(round + period) } else { round + period }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_cut_is_repeated_as_soon_as_its_pause_ends() {
+        let start = Instant::now();
+        let (mut pacer, mut round, mut attempts) = (CutPacer::new(start), start, Vec::new());
+        for _ in 0..5 {
+            if let Some(wait) = pacer.allowed_wait(round) {
+                attempts.push(((round - start).as_millis(), wait.as_millis()));
+                match attempts.len() {
+                    ..=2 => pacer.failed(round + wait),
+                    _ => pacer.succeeded(round, Duration::from_millis(80)),
+                }
+            }
+            round = pacer.next_round(round, INTERVAL);
+        }
+        assert_eq!(attempts, [(0, 50), (550, 100), (1650, 200), (2650, 240)]);
+    }
+}
