@@ -182,7 +182,7 @@ fn decode_entry(data: &[u8]) -> Result<(), DamagedAt> {
 
 /// Commits every intent, so that the prepared operations are executed.
 fn commit_all(replica: &mut Replica<Redis>) {
-    let txns: Vec<TxnId> = replica.intents().iter().map(|(txn, _)| *txn).collect();
+    let txns: Vec<TxnId> = replica.txns.intents().iter().map(|(txn, _)| *txn).collect();
     for txn in txns {
         replica.apply(Mutation::Decide(txn, Decision::Commit), LATER, &mut Vec::new());
     }
@@ -205,7 +205,7 @@ pub fn entries(data: &[u8]) {
             }
         }
         commit_all(&mut replica);
-        assert!(replica.intents().is_empty(), "a prepared transaction is still pending");
+        assert!(replica.txns.intents().is_empty(), "a prepared transaction is still pending");
         Some(replica.digest())
     });
     // The resulting state must not depend on whether clients wait for replies.

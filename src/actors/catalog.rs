@@ -5,7 +5,7 @@
 //! nodes 1 and 2 both edit revision 4, only one stores revision 5. The other node applies its edit
 //! to revision 5, so neither edit is lost.
 //!
-//! Each node works from its own copies, which differ in how fresh they must be:
+//! Each node works from its own copies, which differ in their [lease](quorate_base::lease):
 //!
 //! - Stale users would honour a revoked permission. A copy is valid only under a lease, and a
 //!   change is acknowledged once no old copy has one. A majority of the nodes can renew a lease.

@@ -8,7 +8,7 @@
 use crate::actors::maps::{self, new_placement};
 use crate::actors::replica_manager::{LoggedReplica, ReplicaFactory};
 use crate::actors::wal_writer::Stop;
-use quorate_base::error::{Corrupt, Damaged, Error, Result};
+use quorate_base::error::{Corrupt, Damaged, Declined, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
 use quorate_base::schema::Stage;
 use quorate_cluster::map::ClusterMap;
@@ -183,7 +183,7 @@ pub struct ForcedReplica {
     /// The partition to which the replica belongs.
     pub id: PartitionId,
     /// The state and entries that the replica must log to do so, or the reason why it cannot.
-    pub recovery: std::result::Result<UnsafeRecovery, String>,
+    pub recovery: std::result::Result<UnsafeRecovery, Declined>,
 }
 
 /// Returns the partitions of a stopped node that have no majority without the `lost` nodes. Changes
@@ -299,12 +299,14 @@ fn plan_forced_replicas<D: Disk + Clone>(
             entry.take(Millis(0))
         });
         let meta = latest.get(&id).map(|snapshot| meta_of(&snapshots.read(snapshot)?)).transpose();
-        let recovery = meta.map_err(|error| error.to_string()).and_then(|snapshot| {
+        let recovery = meta.map_err(|error| Declined(error.to_string())).and_then(|snapshot| {
             let (state, entries) = (log.state.map(Into::into), log.entries);
             let recovered = RecoveredGroup { state, snapshot, replayed: None, entries };
-            match plan_unsafe_recovery(&setup, recovered, lost, seal)? {
+            match plan_unsafe_recovery(&setup, recovered, lost, seal)
+                .map_err(|damaged| Declined(damaged.0))?
+            {
                 Some(_) if unproven.iter().any(|one| one.children.contains(&id)) => {
-                    Err(RECOVER_AGAIN.to_owned())
+                    Err(Declined(RECOVER_AGAIN.to_owned()))
                 }
                 recovery => Ok(recovery),
             }

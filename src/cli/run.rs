@@ -297,6 +297,7 @@ async fn launch(
     let archive = if config.archive.is_some() { Some(thread().await?) } else { None };
     let on = ThreadLayout { workers, log, files, control, archive };
     let env = NodeEnv {
+        scratch_directory: Some,
         clock: clocks,
         usage,
         open_store: quorate_archive::store::open_for_writing,

@@ -584,6 +584,8 @@ async fn serve(
 ) {
     let clock = || with_running(|machine| machine.clock.now());
     let env = NodeEnv {
+        // The simulated data directories do not exist.
+        scratch_directory: |_| None,
         clock,
         usage: || None,
         open_store: crate::object_store::open,

@@ -2,7 +2,7 @@
 //!
 //! The catalog orders all changes, but a node does not query it for each command. Instead, nodes
 //! exchange revisions twice a second, and the node with the newer revision sends its users.
-//! Responses from a majority, or one from the catalog, *confirm* a node's copy for [`LEASE_MS`]
+//! Responses from a majority, or one from the catalog, *confirm* a node's copy for [`LEASE`]
 //! from the time of the request (Gray and Cheriton, 1989).
 //!
 //! A change is acknowledged once all nodes enforce it and have persisted it. If some nodes do not
@@ -18,6 +18,7 @@
 
 use super::users::{Revision, UsersText};
 use quorate_base::ids::{Millis, NodeId, Now};
+use quorate_base::lease::LeaseTerm;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +28,7 @@ pub const ROUND_MS: u64 = 500;
 
 /// The time for which a response confirms that a node's copy of the users is current, counted from
 /// when the request was sent.
-pub const LEASE_MS: u64 = 2_000;
-
-/// The time after which every lease has expired, allowing for clock rates that differ by 10%.
-const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
+pub const LEASE: LeaseTerm = LeaseTerm { ms: 2_000 };
 
 /// The gossip message that nodes exchange about the users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -244,18 +242,15 @@ impl UsersLease {
 
     /// Returns the current lease deadlines for the worker threads.
     pub fn deadlines(&self) -> LeaseDeadlines {
-        let until = |requested_at: Option<Now>| {
-            requested_at.map_or(Now::default(), |requested_at| requested_at.plus(LEASE_MS))
-        };
         let mut response: Vec<Now> =
-            self.other_voters().map(|(_, requested_at)| until(*requested_at)).collect();
+            self.other_voters().map(|(_, requested_at)| LEASE.end(*requested_at)).collect();
         let counts = self.counts_for_quorum() && !self.is_joining;
         response.push(Now::default().plus(if counts { u64::MAX } else { 0 }));
         response.sort_unstable_by_key(|until| until.mono);
         let by_majority = response[response.len() - self.majority()];
         let confirmed_until =
-            std::cmp::max_by_key(by_majority, until(self.catalog), |until| until.mono);
-        LeaseDeadlines { confirmed_until, tried_until: until(self.rounds[0]) }
+            std::cmp::max_by_key(by_majority, LEASE.end(self.catalog), |until| until.mono);
+        LeaseDeadlines { confirmed_until, tried_until: LEASE.end(self.rounds[0]) }
     }
 
     /// Returns whether a change may be acknowledged: all nodes enforce it and have persisted it, or
@@ -268,7 +263,7 @@ impl UsersLease {
         is_durable && self.others.values().all(has_change)
             || count >= self.majority()
                 && now.mono
-                    >= *rollout.majority_since.get_or_insert(now.mono) + LEASE_EXPIRY_WAIT_MS
+                    >= *rollout.majority_since.get_or_insert(now.mono) + LEASE.expiry_wait_ms()
     }
 
     fn voters(&self) -> usize {

@@ -5,6 +5,7 @@
 //! | [`Error`] | A port is in use. | The process exits, and the operator corrects its environment. |
 //! | [`Damaged`] | A snapshot ends within a key. | The caller names the file or the partition, and uses none of the data. The operator restores it. |
 //! | [`Declined`] | Removing a node would lose a quorum. | Nothing has changed. The operator corrects the request or the setting. |
+//! | [`OverLimit`] | A client subscribes to too many patterns. | Nothing has changed. The client sends a smaller request. |
 //! | [`InvalidMessage`] | A packet names an unknown partition. | The caller drops the message, and the node continues. |
 //!
 //! A client's error is a `CommandError` of the commands crate, and becomes its reply.
@@ -65,6 +66,11 @@ described_error! {
 described_error! {
     /// An operator's request or setting that is invalid or unsafe. The text names the remedy.
     Declined
+}
+
+described_error! {
+    /// A client's request that exceeds a limit. The text is its RESP error.
+    OverLimit
 }
 
 described_error! {

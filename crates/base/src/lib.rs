@@ -50,6 +50,7 @@ pub mod error;
 pub mod eviction;
 pub mod governor;
 pub mod ids;
+pub mod lease;
 pub mod lz4;
 pub mod meter;
 pub mod node;

@@ -35,7 +35,8 @@ const INVALID_EPOCH: CommandError =
     CommandError::new(&"ERR invalid epoch: expected a positive integer");
 
 /// The error for a request for which [`is_huge`] holds.
-pub const HUGE_EPOCH: &str = "ERR invalid epoch: it must not exceed the Unix time in milliseconds";
+pub(crate) const HUGE_EPOCH: &str =
+    "ERR invalid epoch: it must not exceed the Unix time in milliseconds";
 
 const GAP: CommandError =
     CommandError::new(&"ERR the start of the value was evicted or changed while it was loaded");
@@ -67,10 +68,10 @@ fn stored(tables: &Tables) -> i64 {
 }
 
 /// Returns whether a request is a `CLUSTER FENCE` that could use up the epochs, because a fence
-/// never falls. The limit is the Unix time, so a next epoch always becomes available. The session
+/// never falls. The limit is the Unix time, so a next epoch always becomes available. The planner
 /// checks it, so the effect of a log entry depends on no clock.
 #[inline]
-pub fn is_huge(spec: &Spec, argv: Argv<'_>, now_ms: impl FnOnce() -> u64) -> bool {
+pub(crate) fn is_huge(spec: &Spec, argv: Argv<'_>, now_ms: impl FnOnce() -> u64) -> bool {
     matches!(spec.run, Run::Data(Data { code: codes::CLUSTER_FENCE, .. }))
         && parse_int(argv.get(2)).is_some_and(|epoch| epoch > now_ms() as i64)
 }
@@ -119,7 +120,11 @@ pub(super) fn setrange_args(args: Args<'_>) -> Option<Args<'_>> {
 #[inline]
 fn check(call: &Call<'_>) -> CommandResult {
     // Only a standby's replay reaches a restricted partition, and the primary has accepted that write.
-    if call.tables.is_restricted() { Ok(()) } else { check_epoch(call.args, call.tables) }
+    if call.tables.restrictions.limit_clients() {
+        Ok(())
+    } else {
+        check_epoch(call.args, call.tables)
+    }
 }
 
 #[inline]

@@ -40,7 +40,7 @@ pub(super) fn unhold(call: &mut Call<'_>) -> CommandResult {
 }
 
 pub(super) fn list(call: &mut Call<'_>) -> CommandResult {
-    call.reply.array(call.tables.holds().count());
-    call.tables.holds().for_each(|name| call.reply.bulk(name.as_bytes()));
+    call.reply.array(call.tables.restrictions.holds().count());
+    call.tables.restrictions.holds().for_each(|name| call.reply.bulk(name.as_bytes()));
     Ok(())
 }

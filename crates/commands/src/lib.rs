@@ -108,6 +108,7 @@ mod properties;
 pub mod pubsub;
 mod rename;
 pub mod reply;
+pub mod request_plan;
 mod resolve;
 mod routing;
 pub mod scan;

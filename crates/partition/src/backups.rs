@@ -23,7 +23,7 @@ impl BackupTimer {
         local: &mut LocalReplica<M>,
         mono: u64,
     ) -> usize {
-        match local.replica.backup_was_pulled() {
+        match local.replica.tables_mut().backups.was_pulled() {
             None => return 0,
             Some(true) => self.pulled = mono,
             Some(false) if mono.saturating_sub(self.pulled) < BACKUP_IDLE_TIMEOUT_MS => {}

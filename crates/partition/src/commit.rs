@@ -95,12 +95,12 @@ impl Leader {
     /// direct votes.
     pub(crate) fn inherit<M: StateMachine>(cx: &mut CommitContext<'_, M>) -> Leader {
         let mut leader = Leader::new(cx.local.id);
-        let intents = cx.local.replica.intents().iter();
+        let intents = cx.local.replica.txns.intents().iter();
         let locked: Vec<_> =
             intents.map(|(txn, one)| (*txn, one.age, one.primary, one.lock_requests())).collect();
         for (txn, age, primary, lock_requests) in locked {
             cx.local.lamport = cx.local.lamport.max(age.time);
-            match cx.local.replica.txn_status(txn) {
+            match cx.local.replica.txns.txn_status(txn) {
                 // The log of a move was closed before the intent's marker was written.
                 Some(TxnStatus::Committed) if !cx.local.kind.has_log() => {
                     let decision = Decision::Commit;

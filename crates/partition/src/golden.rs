@@ -393,7 +393,7 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
     if lines.is_empty() {
         lines.push("no keys".to_owned());
     }
-    for (txn, intent) in replica.intents().iter() {
+    for (txn, intent) in replica.txns.intents().iter() {
         lines.push(format!(
             "{}intent of {}, prepared at {}, primary p{}: {}",
             if intent.is_applied() { "applied " } else { "" },
@@ -403,7 +403,7 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
             lock_requests(&intent.lock_requests())
         ));
     }
-    for (txn, outcome) in &replica.outcomes().by_commit() {
+    for (txn, outcome) in &replica.txns.outcomes().by_commit() {
         let waits = list(outcome.unconfirmed.iter().map(|id| format!("p{id}")));
         lines.push(format!("commit of {}, not confirmed by {waits}", name(*txn)));
     }

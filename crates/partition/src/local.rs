@@ -145,7 +145,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let is_in_order = match &self.kind {
             Kind::InMemory => {
                 match reads {
-                    true => self.replica.read_measured(op, timestamp, allowance, reply),
+                    true => self.replica.engine.read_measured(op, timestamp, allowance, reply),
                     false if is_measured => {
                         self.write_measured_unlogged(op, timestamp, budget, reply)
                     }
@@ -159,7 +159,7 @@ impl<M: StateMachine> LocalReplica<M> {
                 return self.run_after_commit(op, timestamp, waiter, (may_read, allowance), reply);
             }
             Kind::Replicated(log) => {
-                if self.replica.tables().is_restricted()
+                if self.replica.tables().restrictions.limit_clients()
                     && let Some(status) = self.restrict(op, reply)
                 {
                     return status;
@@ -184,8 +184,8 @@ impl<M: StateMachine> LocalReplica<M> {
         let (first_event, start) = (self.event_count(), reply.len());
         let is_logged = match reads {
             true => {
-                self.replica.clear_expired();
-                self.replica.read_measured(op, timestamp, allowance, reply);
+                self.replica.engine.clear_expired();
+                self.replica.engine.read_measured(op, timestamp, allowance, reply);
                 self.remove_expired(locks, timestamp)
             }
             false if is_measured => self.write_measured(op, timestamp, budget, reply),
@@ -215,9 +215,9 @@ impl<M: StateMachine> LocalReplica<M> {
     ) -> ExecuteStatus {
         if may_read {
             let start = reply.len();
-            self.replica.clear_expired();
-            self.replica.read_measured(op, timestamp, allowance, reply);
-            if self.replica.expired().is_none() {
+            self.replica.engine.clear_expired();
+            self.replica.engine.read_measured(op, timestamp, allowance, reply);
+            if self.replica.engine.expired().is_none() {
                 return ExecuteStatus::Done;
             }
             // The expiry must be logged before any client observes it.
@@ -245,7 +245,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// children.
     #[inline]
     pub(crate) fn is_sealed(&self) -> bool {
-        self.replica.tables().seal().is_some() && enabled(Rule::SealedPartitionsReject)
+        self.replica.tables().restrictions.seal().is_some() && enabled(Rule::SealedPartitionsReject)
     }
 
     /// Rejects an operation if a seal or the cluster's role forbids it.
@@ -265,9 +265,10 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Sessions check the role too, but it can change while a write is on its way here.
     #[inline]
     pub(crate) fn refusal(&self, access: Access) -> Option<Refusal> {
-        let tables = Some(self.replica.tables())
-            .filter(|tables| tables.is_restricted() && enabled(Rule::ClosedPartitionsReject))?;
-        match (tables.client_access(), access) {
+        let tables = Some(self.replica.tables()).filter(|tables| {
+            tables.restrictions.limit_clients() && enabled(Rule::ClosedPartitionsReject)
+        })?;
+        match (tables.restrictions.client_access(), access) {
             (ClientAccess::Open, _) | (ClientAccess::ReadOnly, Access::Read) => None,
             (_, Access::Write) => Some(Refusal::ReadOnly),
             (ClientAccess::Loading, Access::Read) => Some(Refusal::Loading),
@@ -301,12 +302,12 @@ impl<M: StateMachine> LocalReplica<M> {
 
     /// Describes the committed state for the archive.
     pub(crate) fn log_end(&self) -> LogEnd {
-        let applied = self.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
+        let applied = self.replica.txns.intents().iter().filter(|(_, intent)| intent.is_applied());
         LogEnd {
             position: self.tail.end(),
             mebibytes: self.replica.tables().keyspace.sizes().total() as u64 >> 20,
             committed: applied.map(|(txn, _)| *txn).collect(),
-            is_sealed: self.replica.tables().seal().is_some(),
+            is_sealed: self.replica.tables().restrictions.seal().is_some(),
             eventual: self.replica.tables().eventual().map(|copy| (copy.group, copy.rules)),
         }
     }
@@ -326,7 +327,7 @@ impl<M: StateMachine> LocalReplica<M> {
             return false;
         }
         let (before, first_event) = (self.replica.tables().undo.changes(), self.event_count());
-        self.tentatively(|replica| replica.run_ahead(op, timestamp, reply));
+        self.tentatively(|replica| replica.engine.run(op, timestamp, reply));
         // A command on the whole partition can have effects outside the keys, such as starting a
         // digest.
         let has_effect =
@@ -359,7 +360,7 @@ impl<M: StateMachine> LocalReplica<M> {
         }
         pipeline.log_transaction(&prepare, timestamp);
         if replies.is_none() {
-            self.tentatively(|replica| replica.run_alone(*prepare, timestamp));
+            self.tentatively(|replica| replica.engine.run_alone(*prepare, timestamp));
         }
         self.hold_events(first_event);
         if let Some(pipeline) = self.kind.pipeline_mut() {
@@ -440,7 +441,7 @@ impl<M: StateMachine> LocalReplica<M> {
 
     #[cold]
     fn submit_expiries(&mut self, locks: &Locks, timestamp: Millis) {
-        let expired = self.replica.expired().unwrap_or_default();
+        let expired = self.replica.engine.expired().unwrap_or_default();
         self.kind.pipeline_mut().into_iter().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
@@ -502,7 +503,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let must_sync = match &mutation {
             Mutation::Prepare(prepare, _) => prepare.synced,
             Mutation::Decide(txn, _) => {
-                self.replica.intents().get(txn).is_none_or(|intent| intent.synced)
+                self.replica.txns.intents().get(txn).is_none_or(|intent| intent.synced)
             }
             _ => false,
         };
@@ -544,7 +545,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// longer prepare.
     pub(crate) fn record_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
         let is_follower = self.kind.pipeline().is_some_and(|pipeline| !pipeline.leads());
-        if is_follower || self.replica.incarnation_of(node) >= Some(incarnation) {
+        if is_follower || self.replica.txns.incarnation_of(node) >= Some(incarnation) {
             return;
         }
         let mutation = Mutation::Began(node, incarnation);
@@ -614,7 +615,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// incarnation. That leader's timestamps from then on are recent.
     fn follows_recent_log(&self) -> bool {
         self.kind.pipeline().is_some_and(|pipeline| !pipeline.leads())
-            && self.replica.incarnation_of(self.node) >= Some(self.incarnation)
+            && self.replica.txns.incarnation_of(self.node) >= Some(self.incarnation)
     }
 
     /// Sets a follower's clock from entries that have just arrived. By the time that an entry is

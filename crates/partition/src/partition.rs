@@ -63,8 +63,8 @@ impl<M: StateMachine> Partition<M> {
         hasher: KeyHasher,
     ) -> Partition<M> {
         let mut replica = Replica::new(id, hasher);
-        replica.reset_watches(incarnation);
-        replica.linger(LINGER);
+        replica.engine.reset_watches(incarnation);
+        replica.txns.linger(LINGER);
         let local = LocalReplica::new(id, node, incarnation, replica, Kind::InMemory);
         Partition::from_parts(local, Some(Leader::new(id)))
     }
@@ -120,7 +120,7 @@ impl<M: StateMachine> Partition<M> {
         self.local.incarnation = incarnation;
         if !self.local.kind.has_log() {
             self.local.term = Term(incarnation.0);
-            self.local.replica.reset_watches(incarnation);
+            self.local.replica.engine.reset_watches(incarnation);
         }
     }
 
@@ -186,8 +186,8 @@ impl<M: StateMachine> Partition<M> {
     pub fn is_idle(&self) -> bool {
         self.leader.as_ref().is_none_or(Leader::is_idle)
             && self.confirmations.is_empty()
-            && self.replica().intents().is_empty()
-            && self.replica().outcomes().is_empty()
+            && self.replica().txns.intents().is_empty()
+            && self.replica().txns.outcomes().is_empty()
             && self.pipeline().is_none_or(ProposalPipeline::is_idle)
     }
 
@@ -352,13 +352,14 @@ impl<M: StateMachine> Partition<M> {
         let local = &mut self.local;
         self.follower_reads.serve(local, now, effects);
         self.confirmations.send(local, effects);
-        self.sent_replies.evict(now.mono, |txn| local.replica.is_reported_finished(txn));
+        self.sent_replies.evict(now.mono, |txn| local.replica.txns.is_reported_finished(txn));
         let (leader, mut cx) = self.split(now, effects);
         let Some(leader) = leader else {
-            return cx.local.replica.expire_watches(cx.local.replica.last_timestamp());
+            let timestamp = cx.local.replica.last_timestamp();
+            return cx.local.replica.tables_mut().observers.watches.expire(timestamp);
         };
         let timestamp = cx.local.timestamp(now);
-        cx.local.replica.expire_watches(timestamp);
+        cx.local.replica.tables_mut().observers.watches.expire(timestamp);
         let waiters = cx.local.replica.waiters_mut();
         waiters.tick(timestamp, |table, key| leader.locks.is_locked(table, key));
         leader.tick(timestamp, liveness, &mut cx);
@@ -404,7 +405,12 @@ impl<M: StateMachine> Partition<M> {
         }
         let timestamp = self.local.timestamp(now);
         effects.extend(
-            self.local.replica.serve_waiters(timestamp).into_iter().map(PartitionEffect::Wake),
+            self.local
+                .replica
+                .engine
+                .serve_waiters(timestamp)
+                .into_iter()
+                .map(PartitionEffect::Wake),
         );
     }
 
@@ -412,7 +418,7 @@ impl<M: StateMachine> Partition<M> {
     /// consistency checks.
     pub fn peek(&mut self, op: &Op<'_>, reply: &mut Vec<u8>) {
         let timestamp = self.local.replica.last_timestamp();
-        self.local.replica.read(op, timestamp, reply);
+        self.local.replica.engine.read(op, timestamp, reply);
     }
 
     /// Separates the leader's state from the parts that the commit protocol acts on.

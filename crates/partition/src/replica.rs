@@ -1,5 +1,8 @@
 //! The replicated state machine of a partition: its tables, intents and transaction outcomes.
 //!
+//! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`] applies
+//! the log to both.
+//!
 //! A replica changes only by applying log entries ([`Replica::apply_entry`], or [`Replica::apply`]
 //! for a single mutation). Entries are applied in order and at their logged timestamps, so the same
 //! log always produces the same state. Leader-only state, such as locks, queues and parked
@@ -16,50 +19,46 @@
 //! the timestamp of the prepare, and entry 8 cannot write `a`, so they reach the same state.
 //!
 //! Three kinds of leader-only state live here for convenience: watched keys, blocked clients, and
-//! the low watermarks received from Coordinators ([`Replica::done_below`]). They affect no
+//! the low watermarks received from Coordinators ([`TxnTable::done_below`]). They affect no
 //! mutation's result and are not in snapshots. The watermarks can only make the leader reject a
 //! request that it would otherwise propose.
 
-mod dry_run;
+mod engine;
 mod finished;
 mod inheritance;
 mod intents;
 mod locked;
 mod outcomes;
+mod prepares;
 mod state;
+mod txn_table;
 
+pub use self::engine::Engine;
 pub use self::inheritance::Inheritance;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
+pub use self::txn_table::TxnTable;
 
-use crate::prefetch::{prefetch, prefetch_further_keys};
+use self::engine::PREFETCHED_OPS;
+use crate::prefetch::prefetch_further_keys;
 use crate::record::{Entry, Section};
-use finished::FinishedTxns;
-use locked::LockedHashes;
 use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
-use quorate_base::meter::{self, Work};
-use quorate_batch::machine::{
-    CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, is_repeatable, too_long,
-};
+use quorate_base::meter;
+use quorate_batch::machine::{CommittedWrite, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
-use quorate_store::collection::Thresholds;
+use quorate_batch::{BatchRef, Layout, Op, Replies};
 use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::eventual::record::SiblingRule;
-use quorate_store::key_state::KeyState;
 use quorate_store::pages::DamagedAt;
 use quorate_store::tables::eventual::EventualReplica;
-use quorate_store::tables::{Access, Expiries, KeyHasher, Overlay, Tables};
-use quorate_store::waiters::{Waiter, Waiters};
-use quorate_store::watches::Watches;
-use quorate_txn::maps::TxnMap;
+use quorate_store::tables::{Access, KeyHasher, Tables};
+use quorate_store::waiters::Waiters;
 use quorate_txn::prepared_part::PrepareHead;
-use quorate_txn::protocol::{Decision, LockKey, LockRequest, Mode, Prepare, TxnStatus, Watched};
-use std::marker::PhantomData;
+use quorate_txn::protocol::{Decision, LockRequest, Prepare};
 
 /// One logged change to a replica.
 #[derive(Debug)]
@@ -135,10 +134,6 @@ impl ApplyResults {
     }
 }
 
-/// The number of operations whose items are prefetched together. It is large enough for cache
-/// misses to overlap, and small enough for the items to stay cached until they are used.
-const PREFETCHED_OPS: usize = 128;
-
 /// Replaces the reply that begins at offset `start` by an error, and frees its memory.
 #[cold]
 pub(crate) fn replace_reply<M: StateMachine>(reply: &mut Vec<u8>, start: usize, refusal: &Refusal) {
@@ -165,19 +160,13 @@ pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Replica<M> {
     id: PartitionId,
-    tables: Tables,
-    /// The overlay for dry runs of transaction parts. Empty between uses.
-    overlay: Overlay,
-    intents: TxnMap<Intent>,
-    /// The hashes of the keys that intents lock.
-    locked: LockedHashes,
-    outcomes: Outcomes,
-    /// Finished transactions, according to the log.
-    finished: FinishedTxns,
+    /// The tables, and the means to run operations on them.
+    pub engine: Engine<M>,
+    /// The prepared and the finished transactions.
+    pub txns: TxnTable,
     /// The timestamp of the latest mutation.
     timestamp: Millis,
-    /// Finished transactions, according to messages from Coordinators. This state is leader-only.
-    reported_finished: FinishedTxns,
+
     /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
     /// The partitions whose keys this replica began with. See [`inheritance`].
@@ -186,14 +175,6 @@ pub struct Replica<M> {
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
     /// initialises that replica.
     restored_progress: Option<Box<ReplicationProgress>>,
-    /// A reusable buffer for decoding operations.
-    layout: Layout,
-    /// A buffer for replies that no client is waiting for.
-    discarded_reply: Vec<u8>,
-    /// If set, the replica has no clients' keys, and records their changes here. A standby thus
-    /// learns which writes of a log have taken effect.
-    pub journal: Option<Box<Batch>>,
-    machine: PhantomData<M>,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -201,28 +182,19 @@ impl<M: StateMachine> Replica<M> {
     pub fn new(id: PartitionId, hasher: KeyHasher) -> Replica<M> {
         Replica {
             id,
-            tables: Tables::new(hasher),
-            overlay: Overlay::new(hasher),
-            intents: TxnMap::default(),
-            locked: LockedHashes::default(),
-            outcomes: Outcomes::default(),
-            finished: FinishedTxns::default(),
+            engine: Engine::new(hasher),
+            txns: TxnTable::new(hasher),
             timestamp: Millis(0),
-            reported_finished: FinishedTxns::default(),
             snapshot: None,
             parents: Vec::new(),
             is_keyless: false,
             restored_progress: None,
-            layout: Layout::default(),
-            discarded_reply: Vec::new(),
-            journal: None,
-            machine: PhantomData,
         }
     }
 
     /// Returns the tables mutably.
     pub fn tables_mut(&mut self) -> &mut Tables {
-        &mut self.tables
+        &mut self.engine.tables
     }
 
     /// Makes this a replica of eventual tables that writes as `own`, with the replication state of
@@ -232,34 +204,16 @@ impl<M: StateMachine> Replica<M> {
         (own, group): (ReplicaId, PartitionId),
         rules: [Option<SiblingRule>; TABLES],
     ) -> &mut EventualReplica {
-        self.tables.keyspace.is_flat = true;
+        self.engine.tables.keyspace.is_flat = true;
         let progress = *self.restored_progress.take().unwrap_or_default();
-        let mut copy = EventualReplica::new((own, group), progress, rules, &self.tables);
+        let mut copy = EventualReplica::new((own, group), progress, rules, &self.engine.tables);
         copy.written_at = (self.timestamp > Millis(0)).then_some(self.timestamp);
-        self.tables.eventual.insert(Box::new(copy))
+        self.engine.tables.eventual.insert(Box::new(copy))
     }
 
     /// Returns the tables.
     pub fn tables(&self) -> &Tables {
-        &self.tables
-    }
-
-    /// Sets the size limits for the compact encodings of collections. Replicas may use different
-    /// limits.
-    pub fn set_thresholds(&mut self, thresholds: Thresholds) {
-        self.tables.thresholds = thresholds;
-        self.overlay.tables.thresholds = thresholds;
-    }
-
-    /// Returns the intents, which are the prepared transaction parts whose outcome is not logged
-    /// yet.
-    pub fn intents(&self) -> &TxnMap<Intent> {
-        &self.intents
-    }
-
-    /// Returns the commits that some participant has not confirmed yet.
-    pub fn outcomes(&self) -> &Outcomes {
-        &self.outcomes
+        &self.engine.tables
     }
 
     /// Returns the timestamp of the latest applied mutation.
@@ -267,232 +221,22 @@ impl<M: StateMachine> Replica<M> {
         self.timestamp
     }
 
-    /// Runs a read-only operation. Expired items are not removed, but are recorded for
-    /// [`Replica::expired`].
-    #[inline(always)]
-    pub fn read(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
-        self.tables.begin(timestamp, Access::Read);
-        M::run(op, &mut self.tables, timestamp, reply);
-    }
-
     /// Runs a single operation that may write. This is a shortcut for applying [`Mutation::Run`].
     #[inline(always)]
     pub fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
         self.timestamp = timestamp;
-        self.tables.begin(timestamp, Access::Write);
-        M::run(op, &mut self.tables, timestamp, reply);
-    }
-
-    /// Runs a write ahead of its log entry. The replica's timestamp stays that of the log.
-    #[inline]
-    pub(crate) fn run_ahead(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
-        self.tables.begin(timestamp, Access::Write);
-        M::run(op, &mut self.tables, timestamp, reply);
-    }
-
-    /// Clears the recorded expired items, so that [`Replica::expired`] reports only those that
-    /// later reads find. Earlier findings were either logged with their replies or never shown to a
-    /// client.
-    #[inline]
-    pub(crate) fn clear_expired(&mut self) {
-        self.tables.expiry.forget_expired();
-    }
-
-    /// Takes the expired items that reads have found since [`Replica::clear_expired`]. The caller
-    /// must log their expiry.
-    #[inline]
-    pub fn expired(&mut self) -> Option<Vec<(TableIndex, Vec<u8>)>> {
-        self.tables.expiry.has_expired().then(|| self.tables.expiry.take_expired())
-    }
-
-    /// Performs one step of lazy freeing and digest computation. Returns false if no work remains.
-    pub(crate) fn run_background_step(&mut self) -> bool {
-        let frees = self.tables.free_some();
-        self.tables.verifier.step(&mut self.tables.keyspace) || frees
+        self.engine.run(op, timestamp, reply);
     }
 
     /// Returns whether an item had expired by the log's latest timestamp. No later leader can issue
     /// an earlier timestamp, so such an expiry is final.
     pub(crate) fn is_expired_in_log(&self, table: TableIndex, key: &[u8]) -> bool {
-        self.tables.was_expired(table, key, self.timestamp)
-    }
-
-    /// Scans for expired items and records them for [`Replica::expired`]. See [`Tables::sweep`].
-    pub(crate) fn sweep(
-        &mut self,
-        table: TableIndex,
-        cursor: u64,
-        cells: usize,
-        timestamp: Millis,
-    ) -> u64 {
-        self.tables.begin(timestamp, Access::Read);
-        self.tables.sweep(table, cursor, cells)
-    }
-
-    /// Runs the operations of a transaction part on the tables, and returns their replies.
-    ///
-    /// # Errors
-    /// Fails at a transaction's cost limit. The caller must then undo any writes.
-    pub(crate) fn try_part(
-        &mut self,
-        ops: &Batch,
-        timestamp: Millis,
-        access: impl Fn(quorate_batch::OpCode) -> Access,
-    ) -> Result<Replies, CostLimit> {
-        let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
-        for op in ops.iter() {
-            self.tables.begin(timestamp, access(op.head.code));
-            cost.run::<M>(&op, &mut self.tables, &mut replies)?;
-        }
-        Ok(replies)
-    }
-
-    /// Runs a read, and replaces its reply by an error if it needs too much memory.
-    #[inline(always)]
-    pub(crate) fn read_measured(
-        &mut self,
-        op: &Op<'_>,
-        timestamp: Millis,
-        allowance: usize,
-        reply: &mut Vec<u8>,
-    ) {
-        let start = reply.len();
-        let read = meter::run_as(
-            M::is_metered(op.head.code).then_some(Work::Read),
-            #[inline(always)]
-            || self.read(op, timestamp, reply),
-        );
-        let bytes = reply.len() - start;
-        // The Bucket defers a read that exceeds its allowance, until the client's node has room.
-        let is_exempt = || {
-            !M::is_metered(op.head.code)
-                || allowance < usize::MAX
-                    && is_repeatable::<M>(op.head)
-                    && (bytes > allowance || meter::can_keep_admitted(bytes))
-        };
-        if read.is_err() || !meter::can_keep(bytes) && !is_exempt() {
-            replace_reply::<M>(reply, start, &Refusal::Exhausted);
-        }
-    }
-
-    /// Returns snapshots of the requested keys as of `timestamp`.
-    pub fn key_snapshots(
-        &mut self,
-        lock_requests: &[LockRequest],
-        timestamp: Millis,
-    ) -> Vec<KeyState> {
-        self.tables.begin(timestamp, Access::Read);
-        let keys = lock_requests.iter().filter_map(|lock_request| match &lock_request.key {
-            LockKey::Key(table, key) => Some((*table, key)),
-            LockKey::Whole => None,
-        });
-        keys.map(|(table, key)| self.tables.key_state(table, key)).collect()
-    }
-
-    /// Returns the expiry information of the requested keys as of `timestamp`, for a grant in this
-    /// mode.
-    pub(crate) fn expiries(
-        &self,
-        lock_requests: &[LockRequest],
-        mode: Mode,
-        timestamp: Millis,
-    ) -> Expiries {
-        let each = lock_requests.iter().map(|lock_request| match &lock_request.key {
-            LockKey::Key(table, key) => self.tables.expiries(*table, key, timestamp),
-            // A script may go on to read any key of the partition, and any of them may expire next.
-            LockKey::Whole if matches!(mode, Mode::Interactive(_)) => Expiries {
-                next: Some(Millis(timestamp.0.saturating_add(1))),
-                ..Expiries::default()
-            },
-            LockKey::Whole => Expiries::default(),
-        });
-        let start = Expiries { is_held: self.tables.expiry.is_held(), ..Expiries::default() };
-        each.fold(start, Expiries::merge)
-    }
-
-    /// Returns whether all watched keys still have the versions that their watcher saw. A key that
-    /// has expired by `timestamp` counts as changed, even if it has not been removed yet.
-    pub(crate) fn is_unchanged(&self, watched: &[Watched], timestamp: Millis) -> bool {
-        let tables = &self.tables;
-        watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, timestamp))
-    }
-
-    /// Starts a new epoch of watch versions, so that no earlier `WATCH` can match. Discards all
-    /// existing watches and blocked clients, and resets the backup state.
-    pub(crate) fn reset_watches(&mut self, incarnation: Incarnation) {
-        self.tables.observers.waiters = Waiters::default();
-        self.tables.observers.watches = Watches::new(incarnation);
-        self.tables.backups.reset(&mut self.tables.keyspace, incarnation);
-    }
-
-    /// Discards watches that have not been used recently.
-    pub(crate) fn expire_watches(&mut self, now: Millis) {
-        self.tables.observers.watches.expire(now);
-    }
-
-    /// Checks the changed keys that clients are blocked on, and returns the clients to wake.
-    pub fn serve_waiters(&mut self, timestamp: Millis) -> Vec<Waiter> {
-        self.tables.begin(timestamp, Access::Read);
-        self.tables.serve_waiters(M::available);
-        self.tables.observers.waiters.take_notifications()
+        self.engine.tables.was_expired(table, key, self.timestamp)
     }
 
     /// Returns the clients that are blocked on keys.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
-        &mut self.tables.observers.waiters
-    }
-
-    /// Returns whether this attempt can no longer prepare, according to the log or the
-    /// Coordinator's messages. The leader need not propose its prepare then.
-    pub fn is_finished(&self, txn: TxnId) -> bool {
-        self.finished.is_finished(txn) || self.reported_finished.is_finished(txn)
-    }
-
-    /// Returns whether the Coordinator has reported this attempt as finished
-    /// ([`Replica::done_below`]).
-    pub(crate) fn is_reported_finished(&self, txn: TxnId) -> bool {
-        self.reported_finished.is_finished(txn)
-    }
-
-    /// Returns whether the log alone prevents this attempt from preparing.
-    pub(crate) fn is_finished_in_log(&self, txn: TxnId) -> bool {
-        self.finished.is_finished(txn)
-    }
-
-    /// Returns the local status of an attempt, or `None` if there is no record of it.
-    pub(crate) fn txn_status(&self, txn: TxnId) -> Option<TxnStatus> {
-        match self.intents.get(&txn) {
-            Some(intent) if intent.is_applied() => Some(TxnStatus::Committed),
-            Some(_) => Some(TxnStatus::Undecided),
-            None if self.outcomes.contains(txn) => Some(TxnStatus::Committed),
-            None => self.outcome_of(txn).map(TxnStatus::from),
-        }
-    }
-
-    /// Returns the latest incarnation of a node that is recorded in the log.
-    pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
-        self.finished.incarnation_of(node)
-    }
-
-    /// Returns the outcome of a finished attempt, if it is still retained.
-    pub(crate) fn outcome_of(&self, txn: TxnId) -> Option<Decision> {
-        self.finished.outcome_of(txn)
-    }
-
-    /// Retains outcomes for this many sequence numbers below each Coordinator's low watermark.
-    /// In-memory partitions need them to answer status queries after a primary and its Coordinator
-    /// die together.
-    pub fn linger(&mut self, sequences: u64) {
-        self.finished.linger(sequences);
-    }
-
-    /// Records that a Coordinator has finished all transactions below a sequence number.
-    ///
-    /// This makes [`Replica::is_finished`] true for these transactions, so the leader can reject
-    /// their late requests. The record is not replicated, and so must not discard any outcome.
-    /// Outcomes are discarded when a [`Mutation::Prepare`] brings the number through the log.
-    pub fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
-        self.reported_finished.done_below(node, incarnation, below);
+        &mut self.engine.tables.observers.waiters
     }
 
     /// Applies a log entry.
@@ -511,7 +255,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<(), DamagedAt> {
         let before = meter::volume();
         self.apply_sections(entry, leads, false, answers)?;
-        self.tables.free_for_allocations(before);
+        self.engine.tables.free_for_allocations(before);
         Ok(())
     }
 
@@ -575,9 +319,9 @@ impl<M: StateMachine> Replica<M> {
                     }
                     if is_final {
                         if !has_executed {
-                            self.run_writes(ops, part.head.checked.unwrap_or(timestamp));
+                            self.engine.run_writes(ops, part.head.checked.unwrap_or(timestamp));
                         }
-                        answers.applied.push(self.finish_alone(part.head));
+                        answers.applied.push(self.txns.finish_alone(part.head));
                         continue;
                     }
                     let applied = self.prepare_part(
@@ -595,9 +339,9 @@ impl<M: StateMachine> Replica<M> {
                         return Err(DamagedAt::new(at, "unknown operation"));
                     }
                     if is_final {
-                        answers.applied.push(self.finish_alone(PrepareHead::from(&*prepare)));
+                        answers.applied.push(self.txns.finish_alone(PrepareHead::from(&*prepare)));
                         if !has_executed {
-                            self.run_alone(*prepare, timestamp);
+                            self.engine.run_alone(*prepare, timestamp);
                         }
                         continue;
                     }
@@ -612,7 +356,7 @@ impl<M: StateMachine> Replica<M> {
                     continue;
                 }
                 Section::Writer(writer) => {
-                    self.tables.eventual.iter_mut().for_each(|copy| copy.set_writer(writer));
+                    self.engine.tables.eventual.iter_mut().for_each(|copy| copy.set_writer(writer));
                     continue;
                 }
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
@@ -621,17 +365,6 @@ impl<M: StateMachine> Replica<M> {
                 Section::Began(node, incarnation) => Mutation::Began(node, incarnation),
             };
             answers.applied.push(self.apply(mutation, timestamp, &mut Vec::new()));
-        }
-    }
-
-    /// Prefetches the keys of up to [`PREFETCHED_OPS`] operations, so that their cache misses
-    /// overlap.
-    #[inline]
-    pub(super) fn prefetch(&self, ops: BatchRef<'_>, from: usize) {
-        let to = ops.len().min(from + PREFETCHED_OPS);
-        if to - from > 1 {
-            let keyed = ops.heads(from, to).filter(|head| head.hash != 0);
-            prefetch::<M>(keyed.map(|head| (&self.tables.keyspace, head)));
         }
     }
 
@@ -651,8 +384,10 @@ impl<M: StateMachine> Replica<M> {
         let timestamp = self.timestamp;
         for from in (0..ops.len()).step_by(PREFETCHED_OPS) {
             let to = ops.len().min(from + PREFETCHED_OPS);
-            self.prefetch(ops, from);
-            prefetch_further_keys::<M>((from..to).map(|index| (&self.tables, ops.op(index))));
+            self.engine.prefetch(ops, from);
+            prefetch_further_keys::<M>(
+                (from..to).map(|index| (&self.engine.tables, ops.op(index))),
+            );
             for index in from..to {
                 let op = ops.op(index);
                 if !leads {
@@ -684,20 +419,14 @@ impl<M: StateMachine> Replica<M> {
     fn run_one(&mut self, op: &Op<'_>, timestamp: Millis, leads: bool, reply: &mut Vec<u8>) {
         match M::access(op.head.code) {
             Access::Read if !leads => {}
-            Access::Read => self.read_measured(op, timestamp, usize::MAX, reply),
-            Access::Write if self.locked_by_another(op) => M::refuse(&Refusal::Locked, reply),
-            Access::Write if self.journal.is_some() => {
-                self.record(CommittedWrite::Run(*op), timestamp)
+            Access::Read => self.engine.read_measured(op, timestamp, usize::MAX, reply),
+            Access::Write if self.txns.locked_by_another::<M>(op) => {
+                M::refuse(&Refusal::Locked, reply)
+            }
+            Access::Write if self.engine.journal.is_some() => {
+                self.engine.record(CommittedWrite::Run(*op), timestamp)
             }
             Access::Write => self.run(op, timestamp, reply),
-        }
-    }
-
-    /// Adds a change to the journal, if there is one.
-    #[cold]
-    fn record(&mut self, change: CommittedWrite<'_>, timestamp: Millis) {
-        if let Some(journal) = &mut self.journal {
-            M::record(change, &mut self.tables, timestamp, journal);
         }
     }
 
@@ -715,7 +444,7 @@ impl<M: StateMachine> Replica<M> {
         let timestamp = self.timestamp;
         match mutation {
             Mutation::Run(op) => {
-                if self.locked_by_another(&op) {
+                if self.txns.locked_by_another::<M>(&op) {
                     return Applied::Refused;
                 }
                 self.run(&op, timestamp, reply);
@@ -723,49 +452,42 @@ impl<M: StateMachine> Replica<M> {
             }
             Mutation::Expire(table, key) => {
                 // A key of an eventual table is removed only when the watermark covers it.
-                if self.locks_key(table, key) || self.tables.rule(table).is_some() {
+                if self.txns.locks_key(table, key) || self.engine.tables.rule(table).is_some() {
                     return Applied::Refused;
                 }
-                self.record(CommittedWrite::Expire(table, key), timestamp);
-                self.tables.expire(table, key, timestamp);
+                self.engine.record(CommittedWrite::Expire(table, key), timestamp);
+                self.engine.tables.expire(table, key, timestamp);
                 Applied::Done
             }
             Mutation::Evict { table, key, only_expiring } => {
-                let is_locked = !self.intents.is_empty() && self.locks_key(table, key);
-                if is_locked || self.tables.rule(table).is_some() || self.tables.expiry.is_held() {
+                let is_locked = !self.txns.intents().is_empty() && self.txns.locks_key(table, key);
+                if is_locked
+                    || self.engine.tables.rule(table).is_some()
+                    || self.engine.tables.expiry.is_held()
+                {
                     return Applied::Refused;
                 }
-                self.record(CommittedWrite::Evict(table, key, only_expiring), timestamp);
-                self.tables.evict(table, key, only_expiring, timestamp);
+                self.engine.record(CommittedWrite::Evict(table, key, only_expiring), timestamp);
+                self.engine.tables.evict(table, key, only_expiring, timestamp);
                 Applied::Done
             }
             Mutation::Prepare(prepare, lock_requests) => self.prepare(*prepare, lock_requests),
             Mutation::Decide(txn, decision) => self.decide(txn, decision),
             Mutation::Applied(txns, from) => {
-                txns.into_iter().for_each(|txn| self.outcomes.confirm(txn, from));
+                txns.into_iter().for_each(|txn| self.txns.outcomes.confirm(txn, from));
                 Applied::Done
             }
             Mutation::Watermarks(watermarks, from) => {
                 watermarks
                     .into_iter()
-                    .for_each(|watermark| self.outcomes.confirm_below(watermark, from));
+                    .for_each(|watermark| self.txns.outcomes.confirm_below(watermark, from));
                 Applied::Done
             }
             Mutation::Began(node, incarnation) => {
-                self.finished.begin(node, incarnation);
+                self.txns.finished.begin(node, incarnation);
                 Applied::Done
             }
         }
-    }
-
-    fn locked_by_another(&self, op: &Op<'_>) -> bool {
-        let writes = M::access(op.head.code) == Access::Write;
-        if self.intents.is_empty() || !writes {
-            return false;
-        }
-        let mut locked = M::scope(op.head.code) == Scope::Partition;
-        M::keys(op, &mut |table, key| locked |= self.locks_key(table, key));
-        locked
     }
 }
 

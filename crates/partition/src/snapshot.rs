@@ -217,10 +217,12 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::End => self.on_end(content),
             BlockKind::Items => self.on_items(content),
             BlockKind::Page => self.on_page(content),
-            BlockKind::Intent => self.on_state(|replica| replica.restore_intent(content)),
-            BlockKind::Outcome => self.on_state(|replica| replica.restore_outcome(content)),
+            BlockKind::Intent => self.on_state(|replica| replica.txns.restore_intent::<M>(content)),
+            BlockKind::Outcome => self.on_state(|replica| replica.txns.restore_outcome(content)),
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
-            BlockKind::FinishedTxns => self.on_state(|replica| replica.restore_finished(content)),
+            BlockKind::FinishedTxns => {
+                self.on_state(|replica| replica.txns.restore_finished(content))
+            }
         };
         understood.map_or_else(|problem| self.wrong(problem), Ok)
     }
@@ -240,7 +242,7 @@ impl<M: StateMachine> Restorer<M> {
             return Err(Damaged(format!("{items} items in {} bytes", self.length)));
         }
         let mut replica = Replica::new(self.id, self.hasher);
-        replica.journal = self.diverted.is_some().then(Box::default);
+        replica.engine.journal = self.diverted.is_some().then(Box::default);
         replica.restore_head(&head);
         (self.replica, self.head) = (Some(replica), Some(head));
         Ok(())
@@ -257,7 +259,7 @@ impl<M: StateMachine> Restorer<M> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         self.pages.items(
             content,
-            restore_into(replica.tables_to_restore(), &mut self.restored, &mut self.diverted),
+            restore_into(replica.tables_mut(), &mut self.restored, &mut self.diverted),
         )
     }
 
@@ -265,7 +267,7 @@ impl<M: StateMachine> Restorer<M> {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         self.pages.page(
             content,
-            restore_into(replica.tables_to_restore(), &mut self.restored, &mut self.diverted),
+            restore_into(replica.tables_mut(), &mut self.restored, &mut self.diverted),
         )
     }
 

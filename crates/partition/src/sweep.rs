@@ -37,7 +37,7 @@ impl Sweep {
             return None;
         }
         let timestamp = self.step(local, false, now)?;
-        let expired = local.replica.expired().into_iter().flatten();
+        let expired = local.replica.engine.expired().into_iter().flatten();
         let unlocked = expired.filter(|(table, key)| !locks.is_locked(*table, key));
         Some(unlocked.map(|(table, key)| local.expire(table, &key, timestamp)).sum())
     }
@@ -49,7 +49,7 @@ impl Sweep {
         local: &mut LocalReplica<M>,
         now: Now,
     ) -> Vec<(TableIndex, Vec<u8>)> {
-        self.step(local, true, now).and_then(|_| local.replica.expired()).unwrap_or_default()
+        self.step(local, true, now).and_then(|_| local.replica.engine.expired()).unwrap_or_default()
     }
 
     /// Returns whether the last step reached the end of its table.
@@ -75,8 +75,8 @@ impl Sweep {
             *self = Sweep { table, cursor: 0 };
         }
         let timestamp = local.timestamp(now);
-        local.replica.clear_expired();
-        self.cursor = local.replica.sweep(self.table, self.cursor, STEP_CELLS, timestamp);
+        local.replica.engine.clear_expired();
+        self.cursor = local.replica.engine.sweep(self.table, self.cursor, STEP_CELLS, timestamp);
         Some(timestamp)
     }
 }

@@ -4,6 +4,7 @@ use super::{
     CHANNEL_BYTES_MAX, CLIENT_BYTES_MAX, CLIENT_PATTERNS_MAX, PATTERNS_MAX, TOPIC_BYTES, TopicKind,
     pattern_cost,
 };
+use quorate_base::error::OverLimit;
 use quorate_base::governor::SharedSlots;
 use std::collections::BTreeSet;
 
@@ -75,11 +76,13 @@ impl Subscriptions {
         names: impl Iterator<Item = &'n [u8]>,
         (all_patterns, threads): (usize, usize),
         of_user: impl FnOnce() -> usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), OverLimit> {
         let (mut bytes, mut patterns) = (self.bytes, 0);
         for name in names {
             if name.len() > CHANNEL_BYTES_MAX {
-                return Err(format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes"));
+                return Err(OverLimit(format!(
+                    "ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes"
+                )));
             }
             if !self.topics.contains(&(kind, name.into())) {
                 bytes += name.len() + TOPIC_BYTES;
@@ -87,10 +90,10 @@ impl Subscriptions {
             }
         }
         if bytes > CLIENT_BYTES_MAX {
-            return Err(format!(
+            return Err(OverLimit(format!(
                 "ERR subscriptions exceed the limit of {CLIENT_BYTES_MAX} bytes per client (each \
                  counts as its name plus {TOPIC_BYTES} bytes)"
-            ));
+            )));
         }
         if kind != TopicKind::Pattern {
             return Ok(());

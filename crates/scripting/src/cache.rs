@@ -3,7 +3,7 @@
 //! The catalog is the partition that stores all scripts and functions. A query for each `EVALSHA`
 //! would cost a round trip, but a plain cache would keep running a removed script.
 //!
-//! A catalog response is valid for [`LEASE_MS`] from the time of the request. After `SCRIPT FLUSH`
+//! A catalog response is valid for [`LEASE`] from the time of the request. After `SCRIPT FLUSH`
 //! or a library change has committed, its node sends all nodes a request to *revoke* their leases.
 //! The change is acknowledged when all nodes have done so, or else when every lease has expired.
 //! Either way, no node then uses a removed script or function. Adding a script needs no wait,
@@ -16,6 +16,7 @@
 use super::libraries::Libraries;
 use crate::program::Program;
 use quorate_base::ids::Now;
+use quorate_base::lease::LeaseTerm;
 use quorate_commands::catalog::{CatalogReply, NO_LIBRARIES};
 use quorate_commands::scripts::Callee;
 use quorate_lua::Sha;
@@ -24,11 +25,7 @@ use std::sync::Arc;
 
 /// The time for which cached scripts and functions may be used without querying the catalog again,
 /// counted from when the request was sent.
-pub const LEASE_MS: u64 = 200;
-
-/// The time after which every cache lease has expired, allowing for clock rates that differ by 10%.
-/// `SCRIPT FLUSH` and library changes wait this long if a node does not respond.
-pub const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
+pub const LEASE: LeaseTerm = LeaseTerm { ms: 200 };
 
 /// The maximum number and total size of cached scripts. The cache is cleared when either is
 /// exceeded.
@@ -145,7 +142,7 @@ impl CatalogCache {
     pub fn function(&self, name: &[u8], now: Now) -> Option<&Program> {
         self.libraries
             .function(name)
-            .filter(|_| self.compiled == self.reported && self.age(now) < LEASE_MS)
+            .filter(|_| self.compiled == self.reported && LEASE.covers(self.leased_at, now))
     }
 
     /// Returns the script or function that the first argument of a call names, if it is cached.

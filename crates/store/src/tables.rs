@@ -8,6 +8,7 @@
 //! | [`ExpiryTracker`] | Whether expiry is suspended, and the expired keys that reads have found |
 //! | [`Observers`] | Watched keys, blocked clients and keyspace events |
 //! | [`UndoLog`] | The earlier state of the keys that uncommitted writes have changed |
+//! | [`Restrictions`] | The seal of a split or merge, and the holds of a migration or standby |
 //! | [`AccessTracker`] | The hits and insertions that guide eviction |
 //! | [`Backups`], [`Verifier`] | The backup and the digest in progress |
 //! | [`EventualReplica`] | The replication state of eventual tables |
@@ -27,6 +28,7 @@ mod keyspace;
 mod observers;
 mod overlay;
 mod restore;
+mod restrictions;
 mod seal;
 mod sizes;
 mod undo;
@@ -50,13 +52,13 @@ pub use backup::{BackupStarted, Backups};
 use eventual::EventualReplica;
 pub use expiry::{EXPIRED_NOTED_MAX, Expiries, ExpiryTracker};
 use garbage::Garbage;
-pub use holds::ClientAccess;
 pub use keyspace::Keyspace;
 pub use observers::Observers;
 pub use overlay::Overlay;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, TableIndex, TableSet};
-pub use seal::{FENCE_KEY, SEAL_KEY, Seal, SlotKeys};
+pub use restrictions::{ClientAccess, Restrictions, SEAL_KEY, Seal};
+pub use seal::{FENCE_KEY, SlotKeys};
 use serde::{Deserialize, Serialize};
 pub use sizes::TableSizes;
 use std::ops::Range;
@@ -73,6 +75,8 @@ pub struct Tables {
     pub observers: Observers,
     /// The uncommitted changes.
     pub undo: UndoLog,
+    /// The seal and the holds.
+    pub restrictions: Restrictions,
     /// The record of accesses, for eviction.
     pub accesses: AccessTracker,
     /// The backup in progress.
@@ -90,9 +94,7 @@ pub struct Tables {
     now: Millis,
     access: Access,
     garbage: Garbage,
-    /// The decoded item [`SEAL_KEY`], if the partition is sealed.
-    seal: Option<Seal>,
-    is_restricted: bool,
+
     /// A reusable buffer for editing a packed collection.
     packed: Vec<u8>,
     /// The counter from which `random` derives its values. Each call increments it, and `seed` sets
@@ -187,8 +189,7 @@ impl Tables {
             now: Millis(0),
             access: Access::Write,
             garbage: Garbage::default(),
-            seal: None,
-            is_restricted: false,
+            restrictions: Restrictions::default(),
             packed: Vec::new(),
             random_counter: 0,
         }

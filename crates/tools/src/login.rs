@@ -62,7 +62,7 @@ impl Login {
             .map_or_else(|| Ok(Authorities::from_system()), Authorities::read)?;
         let own =
             self.cert.as_ref().zip(self.key.as_ref()).map(|(cert, key)| Identity::read(cert, key));
-        TlsClient::new(own.transpose()?.as_ref(), &authorities)
+        Ok(TlsClient::new(own.transpose()?.as_ref(), &authorities)?)
     }
 
     fn password(&self) -> Result<Option<Vec<u8>>, String> {

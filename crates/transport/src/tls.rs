@@ -5,6 +5,7 @@
 
 use super::socket::TcpStream;
 use super::stream::Stream;
+use quorate_base::error::Declined;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
@@ -25,11 +26,11 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> String {
-    move |error| format!("{}: {error}", file.display())
+fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Declined {
+    move |error| Declined(format!("{}: {error}", file.display()))
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Declined> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let read = Some(read.map_err(in_file(file))?).filter(|read| !read.is_empty());
     read.ok_or("no PEM certificate found").map_err(in_file(file))
@@ -44,7 +45,7 @@ impl Authorities {
     ///
     /// # Errors
     /// A message with the file name and the problem.
-    pub fn read(file: &Path) -> Result<Authorities, String> {
+    pub fn read(file: &Path) -> Result<Authorities, Declined> {
         let mut roots = RootCertStore::empty();
         certificates(file)?
             .into_iter()
@@ -73,7 +74,7 @@ impl Identity {
     ///
     /// # Errors
     /// A message with the file name and the problem. It never contains key material.
-    pub fn read(certificate: &Path, key: &Path) -> Result<Identity, String> {
+    pub fn read(certificate: &Path, key: &Path) -> Result<Identity, Declined> {
         let read = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
             rustls::pki_types::pem::Error::Io(error) => error.to_string(),
             _ => "no unencrypted PEM private key found".to_owned(),
@@ -96,7 +97,12 @@ impl Identity {
     ///
     /// # Errors
     /// The reason that a peer would reject the certificate.
-    pub fn check(&self, authorities: &Authorities, host: &str, dials: bool) -> Result<(), String> {
+    pub fn check(
+        &self,
+        authorities: &Authorities,
+        host: &str,
+        dials: bool,
+    ) -> Result<(), Declined> {
         let check = || -> Result<(), Box<dyn std::error::Error>> {
             let ((own, chain), now) =
                 (self.chain.split_first().ok_or("no certificate")?, UnixTime::now());
@@ -112,7 +118,10 @@ impl Identity {
             Ok(())
         };
         check().map_err(|error| {
-            format!("{}: peers would reject this certificate ({error})", self.file.display())
+            Declined(format!(
+                "{}: peers would reject this certificate ({error})",
+                self.file.display()
+            ))
         })
     }
 }
@@ -135,7 +144,7 @@ impl TlsServer {
         own: &Identity,
         authorities: &Authorities,
         needs_certificate: bool,
-    ) -> Result<TlsServer, String> {
+    ) -> Result<TlsServer, Declined> {
         let clients =
             WebPkiClientVerifier::builder_with_provider(authorities.0.clone(), provider());
         let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
@@ -169,7 +178,7 @@ impl TlsClient {
     ///
     /// # Errors
     /// Fails if the key does not match the certificate.
-    pub fn new(own: Option<&Identity>, authorities: &Authorities) -> Result<TlsClient, String> {
+    pub fn new(own: Option<&Identity>, authorities: &Authorities) -> Result<TlsClient, Declined> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?

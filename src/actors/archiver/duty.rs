@@ -386,8 +386,7 @@ impl LocalCluster for Duty<'_> {
     }
 
     fn scratch_directory(&self) -> Option<PathBuf> {
-        // The simulator's data directories are not real.
-        cfg!(not(feature = "simulation")).then(|| self.router.config().data_dir(self.router.node))
+        (self.env.scratch_directory)(self.router.config().data_dir(self.router.node))
     }
 
     fn confirm_role(&self) -> LocalBoxFuture<'_, Result<()>> {

@@ -12,7 +12,7 @@ use quorate_consensus::Role;
 use quorate_console::status::{FollowerStatus, PeerReplicaStatus, ReplicaRole, ReplicaStatus};
 use quorate_partition::Partition;
 use quorate_partition::bucket::replication::ReplicationStatus;
-use quorate_store::tables::{ContentDigest, Tables};
+use quorate_store::tables::ContentDigest;
 use std::collections::BTreeSet;
 
 impl Bucket {
@@ -55,8 +55,10 @@ impl Bucket {
             return;
         }
         let tables = self.core.partitions().map(|partition| partition.replica().tables());
-        let holds: BTreeSet<String> =
-            tables.flat_map(Tables::removable_holds).map(str::to_owned).collect();
+        let holds: BTreeSet<String> = tables
+            .flat_map(|tables| tables.restrictions.removable_holds())
+            .map(str::to_owned)
+            .collect();
         for name in holds.difference(&self.holds) {
             log::warn!(target: "node", "hold '{name}' suspends expiry and eviction until CLUSTER UNHOLD");
         }
@@ -89,10 +91,10 @@ fn replica_status<M: StateMachine>(
         table_items: counts,
         operations: partition.operations(),
         bytes: tables.bytes() as u64,
-        unresolved: replica.intents().len() + replica.outcomes().len(),
+        unresolved: replica.txns.intents().len() + replica.txns.outcomes().len(),
         idle: partition.is_idle(),
 
-        holds: tables.removable_holds().map(str::to_owned).collect(),
+        holds: tables.restrictions.removable_holds().map(str::to_owned).collect(),
 
         verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
             [token, digest].map(|number| format!("{number:016x}"))
@@ -171,7 +173,7 @@ impl Handler<Observe> for Bucket {
             report.bytes += replica.tables().bytes();
             report.log_bytes += partition.pipeline().map_or(0, |log| log.group().log_bytes());
             report.watched += replica.tables().observers.watches.len();
-            report.unresolved += replica.intents().len() + replica.outcomes().len();
+            report.unresolved += replica.txns.intents().len() + replica.txns.outcomes().len();
             let preferred = self.core.leaders.preferred(partition.id()).map(|node| node.0);
             let mut own = replica_status(partition, preferred);
             own.rebuilding |=

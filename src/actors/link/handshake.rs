@@ -21,6 +21,7 @@ use crate::net::listen::{Acceptor, TcpListener, TcpStream, is_exhausted, network
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::prelude::SendError;
 use actix::{AsyncContext, Context, Handler, Message};
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{ClusterIdState, NodeId};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{DialFailure, HandshakeResult, LogRateLimiter, StreamId};
@@ -104,7 +105,7 @@ pub async fn accept(
     let epoch = Instant::now();
     let mut listener = Acceptor::new(listener, b"");
     let mut log_limiter = LogRateLimiter::default();
-    let mut handshakes: JoinSet<Result<(), String>> = JoinSet::new();
+    let mut handshakes: JoinSet<Result<(), InvalidMessage>> = JoinSet::new();
     let mut order: VecDeque<(u128, AbortHandle)> = VecDeque::new();
     let mut warn = |reason: String| {
         if let Some(line) = log_limiter.filter(reason, epoch.elapsed().as_millis() as u64) {
@@ -116,7 +117,7 @@ pub async fn accept(
             Some(met) = handshakes.join_next() => {
                 refused.unauthenticated.fetch_add(usize::from(!matches!(met, Ok(Ok(())))), Ordering::Relaxed);
                 if let Ok(Err(reason)) = met {
-                    warn(reason);
+                    warn(reason.0);
                 }
                 continue;
             }
@@ -153,7 +154,7 @@ pub async fn accept(
                 timeout(HANDSHAKE_MAX, receive(stream, &from, &router, &config, &credentials))
                     .await;
             let received = received.unwrap_or_else(|_| Err(invalid_data("handshake timed out")));
-            received.map_err(|reason| format!("refused {from}: {reason}"))
+            received.map_err(|reason| InvalidMessage(format!("refused {from}: {reason}")))
         };
         order.push_back((network, handshakes.spawn_local(received)));
     }

@@ -16,7 +16,7 @@ use quorate_commands::dump::read_libraries;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, KILL, REVOKE, ScriptCommand};
 use quorate_lua::Sha;
-use quorate_scripting::cache::{LEASE_EXPIRY_WAIT_MS, LEASE_MS};
+use quorate_scripting::cache::LEASE;
 use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, LibraryChange};
 use quorate_scripting::program::Program;
 use std::rc::Rc;
@@ -80,18 +80,18 @@ async fn query_catalog(
 pub(super) fn lease_expired(worker: &Rc<WorkerState>, now: Now) -> bool {
     worker.scripts.observe_revocations();
     let age = worker.scripts.cache.borrow().age(now);
-    if age >= LEASE_MS / 2 && worker.scripts.renewal.get().is_none() {
+    if age >= LEASE.ms / 2 && worker.scripts.renewal.get().is_none() {
         worker.scripts.renewal.set(Some(now.mono));
         let worker = worker.clone();
         actix_rt::spawn(async move {
             let query = CatalogQuery::Exists(b"");
             while query_catalog(&worker, &mut RetryBudget::default(), query).await.is_err() {
-                sleep(Duration::from_millis(LEASE_MS)).await;
+                sleep(Duration::from_millis(LEASE.ms)).await;
             }
             worker.scripts.renewal.set(None);
         });
     }
-    age >= LEASE_MS && !is_unresponsive(worker, now)
+    age >= LEASE.ms && !is_unresponsive(worker, now)
 }
 
 /// Returns whether the catalog is not responding. Cached scripts may still run then, because a
@@ -363,7 +363,7 @@ async fn swap(
 /// Waits until no script cache in the cluster has a lease from before this call: all nodes have
 /// revoked their leases, or the leases have expired.
 async fn end_leases(worker: &WorkerState) {
-    let expired = Instant::now() + Duration::from_millis(LEASE_EXPIRY_WAIT_MS);
+    let expired = Instant::now() + Duration::from_millis(LEASE.expiry_wait_ms());
     worker.scripts.revoke_leases();
     if ask_peers(worker, REVOKE, &[], expired).await.contains(&false) {
         sleep_until(expired).await;

@@ -16,6 +16,7 @@ use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
 use quorate_batch::admission::ShareSize;
 use quorate_batch::retry::RetryBudget;
+use quorate_commands::CommandError;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::{self, Plan};
@@ -66,7 +67,7 @@ async fn identify(
     is_for_keys: bool,
     mut client: Client,
     worker: &WorkerState,
-) -> Result<Option<Arc<User>>, String> {
+) -> Result<Option<Arc<User>>, CommandError> {
     worker.logins.await_users().await;
     let (users, token) = (worker.logins.users(), worker.setup.credentials.borrow().token);
     let is_open = !worker.setup.is_protected && users.are_open();
@@ -119,13 +120,13 @@ async fn identify(
 }
 
 /// Checks a command against the rules of the client's user, if it has one.
-fn check(argv: Argv<'_>, client: &Client, worker: &WorkerState) -> Result<(), String> {
+fn check(argv: Argv<'_>, client: &Client, worker: &WorkerState) -> Result<(), CommandError> {
     let Some(name) = &client.user else { return Ok(()) };
     let users = worker.logins.users();
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
     user.rights().check(spec, argv).map_err(|denial| {
         worker.logins.deny(denial.clone(), "toplevel", client);
-        denial.error(user.name())
+        denial.error(user.name()).into()
     })
 }
 
@@ -161,7 +162,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
             && worker.logins.await_users().await
             && needs_majority(spec, table, &worker)
         {
-            true => Err(UNCONFIRMED.to_owned()),
+            true => Err(UNCONFIRMED.into()),
             false => check(args.argv(), &client, &worker),
         };
         match allowed.and_then(|()| begin(spec, args.argv(), &mut client, &worker)) {
@@ -236,17 +237,17 @@ fn begin(
     argv: Argv<'_>,
     client: &mut Client,
     worker: &WorkerState,
-) -> Result<(PartitionId, Batch), String> {
+) -> Result<(PartitionId, Batch), CommandError> {
     if worker.clients.is_draining() {
-        return Err(STOPPING.to_owned());
+        return Err(STOPPING.into());
     }
     check_state(spec, argv, client, worker)?;
     worker.statistics.count_call(spec);
     worker.hot_keys.sample_request(client.table, spec, argv);
     let head = match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(head) => head,
-        Plan::Rejected(reason) => return Err(reason.into()),
-        _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
+        Plan::Rejected(reason) => return Err(reason),
+        _ => return Err("ERR only single-key commands are supported over HTTP".into()),
     };
     count_operation(spec, head, client, worker);
     let mut batch = Batch::new();

@@ -51,18 +51,6 @@ pub(super) fn grows_when_full(
         && spec.keys.positions(argv.len()).any(here)
 }
 
-/// Returns an error text if a multi-partition command exceeds `limits.transaction`.
-pub(super) fn check_transaction_size(argv: Argv<'_>, worker: &WorkerState) -> Option<String> {
-    let (bytes, max) = (argv.bytes(), worker.setup.limits.transaction);
-    let text = || {
-        format!(
-            "ERR the transaction has {bytes} bytes, over the limit of {max}: split it, or raise \
-             limits.transaction"
-        )
-    };
-    (bytes > max).then(text)
-}
-
 impl Session {
     /// Reloads the client's limits if the settings have changed.
     #[inline]

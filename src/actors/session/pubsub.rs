@@ -181,7 +181,7 @@ impl Session {
                     of_user,
                 );
                 if let Err(error) = admitted {
-                    reply.error(&error);
+                    reply.error(error.as_bytes());
                     // The check may have visited every client.
                     tokio::task::yield_now().await;
                     return Ok(());

@@ -8,25 +8,23 @@ use super::guard::{Denied, authorise};
 use super::next::{Barrier, Next};
 use super::pubsub::{forget_topics, note_reads, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
-use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
+use super::{Session, State, cluster_mode, place, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_base::size::ARGUMENT_BYTES;
 use quorate_batch::OpHead;
 use quorate_batch::machine::Scope;
 use quorate_commands::argv::Argv;
-use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, SessionAction};
 use quorate_commands::gate::waits_for_exec;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
+use quorate_commands::request_plan::{PlanSettings, RequestPlan, plan_request, route_request};
 use quorate_commands::scripts::ScriptCommand;
-use quorate_commands::spec::{
-    self, BLOCKING, Control, PROBES, Run, STREAM_BLOCKS, SessionFn, Spec, WRITE,
-};
+use quorate_commands::session;
+use quorate_commands::spec::{self, Control, PROBES, SessionFn, Spec, WRITE};
 use quorate_commands::transaction::Queue;
-use quorate_commands::{fence, session};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
@@ -179,16 +177,7 @@ fn request(
         enqueue(spec, argv, state, worker, &mut reply);
         return answered(worker, Some(spec), executor);
     }
-    if let Run::Control(control) = spec.run {
-        return plan_control(control, spec, argv, state, worker, executor);
-    }
-    // One test for both flags keeps the path of other commands short.
-    if spec.flags & (BLOCKING | STREAM_BLOCKS) != 0
-        && let Break(next) = plan_blocking(spec, argv, state, worker, executor)
-    {
-        return next;
-    }
-    let head = match plan::route_one(spec, argv, &place(&state.client, worker)) {
+    let head = match route_request(spec, argv, &place(&state.client, worker)) {
         Some(head) => head,
         None => match plan_other(spec, argv, state, worker, executor) {
             Continue(head) => head,
@@ -278,41 +267,8 @@ fn plan_watch(
     None
 }
 
-/// Plans a command that may block, or an append to a stream. Continues if the command needs no
-/// special plan.
-#[inline(never)]
-fn plan_blocking(
-    spec: &'static Spec,
-    argv: Argv<'_>,
-    state: &mut State,
-    worker: &WorkerState,
-    executor: &mut Executor,
-) -> ControlFlow<Option<Next>> {
-    let client = &mut state.client;
-    let place = place(client, worker);
-    if spec.flags & BLOCKING != 0
-        && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
-    {
-        // As in Redis, the time spent waiting does not count.
-        note_untimed(spec, argv, client, worker);
-        client.written.record(spec, argv, client.table);
-        worker.hot_keys.sample_request(client.table, spec, argv);
-        state.entry.login.ongoing.replace(argv.from(0).collect());
-        return Break(Some(Next::Block(call, ms)));
-    }
-    if let Some(sized) = worker.node.with_block_size(spec, argv)
-        && let Some(head) = plan::route_one(spec, argv, &place)
-    {
-        executor.round.op(worker.routes.of(head.partition), head, sized.argv().from(1));
-        client.written.insert(head.table);
-        worker.statistics.counters.borrow_mut().writes += 1;
-        return Break(None);
-    }
-    Continue(())
-}
-
-/// Plans a command that does not have exactly one key. Continues with its operation if one
-/// partition can run it.
+/// Plans a request that misses the fast path, and acts on the plan. Continues with its operation if
+/// one partition can run it unchanged.
 #[inline(never)]
 fn plan_other(
     spec: &'static Spec,
@@ -323,15 +279,31 @@ fn plan_other(
 ) -> ControlFlow<Option<Next>, OpHead> {
     let client = &mut state.client;
     client.written.record(spec, argv, client.table);
-    Break(match plan::plan(spec, argv, &place(client, worker)) {
-        Plan::One(_) | Plan::MultiPartition { .. } if is_huge_fence(spec, argv, worker) => {
-            fail(spec, fence::HUGE_EPOCH, worker, executor)
+    let settings = PlanSettings {
+        stream_block: worker.node.stream_block(),
+        transaction_bytes: worker.setup.limits.transaction,
+    };
+    let now_ms = || worker.clock.micros(Instant::now()) / 1000;
+    let planned = plan_request(spec, argv, &place(client, worker), settings, now_ms);
+    let plan = match planned {
+        RequestPlan::Control(control) => {
+            return Break(plan_control(control, spec, argv, state, worker, executor));
         }
-        Plan::MultiPartition { .. }
-            if let Some(error) = node_query::check_transaction_size(argv, worker) =>
-        {
-            fail(spec, &error, worker, executor)
+        RequestPlan::Block(call, ms) => {
+            // As in Redis, the time spent waiting does not count.
+            note_untimed(spec, argv, client, worker);
+            worker.hot_keys.sample_request(client.table, spec, argv);
+            state.entry.login.ongoing.replace(argv.from(0).collect());
+            return Break(Some(Next::Block(call, ms)));
         }
+        RequestPlan::Rewritten(head, args) => {
+            executor.round.op(worker.routes.of(head.partition), head, args.argv().from(1));
+            count_operation(spec, head, client, worker);
+            return Break(None);
+        }
+        RequestPlan::Run(plan) => plan,
+    };
+    Break(match plan {
         Plan::Rejected(error) => fail(spec, &error, worker, executor),
         Plan::One(head) => return Continue(head),
         Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
@@ -441,12 +413,6 @@ pub(super) fn count_operation(
         }
         false => counters.reads += 1,
     }
-}
-
-/// Returns whether a request is a `CLUSTER FENCE` with an epoch that is too high.
-#[inline(never)]
-fn is_huge_fence(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> bool {
-    fence::is_huge(spec, argv, || worker.clock.micros(Instant::now()) / 1000)
 }
 
 /// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes

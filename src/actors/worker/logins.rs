@@ -14,7 +14,7 @@ use crate::actors::router::Router;
 use crate::metrics::Counters;
 use crate::net::listen::network_of;
 use quorate_acl::denials::{Denial, DenialLog, DenialReason, LoggedDenial};
-use quorate_acl::lease::{Freshness, LEASE_MS, LeaseDeadlines, ROUND_MS};
+use quorate_acl::lease::{Freshness, LEASE, LeaseDeadlines, ROUND_MS};
 use quorate_acl::password::PasswordHash;
 use quorate_acl::throttle::{LoginSource, LoginThrottle};
 use quorate_acl::user::User;
@@ -175,7 +175,7 @@ impl Logins {
             .await
         {
             // The user store's thread is busy. Treat that as a failed attempt.
-            let tried_until = (self.clock)().plus(LEASE_MS);
+            let tried_until = (self.clock)().plus(LEASE.ms);
             self.term.set(LeaseDeadlines { tried_until, ..self.term.get() });
         }
         !self.are_open.get() && !self.are_users_confirmed()

@@ -186,6 +186,11 @@ impl NodeView {
         self.changes.get()
     }
 
+    /// Returns the size of a stream's new blocks.
+    pub fn stream_block(&self) -> BlockSize {
+        self.stream_block.get()
+    }
+
     /// Returns a copy of a stream command's arguments with this node's stream block size added, so
     /// that the size travels with the operation. Returns `None` if the command does not need it.
     pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {

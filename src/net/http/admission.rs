@@ -22,6 +22,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::User;
+use quorate_commands::CommandError;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::spec;
 use std::net::IpAddr;
@@ -72,7 +73,7 @@ pub struct Admit {
     /// The user's permissions are then checked later, for each command or view.
     pub is_for_keys: bool,
     /// The channel for the result: the caller's identity, or the text of a RESP error.
-    pub reply: oneshot::Sender<Result<Caller, String>>,
+    pub reply: oneshot::Sender<Result<Caller, CommandError>>,
 }
 
 /// The identity behind an admitted request.
@@ -96,10 +97,13 @@ impl Caller {
     ///
     /// # Errors
     /// The text of a RESP error.
-    pub fn check<A: AsRef<[u8]>>(&self, command: &[A]) -> Result<(), String> {
+    pub fn check<A: AsRef<[u8]>>(&self, command: &[A]) -> Result<(), CommandError> {
         let args: ArgvBuf = command.iter().map(AsRef::as_ref).collect();
         let spec = spec::find(args.argv()).ok_or("ERR unknown command")?;
-        self.acl.rights().check(spec, args.argv()).map_err(|denial| denial.error(self.acl.name()))
+        self.acl
+            .rights()
+            .check(spec, args.argv())
+            .map_err(|denial| denial.error(self.acl.name()).into())
     }
 
     /// Returns whether the caller may run a command.

@@ -23,7 +23,8 @@ impl HttpError {
     }
 
     /// Converts a RESP error. Its first word determines the HTTP status.
-    pub(super) fn from_command_error(error: String) -> HttpError {
+    pub(super) fn from_command_error(error: impl ToString) -> HttpError {
+        let error = error.to_string();
         let status = match error.split(' ').next() {
             Some("WRONGTYPE" | "CONFLICT") => StatusCode::CONFLICT,
             Some("NOAUTH" | "WRONGPASS") => StatusCode::UNAUTHORIZED,

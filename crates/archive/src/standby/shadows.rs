@@ -57,7 +57,7 @@ impl Shadow {
         slots: SlotRange,
         tables: Option<TableSet>,
     ) -> Shadow {
-        replica.journal = Some(Box::default());
+        replica.engine.journal = Some(Box::default());
         Shadow {
             head: ShadowHead {
                 slots,
@@ -100,7 +100,7 @@ impl Shadow {
     /// Takes the recorded changes that are not deferred.
     pub(super) fn take_changes(&mut self) -> Batch {
         let (Some(mut journal), Some(tables)) =
-            (self.replica.journal.as_deref_mut().map(std::mem::take), self.head.tables)
+            (self.replica.engine.journal.as_deref_mut().map(std::mem::take), self.head.tables)
         else {
             return Batch::new();
         };
@@ -170,7 +170,9 @@ impl Shadows {
         for (&id, chain) in &manifest.chains.0 {
             let Base::Parents(parents) = &chain.base else { continue };
             let is_sealed = |parent| {
-                self.0.get(parent).is_some_and(|shadow| shadow.replica.tables().seal().is_some())
+                self.0
+                    .get(parent)
+                    .is_some_and(|shadow| shadow.replica.tables().restrictions.seal().is_some())
             };
             if self.0.contains_key(&id)
                 || chain.end.eventual.is_some()
@@ -243,7 +245,10 @@ impl Shadows {
 
     /// Returns the number of partitions that are not sealed.
     pub(super) fn serving(&self) -> usize {
-        self.0.values().filter(|shadow| shadow.replica.tables().seal().is_none()).count()
+        self.0
+            .values()
+            .filter(|shadow| shadow.replica.tables().restrictions.seal().is_none())
+            .count()
     }
 
     fn with_chains<'a>(

@@ -229,7 +229,7 @@ fn record_keyless(
         codes::REPLAY => tables.set_client_access(read_access(op.args.get(0))),
         _ => Redis::run(op, tables, now, &mut reply),
     }
-    if !was_held && tables.holds().next().is_some() {
+    if !was_held && tables.restrictions.holds().next().is_some() {
         RangeChange { header, ..RangeChange::new(RangeAction::Purge, TableIndex::all()) }
             .push(journal);
     }

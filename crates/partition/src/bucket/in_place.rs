@@ -108,6 +108,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         Some(
             self.partition(self.home)?
                 .replica()
+                .engine
                 .is_unchanged(std::slice::from_ref(watched), timestamp),
         )
     }
@@ -210,7 +211,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
         if !is_one_step
-            || partition.replica().tables().is_restricted()
+            || partition.replica().tables().restrictions.limit_clients()
             || partition.locks()?.is_locked(key.table, key.name)
         {
             return None;
@@ -255,7 +256,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
             return false;
         }
         let timestamp = partition.local.timestamp(now);
-        partition.local.replica.read(op, timestamp, reply);
+        partition.local.replica.engine.read(op, timestamp, reply);
         true
     }
 

@@ -76,7 +76,7 @@ impl Maintenance {
         self.thresholds = thresholds;
         partitions
             .iter_mut()
-            .for_each(|partition| partition.local.replica.set_thresholds(thresholds));
+            .for_each(|partition| partition.local.replica.engine.set_thresholds(thresholds));
     }
 
     /// Applies the settings to a partition, which lacks them after it has installed a snapshot.
@@ -88,7 +88,7 @@ impl Maintenance {
         now: Now,
         out: &mut Outbox,
     ) {
-        partition.local.replica.set_thresholds(self.thresholds);
+        partition.local.replica.engine.set_thresholds(self.thresholds);
         partition.set_events_enabled(self.events_enabled);
         if partition.local.kind.is_leader_only() && !partition.is_led_here() {
             partition.local.discard_keys();
@@ -163,7 +163,7 @@ pub(super) fn run_background_work<M: StateMachine>(
     while steps < WORK_STEPS_MAX && !busy.is_empty() {
         busy.retain_mut(|partition| {
             steps += 1;
-            partition.local.replica.run_background_step()
+            partition.local.replica.engine.run_background_step()
         });
     }
     busy.iter().map(|partition| partition.id()).collect()

@@ -15,13 +15,13 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns a description if an entry cannot be read.
     pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), Damaged> {
         let Some(partition) = self.partitions.get_mut(id) else { return Ok(()) };
-        partition.local.replica.set_thresholds(self.maintenance.thresholds);
+        partition.local.replica.engine.set_thresholds(self.maintenance.thresholds);
         // No client or transaction waits for these entries, so they have no output.
         let mut results = ApplyResults::default();
         for entry in entries {
             partition.apply(entry, None, &mut results)?;
         }
-        while partition.local.replica.run_background_step() {}
+        while partition.local.replica.engine.run_background_step() {}
         self.tails.enforce(&mut self.partitions, usize::MAX);
         Ok(())
     }

@@ -512,7 +512,9 @@ pub(super) fn is_up_to_date<M: StateMachine>(
     partitions: &PartitionSet<M>,
     id: PartitionId,
 ) -> bool {
-    partitions.get(id).is_some_and(|one| one.is_led_here() && one.replica().intents().is_empty())
+    partitions
+        .get(id)
+        .is_some_and(|one| one.is_led_here() && one.replica().txns.intents().is_empty())
 }
 
 fn sibling_rule(conflict: Conflict) -> SiblingRule {

@@ -85,7 +85,7 @@ impl Succession {
         out: &mut Outbox,
     ) {
         let has_passed =
-            partition.replica().intents().is_empty() && self.take_keys(partition, now, out);
+            partition.replica().txns.intents().is_empty() && self.take_keys(partition, now, out);
         // Clients wait for the children. The seal's outcome, and then the commit index, must
         // therefore reach the followers now, and not with the next tick or heartbeat.
         let timestamp = partition.replica().last_timestamp();
@@ -104,14 +104,16 @@ impl Succession {
     ) -> bool {
         let (Partition { local, snapshots, .. }, all) =
             (partition, [(PartitionId::CLOSED, SlotRange::ALL)]);
-        let (recipients, to) = match self.parents.get(&local.id).zip(local.replica.tables().seal())
-        {
-            Some((Successors::Children(attempt, recipients), seal)) if *attempt == seal.attempt => {
-                (&recipients[..], &mut out.inheritances)
-            }
-            Some((Successors::Nobody, _)) => (&all[..], &mut out.discarded),
-            _ => return false,
-        };
+        let (recipients, to) =
+            match self.parents.get(&local.id).zip(local.replica.tables().restrictions.seal()) {
+                Some((Successors::Children(attempt, recipients), seal))
+                    if *attempt == seal.attempt =>
+                {
+                    (&recipients[..], &mut out.inheritances)
+                }
+                Some((Successors::Nobody, _)) => (&all[..], &mut out.discarded),
+                _ => return false,
+            };
         out.snapshot_requests
             .extend(snapshots.abandon_copy(local).map(|request| (local.id, request)));
         let clock = local
@@ -157,7 +159,7 @@ impl<M: StateMachine> Bucket<M> {
             .filter(|_| enabled(Rule::ChildrenInheritClocks));
         let local = &mut partition.local;
         local.replica = Replica::inherit(id, local.replica.tables().hasher(), parts);
-        local.replica.set_thresholds(self.maintenance.thresholds);
+        local.replica.engine.set_thresholds(self.maintenance.thresholds);
         clock.into_iter().for_each(|clock| {
             local.clock.follow(clock.max(local.replica.last_timestamp()), now.mono)
         });
@@ -174,7 +176,7 @@ impl<M: StateMachine> Bucket<M> {
         let mut out = Outbox::default();
         if let Some(partition) = self.partitions.get_mut(id)
             && partition.replica().has_sealed_keys()
-            && (is_final || partition.replica().intents().is_empty())
+            && (is_final || partition.replica().txns.intents().is_empty())
         {
             self.succession.take_keys(partition, Now::default(), &mut out);
         }
@@ -211,7 +213,7 @@ impl<M: StateMachine> Bucket<M> {
                 report.founding.push(id);
             }
             report.steady.extend(self.is_steady(partition).then_some(id));
-            if replica.tables().seal().is_some()
+            if replica.tables().restrictions.seal().is_some()
                 && partition.is_led_here()
                 && (partition.is_idle() || !enabled(Rule::SealedPartitionsKeepOutcomes))
             {

@@ -64,7 +64,7 @@ impl Confirmations {
         if self.0.is_empty() {
             return;
         }
-        let reached = local.replica.low_watermarks();
+        let reached = local.replica.txns.low_watermarks();
         while let Some((to, mut txns)) = self.0.pop_first() {
             let mut watermarks = Vec::new();
             txns.retain(|txn| {

@@ -50,7 +50,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
                 self.answer_poll(txn, requester, decision.into());
             }
             (Completion::Poll { txn, requester }, _) => {
-                if let Some(status) = self.local.replica.txn_status(txn) {
+                if let Some(status) = self.local.replica.txns.txn_status(txn) {
                     self.answer_poll(txn, requester, status);
                 }
             }
@@ -88,7 +88,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
         // Only commits need a sync. A lost abort is rediscovered, but other participants discard a
         // commit once it is confirmed.
         let committed =
-            self.local.replica.intents().get(&txn).filter(|_| decision == Decision::Commit);
+            self.local.replica.txns.intents().get(&txn).filter(|_| decision == Decision::Commit);
         let synced = committed.is_some_and(|intent| intent.synced);
         let confirm_to =
             committed.map(|intent| intent.query_targets(self.local.id)).unwrap_or_default();

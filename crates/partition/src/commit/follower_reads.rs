@@ -65,9 +65,9 @@ impl FollowerReads {
                     follower_read.committed.iter().for_each(|txn| local.replica.apply_early(*txn));
                 }
                 let Lock { txn, mode, part, .. } = follower_read.lock;
-                let images = local.replica.key_snapshots(&part.locks, timestamp);
+                let images = local.replica.engine.key_snapshots(&part.locks, timestamp);
                 let (partition, replies) = (local.id, Replies::default());
-                let expiries = local.replica.expiries(&part.locks, mode, timestamp);
+                let expiries = local.replica.engine.expiries(&part.locks, mode, timestamp);
                 let granted = ToCoordinator::Granted {
                     txn,
                     partition,
@@ -124,7 +124,7 @@ pub(super) fn delegate<M: StateMachine>(
     cx: &mut CommitContext<'_, M>,
 ) {
     let (node, term, time) = (lock.txn.node, cx.local.term, cx.local.lamport);
-    let intents = cx.local.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
+    let intents = cx.local.replica.txns.intents().iter().filter(|(_, intent)| intent.is_applied());
     let committed = intents.map(|(txn, _)| *txn).collect();
     let read = Box::new(FollowerRead { lock, index, committed, term, time, timestamp });
     cx.effects.push(PartitionEffect::Replica(node, cx.local.id, ToPartition::FollowerRead(read)));

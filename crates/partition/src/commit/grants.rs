@@ -24,8 +24,8 @@ impl Leader {
     ) {
         let txn = lock.txn;
         cx.local.lamport = cx.local.lamport.max(lock.age.time);
-        cx.local.replica.done_below(txn.node, txn.incarnation, lock.done_below);
-        if self.locks.contains(txn) || cx.local.replica.is_finished(txn) {
+        cx.local.replica.txns.done_below(txn.node, txn.incarnation, lock.done_below);
+        if self.locks.contains(txn) || cx.local.replica.txns.is_finished(txn) {
             return;
         }
         let lock_requests = locks_for_part::<M>(&lock.part);
@@ -86,16 +86,16 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) {
         let timestamp = self.grant_timestamp(&lock, cx);
-        if !cx.local.replica.is_unchanged(&lock.part.watched, timestamp) {
+        if !cx.local.replica.engine.is_unchanged(&lock.part.watched, timestamp) {
             self.report_watch_changed(lock.txn, cx);
             return;
         }
-        cx.local.replica.clear_expired();
+        cx.local.replica.engine.clear_expired();
         let referred = delegated_index(cx.local, &lock);
         let held = self.locks.held().get(&lock.txn).map_or(&[][..], |held| &held.lock_requests);
         let is_interactive = matches!(lock.mode, Mode::Interactive(_));
         let requested = if is_interactive { &lock.part.locks[..] } else { held };
-        let expiries = cx.local.replica.expiries(requested, lock.mode, timestamp);
+        let expiries = cx.local.replica.engine.expiries(requested, lock.mode, timestamp);
         let (shown, are_shared) = match lock.mode {
             Mode::Interactive(ReadKind::Copies) => (requested, false),
             Mode::Interactive(ReadKind::Shared) => {
@@ -110,7 +110,7 @@ impl Leader {
             Some(bytes) if !meter::can_keep(bytes) => return cx.reply(txn, exhausted),
             Some(_) => {}
         }
-        let images = cx.local.replica.key_snapshots(shown, timestamp);
+        let images = cx.local.replica.engine.key_snapshots(shown, timestamp);
         for image in &images {
             cx.local.replica.tables_mut().record_hit(image.table, &image.key);
         }
@@ -122,13 +122,13 @@ impl Leader {
                 Ok(replies)
             }
             Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
-                cx.local.replica.try_part(&lock.part.batch, timestamp, |_| Access::Read)
+                cx.local.replica.engine.try_part(&lock.part.batch, timestamp, |_| Access::Read)
             }
             Mode::Write | Mode::Interactive(ReadKind::Copies) => Ok(Replies::default()),
         });
         let Ok(replies) = replies else { return cx.reply(txn, exhausted) };
         let Ok(mut replies) = replies else { return cx.report_cost_limit(lock.txn) };
-        if let Some(mut expired) = cx.local.replica.expired() {
+        if let Some(mut expired) = cx.local.replica.engine.expired() {
             // A key that another transaction's intent reads cannot be removed until that
             // transaction finishes. Skip keys that the log already shows as expired.
             let is_logged = cx.local.kind.has_log();

@@ -19,7 +19,7 @@ impl Leader {
     ) {
         let Decide { txn, decision, primary, deciding } = decide;
         if cx.local.kind.has_log() && !deciding {
-            let has_intent = cx.local.replica.intents().contains_key(&txn);
+            let has_intent = cx.local.replica.txns.intents().contains_key(&txn);
             match decision {
                 Decision::Abort if !has_intent => {
                     if self.locks.has_intent(txn) {
@@ -32,7 +32,7 @@ impl Leader {
                 }
                 // The outcome is already known, and its marker is about to be logged.
                 _ if has_intent => return,
-                _ if cx.local.replica.is_finished_in_log(txn) => {
+                _ if cx.local.replica.txns.is_finished_in_log(txn) => {
                     return cx.confirm_commit(txn, primary);
                 }
                 // This log has no record of the commit, but a later leader may have the intent.
@@ -50,7 +50,7 @@ impl Leader {
         has_unsent_replies: bool,
         local: &LocalReplica<M>,
     ) {
-        let intent = local.replica.intents().get(&txn);
+        let intent = local.replica.txns.intents().get(&txn);
         if let Some(intent) = intent.filter(|intent| intent.is_direct && self.locks.has_intent(txn))
         {
             self.exchange.cast(txn, local.id, &intent.participants, has_unsent_replies);
@@ -148,7 +148,7 @@ impl Leader {
             }
             return;
         }
-        let known = cx.local.replica.txn_status(txn).is_some();
+        let known = cx.local.replica.txns.txn_status(txn).is_some();
         // An in-memory partition has a log while it moves.
         let is_in_memory =
             !cx.local.kind.has_log() || primary_incarnation != Incarnation::REPLICATED;
@@ -174,15 +174,15 @@ impl Leader {
         liveness: &Liveness,
         cx: &mut CommitContext<'_, M>,
     ) {
-        let status = if cx.local.replica.outcomes().contains(txn) {
+        let status = if cx.local.replica.txns.outcomes().contains(txn) {
             TxnStatus::Committed
-        } else if cx.local.replica.intents().contains_key(&txn) {
+        } else if cx.local.replica.txns.intents().contains_key(&txn) {
             if !self.status_queries.no_outcome_can_arrive(txn, liveness, cx) {
                 return;
             }
             TxnStatus::Undecided
         } else {
-            match cx.local.replica.outcome_of(txn) {
+            match cx.local.replica.txns.outcome_of(txn) {
                 Some(decision) => decision.into(),
                 None => {
                     let completion = Completion::SendStatus { txn, requester };
@@ -223,8 +223,14 @@ impl Leader {
             self.propose(Mutation::Watermarks(watermarks, from), Completion::Nothing, cx);
         }
         let is_open = |txn: &TxnId| {
-            cx.local.replica.outcomes().awaits(*txn, from)
-                || cx.local.replica.intents().get(txn).is_some_and(|intent| intent.is_applied())
+            cx.local.replica.txns.outcomes().awaits(*txn, from)
+                || cx
+                    .local
+                    .replica
+                    .txns
+                    .intents()
+                    .get(txn)
+                    .is_some_and(|intent| intent.is_applied())
         };
         txns.retain(is_open);
         if !txns.is_empty() {

@@ -26,7 +26,7 @@ impl Leader {
         requester: Option<PartitionId>,
         cx: &mut CommitContext<'_, M>,
     ) {
-        if let Some(status) = cx.local.replica.txn_status(txn) {
+        if let Some(status) = cx.local.replica.txns.txn_status(txn) {
             return cx.answer_poll(txn, requester, status);
         }
         if requester.is_none() && self.has_waiting_prepare(txn) {
@@ -56,7 +56,7 @@ impl Leader {
 
     /// Returns whether this partition has voted for an attempt and does not know its outcome.
     pub(super) fn is_in_doubt<M: StateMachine>(&self, txn: TxnId, local: &LocalReplica<M>) -> bool {
-        let intent = local.replica.intents().get(&txn);
+        let intent = local.replica.txns.intents().get(&txn);
         self.locks.has_intent(txn)
             && intent.is_some_and(|intent| intent.voters().contains(&local.id))
     }
@@ -64,7 +64,7 @@ impl Leader {
     /// Polls the voters that have not replied yet, or commits the attempt if none remain. Called on
     /// a primary that is in doubt.
     pub(super) fn poll<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
-        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(cx.local.id));
         if waiting.is_empty() {
             return self.resolve_as_committed(txn, cx);
@@ -90,7 +90,7 @@ impl Leader {
     }
 
     fn resolve_as_committed<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
-        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let own = cx.local.id;
         for participant in intent.participants.clone().into_iter().filter(|id| *id != own) {
             cx.send_decision(txn, Decision::Commit, participant);
@@ -107,7 +107,7 @@ impl Leader {
     /// The other participants are therefore sent the abort only after this leader has committed
     /// another log entry, which proves that it has no such successor.
     fn resolve_as_aborted<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
-        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let mut others = intent.participants.clone();
         others.retain(|id| *id != cx.local.id);
         self.act_on_outcome(txn, Decision::Abort, cx);

@@ -92,7 +92,7 @@ impl StatusQueries {
         cx: &mut CommitContext<'_, M>,
     ) {
         self.ask(txn, liveness, cx);
-        let primary = cx.local.replica.intents().get(&txn).map(|intent| intent.primary);
+        let primary = cx.local.replica.txns.intents().get(&txn).map(|intent| intent.primary);
         if let Some((query, primary)) = self.0.get_mut(&txn).zip(primary) {
             // Otherwise the restart of the primary's node is about to be observed here.
             query.is_lost = liveness.has_moved(primary);
@@ -110,7 +110,7 @@ impl StatusQueries {
         if !enabled(Rule::UndecidedIsLast) {
             return true;
         }
-        let Some(intent) = cx.local.replica.intents().get(&txn) else { return true };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return true };
         if !self.is_primary_lost(txn, intent.primary, intent.primary_incarnation, liveness) {
             return false;
         }
@@ -142,7 +142,7 @@ impl StatusQueries {
         liveness: &Liveness,
         cx: &mut CommitContext<'_, M>,
     ) {
-        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let query = self.0.entry(txn).or_default();
         query.refresh(intent, liveness);
         for &participant in &intent.participants {
@@ -169,7 +169,7 @@ impl StatusQueries {
         local: &LocalReplica<M>,
     ) -> Option<Decision> {
         let query = self.0.get_mut(&txn)?;
-        let intent = local.replica.intents().get(&txn)?;
+        let intent = local.replica.txns.intents().get(&txn)?;
         query.refresh(intent, liveness);
         let committed = query.coordinator == Some(TxnStatus::Committed)
             || query.answers.values().any(|answer| *answer == TxnStatus::Committed);

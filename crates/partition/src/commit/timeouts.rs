@@ -71,10 +71,10 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) {
         self.exchange.discard_strays(&self.locks);
-        let intents = cx.local.replica.intents();
+        let intents = cx.local.replica.txns.intents();
         self.timers.intents.retain(|txn, _| intents.contains_key(txn));
         self.locks.is_stuck = false;
-        if self.locks.held().is_empty() && cx.local.replica.outcomes().is_empty() {
+        if self.locks.held().is_empty() && cx.local.replica.txns.outcomes().is_empty() {
             return;
         }
         self.query_stale_locks(cx);
@@ -89,7 +89,7 @@ impl Leader {
     ) {
         let (id, now) = (cx.local.id, cx.now);
         let mut query = Vec::new();
-        for (&txn, intent) in cx.local.replica.intents().iter() {
+        for (&txn, intent) in cx.local.replica.txns.intents().iter() {
             // An intent without locks has finished, and its marker is about to be logged.
             let Some(held) = self.locks.held().get(&txn) else { continue };
             let (timeout, first) = match held.is_inherited {
@@ -144,7 +144,7 @@ impl Leader {
             return;
         }
         let is_late = |since: Millis| since.0.saturating_add(REPEAT_AFTER_MS) <= timestamp.0;
-        let unconfirmed = cx.local.replica.outcomes().unconfirmed();
+        let unconfirmed = cx.local.replica.txns.outcomes().unconfirmed();
         let late: Vec<_> = unconfirmed.filter(|(.., since)| is_late(*since)).collect();
         for (txn, participant, _) in late {
             self.timers.commits = cx.now.mono.saturating_add(REPEAT_AFTER_MS);

@@ -41,11 +41,11 @@ impl Leader {
     ) {
         let txn = prepare.txn;
         cx.local.lamport = cx.local.lamport.max(prepare.age.time);
-        cx.local.replica.done_below(txn.node, txn.incarnation, prepare.done_below);
-        if self.locks.waiting(txn).is_some() || cx.local.replica.intents().contains_key(&txn) {
+        cx.local.replica.txns.done_below(txn.node, txn.incarnation, prepare.done_below);
+        if self.locks.waiting(txn).is_some() || cx.local.replica.txns.intents().contains_key(&txn) {
             return;
         }
-        if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.is_finished(txn) {
+        if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.txns.is_finished(txn) {
             cx.vote(txn, None);
             return;
         }
@@ -107,7 +107,7 @@ impl Leader {
         let timestamp = cx.local.timestamp(cx.now);
         let is_settled = watched(&prepare).is_empty()
             || cx.local.kind.executes_ahead()
-                && cx.local.replica.is_unchanged(watched(&prepare), timestamp);
+                && cx.local.replica.engine.is_unchanged(watched(&prepare), timestamp);
         match is_settled {
             true => self.log_intent(prepare, cx),
             false => self.when_applied(Deferred::Prepare, prepare, cx),
@@ -121,7 +121,7 @@ impl Leader {
     ) {
         let txn = prepare.txn;
         // The transaction may have finished while it waited.
-        if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.is_finished(txn) {
+        if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.txns.is_finished(txn) {
             return self.vote_against(txn, cx);
         }
         // No replica rejects a transaction that the leader has executed, so the leader must know
@@ -146,9 +146,9 @@ impl Leader {
         }
         let has_timestamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
         let checked = has_timestamp.then(|| cx.local.timestamp_for(prepare.checked, cx.now));
-        if checked
-            .is_some_and(|timestamp| !cx.local.replica.is_unchanged(watched(&prepare), timestamp))
-        {
+        if checked.is_some_and(|timestamp| {
+            !cx.local.replica.engine.is_unchanged(watched(&prepare), timestamp)
+        }) {
             return self.report_watch_changed(txn, cx);
         }
         let mut lock_requests = Vec::new();
@@ -220,7 +220,7 @@ impl Leader {
         let (txn, is_sole) = (prepare.txn, prepare.is_single_partition());
         prepare.checked = checked;
         let rejected = |refusal| ToCoordinator::Rejected { txn, refusal };
-        if cx.local.replica.tables().is_restricted()
+        if cx.local.replica.tables().restrictions.limit_clients()
             && let Some(refusal) = cx.local.restrict_prepare(&prepare.work)
         {
             cx.reply(txn, rejected(refusal));

@@ -183,14 +183,14 @@ impl goldenscript::Runner for Script {
                 let arguments = args.positional();
                 let batch = Script::single(&arguments)?;
                 let mut bytes = Vec::new();
-                self.leader.read(&batch.op(0), timestamp, &mut bytes);
+                self.leader.engine.read(&batch.op(0), timestamp, &mut bytes);
                 writeln!(output, "{}: {}", format_op(&batch.op(0)), reply(&bytes))?;
                 if arguments[0] == "WATCH" {
                     let versions = read_versions(&bytes).ok_or("no version")?;
                     self.versions.insert(arguments[1].to_owned(), versions[0]);
                     output = format!("{} is watched\n", arguments[1]);
                 }
-                for (_, key) in self.leader.expired().into_iter().flatten() {
+                for (_, key) in self.leader.engine.expired().into_iter().flatten() {
                     writeln!(output, "{} has expired", super::text(&key))?;
                 }
             }
@@ -201,33 +201,36 @@ impl goldenscript::Runner for Script {
                     let version = *self.versions.get(key).ok_or("it is not watched")?;
                     let (table, bytes) = (TableIndex::default(), key.as_bytes().to_vec());
                     let watched = [Watched { table, key: bytes, version }];
-                    let is = self.leader.is_unchanged(&watched, timestamp);
+                    let is = self.leader.engine.is_unchanged(&watched, timestamp);
                     writeln!(output, "{key}: {}", if is { "unchanged" } else { "changed" })?;
                 }
             }
             "done_below" => {
                 let (node, incarnation) =
                     (NodeId(args.key("node", 2)?), Incarnation(args.key("incarnation", 1)?));
-                self.leader.done_below(node, incarnation, args.key("below", 0)?);
+                self.leader.txns.done_below(node, incarnation, args.key("below", 0)?);
             }
             "linger" => {
                 let sequences = args.next()?;
-                self.leader.linger(sequences);
-                self.follower.linger(sequences);
+                self.leader.txns.linger(sequences);
+                self.follower.txns.linger(sequences);
             }
             "finished" => {
                 for arg in args.positional() {
                     let TxnArg(txn) = arg.parse()?;
-                    let over = match (self.leader.is_finished(txn), self.leader.outcome_of(txn)) {
-                        (true, Some(decision)) => format!("finished, {}", ended(decision)),
-                        (true, None) => "finished, outcome forgotten".to_owned(),
-                        (false, _) => "may prepare".to_owned(),
-                    };
-                    let follower =
-                        match self.follower.is_finished(txn) == self.leader.is_finished(txn) {
-                            true => "",
-                            false => "; unknown to the follower",
+                    let over =
+                        match (self.leader.txns.is_finished(txn), self.leader.txns.outcome_of(txn))
+                        {
+                            (true, Some(decision)) => format!("finished, {}", ended(decision)),
+                            (true, None) => "finished, outcome forgotten".to_owned(),
+                            (false, _) => "may prepare".to_owned(),
                         };
+                    let follower = match self.follower.txns.is_finished(txn)
+                        == self.leader.txns.is_finished(txn)
+                    {
+                        true => "",
+                        false => "; unknown to the follower",
+                    };
                     writeln!(output, "{arg}: {over}{follower}")?;
                 }
             }

@@ -38,7 +38,8 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether no uncommitted write and no intent concerns the key.
     pub(super) fn is_absent_from_log(&mut self, table: TableIndex, key: &[u8]) -> bool {
         let hash = self.replica.tables().hasher().hash(key);
-        !self.replica.tables_mut().undo.affects(table, hash) && !self.replica.locks_key(table, key)
+        !self.replica.tables_mut().undo.affects(table, hash)
+            && !self.replica.txns.locks_key(table, key)
     }
 
     /// Removes all keys of the client tables.

@@ -68,9 +68,9 @@ impl<M: StateMachine> LocalReplica<M> {
         reply: &mut Vec<u8>,
     ) -> bool {
         let before = self.replica.tables().undo.changes();
-        let has_effect = self
-            .try_write(op, budget, reply, |replica, reply| replica.run_ahead(op, timestamp, reply))
-            && self.replica.tables().undo.changes() != before;
+        let has_effect = self.try_write(op, budget, reply, |replica, reply| {
+            replica.engine.run(op, timestamp, reply)
+        }) && self.replica.tables().undo.changes() != before;
         if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
             pipeline.log(op, timestamp);
         }
@@ -126,6 +126,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let work = if sent.is_none() && prepare.term.is_none() { Work::Edit } else { Work::Write };
         self.attempt(&budget, (work, sent), |replica| {
             replies = replica
+                .engine
                 .run_ops_alone(PrepareHead::from(prepare), ops, timestamp)
                 .map_err(|_| Refusal::CostLimit)?;
             Ok(replies.bytes.len())
@@ -194,7 +195,7 @@ impl<M: StateMachine> LocalReplica<M> {
             Prepared::Part(part) => {
                 let since = prepare.checked.unwrap_or(timestamp);
                 let measured =
-                    meter::run(|| self.replica.measure(part.batch.as_batch_ref(), since))?;
+                    meter::run(|| self.replica.engine.measure(part.batch.as_batch_ref(), since))?;
                 let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
                 reply = ReplyReservation::new(reply_bytes)?;
                 if prepare.voters > 0
@@ -276,7 +277,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns the growth of the admitted writes that have not run yet.
     pub(crate) fn promised_growth(&mut self) -> TableSizes {
         let (log, intents) =
-            (self.kind.pipeline().filter(|log| log.leads()), self.replica.intents());
+            (self.kind.pipeline().filter(|log| log.leads()), self.replica.txns.intents());
         self.promises.retain(|Promise { after, txn, .. }| {
             log.is_some_and(|log| *after < log.proposed() && !log.has_resolved(after + 1))
                 || txn.and_then(|txn| intents.get(&txn)).is_some_and(|intent| !intent.is_applied())

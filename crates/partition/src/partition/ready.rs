@@ -324,7 +324,7 @@ impl<M: StateMachine> Partition<M> {
             events.record_table_change(TableIndex::default());
         }
         // Watch versions from different terms must never be equal.
-        local.replica.reset_watches(Incarnation(term.0 << 12));
+        local.replica.engine.reset_watches(Incarnation(term.0 << 12));
         let timestamp = local.timestamp(now);
         *local.replica.waiters_mut() = Waiters::of_new_leader(timestamp);
         self.leader = Some(Leader::inherit(&mut self.split(now, effects).1));

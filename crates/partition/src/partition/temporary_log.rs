@@ -42,7 +42,7 @@ impl<M: StateMachine> Partition<M> {
         let term = Term(pipeline.group().term() + 1);
         (self.local.kind, self.snapshots) = (Kind::InMemory, Snapshots::default());
         self.local.replica.abandon_snapshot();
-        self.local.replica.linger(LINGER);
+        self.local.replica.txns.linger(LINGER);
         self.become_leader(term, now, effects, turn);
         true
     }

@@ -49,6 +49,7 @@ impl<M: StateMachine> Replica<M> {
             ..Replica::new(id, hasher)
         };
         replica
+            .engine
             .tables
             .adopt_keys(parts.into_iter().map(|part| part.keys).collect(), replica.timestamp);
         replica
@@ -74,7 +75,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the replica is sealed, and has yet to give up its keys.
     #[inline]
     pub fn has_sealed_keys(&self) -> bool {
-        self.tables.seal().is_some() && !self.is_keyless
+        self.engine.tables.restrictions.seal().is_some() && !self.is_keyless
     }
 
     /// Divides a sealed replica's keys among `recipients`, which are in order of slot. Its blocked
@@ -84,10 +85,13 @@ impl<M: StateMachine> Replica<M> {
         recipients: &[(PartitionId, SlotRange)],
         clock: Option<Millis>,
     ) -> Vec<Inheritance> {
-        let sealed_at = self.tables.seal().map_or(self.timestamp, |seal| seal.timestamp);
-        (self.is_keyless, self.tables.observers.waiters) = (true, Default::default());
-        let all =
-            self.tables.take_keys(&Vec::from_iter(recipients.iter().map(|(_, slots)| *slots)));
+        let sealed_at =
+            self.engine.tables.restrictions.seal().map_or(self.timestamp, |seal| seal.timestamp);
+        (self.is_keyless, self.engine.tables.observers.waiters) = (true, Default::default());
+        let all = self
+            .engine
+            .tables
+            .take_keys(&Vec::from_iter(recipients.iter().map(|(_, slots)| *slots)));
         recipients
             .iter()
             .zip(all)

@@ -2,18 +2,14 @@
 //! replicas.
 
 use super::finished::CoordinatorHistory;
-use super::intents::{Write, Writes};
 use super::{Intent, Outcome, Replica};
 use quorate_base::error::Damaged;
-use quorate_base::ids::{
-    CoordinatorId, Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId,
-};
+use quorate_base::ids::{CoordinatorId, Millis, PartitionId, STORED_TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::SlotRange;
-use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{self, BlockKind, put_value};
-use quorate_store::tables::{CopyPurpose, Keyspace, Tables};
+use quorate_store::tables::{CopyPurpose, Keyspace};
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of a snapshot, which its format version follows.
@@ -56,8 +52,8 @@ impl<M: StateMachine> Replica<M> {
             keyspace.begin_copy(CopyPurpose::Snapshot);
         };
         match enabled(Rule::SnapshotsAreCommitted) {
-            true => self.tables.as_committed(begin),
-            false => begin(&mut self.tables.keyspace),
+            true => self.engine.tables.as_committed(begin),
+            false => begin(&mut self.engine.tables.keyspace),
         }
         out.extend_from_slice(&MAGIC);
         out.push(VERSION);
@@ -65,20 +61,22 @@ impl<M: StateMachine> Replica<M> {
             partition: self.id,
             timestamp: self.timestamp,
             layouts,
-            is_flat: self.tables.keyspace.is_flat,
+            is_flat: self.engine.tables.keyspace.is_flat,
             is_keyless: self.is_keyless,
         };
         put_value(out, BlockKind::Head, &head);
-        self.intents.iter().for_each(|intent| put_value(out, BlockKind::Intent, &intent));
-        self.outcomes
+        self.txns.intents().iter().for_each(|intent| put_value(out, BlockKind::Intent, &intent));
+        self.txns
+            .outcomes
             .by_commit()
             .iter()
             .for_each(|outcome| put_value(out, BlockKind::Outcome, &outcome));
-        self.finished
+        self.txns
+            .finished
             .by_coordinator
             .iter()
             .for_each(|(id, ends)| put_value(out, BlockKind::FinishedTxns, &(id.node, ends)));
-        if let Some(copy) = self.tables.eventual() {
+        if let Some(copy) = self.engine.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
         self.snapshot = Some(head.items().iter().sum());
@@ -88,7 +86,7 @@ impl<M: StateMachine> Replica<M> {
     /// complete. The replica may be modified between calls.
     pub fn snapshot_step(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
         let Some(items) = self.snapshot else { return false };
-        if self.tables.keyspace.copy_some(CopyPurpose::Snapshot, out, budget) {
+        if self.engine.tables.keyspace.copy_some(CopyPurpose::Snapshot, out, budget) {
             return true;
         }
         pages::put_end(out, items);
@@ -98,7 +96,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Abandons the snapshot in progress, if any.
     pub(crate) fn abandon_snapshot(&mut self) {
-        self.tables.keyspace.abandon_copy(CopyPurpose::Snapshot);
+        self.engine.tables.keyspace.abandon_copy(CopyPurpose::Snapshot);
         self.snapshot = None;
     }
 
@@ -108,60 +106,16 @@ impl<M: StateMachine> Replica<M> {
         self.snapshot.is_some()
     }
 
-    /// Returns whether a client has read from the backup since the last call, or `None` if no
-    /// backup is in progress.
-    pub(crate) fn backup_was_pulled(&mut self) -> Option<bool> {
-        self.tables.backups.was_pulled()
-    }
-
     /// Abandons the backup in progress, if any.
     pub(crate) fn abandon_backup(&mut self) {
-        self.tables.backups.abandon(&mut self.tables.keyspace);
+        self.engine.tables.backups.abandon(&mut self.engine.tables.keyspace);
     }
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
         self.timestamp = head.timestamp;
-        (self.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
-        for table in TableIndex::stored().filter(|_| self.journal.is_none()) {
-            self.tables.keyspace.reserve(table, &head.layouts[table.index()]);
-        }
-    }
-
-    pub(crate) fn restore_intent(&mut self, content: &[u8]) -> Result<(), Damaged> {
-        let (txn, intent): (TxnId, Intent) = pages::read_value(content)?;
-        let known = match &intent.writes {
-            Writes::Part(bytes) => {
-                let ops =
-                    EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut self.layout).ok());
-                ops.is_some_and(|ops| M::knows_all(ops.heads(0, ops.len())))
-            }
-            Writes::Applied => true,
-            Writes::Outcome(writes) => writes.iter().all(|write| match write {
-                Write::State(_) => true,
-                Write::Run(batch) => M::knows_all(batch.heads()),
-            }),
-        };
-        if !known || self.intents.contains_key(&txn) {
-            return Err(Damaged(format!("invalid or duplicate intent of {txn}")));
-        }
-        self.add_intent(txn, intent);
-        Ok(())
-    }
-
-    pub(crate) fn restore_outcome(&mut self, content: &[u8]) -> Result<(), Damaged> {
-        let (txn, outcome): (TxnId, Outcome) = pages::read_value(content)?;
-        if self.outcomes.contains(txn) {
-            return Err(Damaged(format!("duplicate outcome of {txn}")));
-        }
-        self.outcomes.insert(txn, &outcome);
-        Ok(())
-    }
-
-    pub(crate) fn restore_finished(&mut self, content: &[u8]) -> Result<(), Damaged> {
-        let (node, ends): (NodeId, CoordinatorHistory) = pages::read_value(content)?;
-        match self.finished.by_coordinator.insert(CoordinatorId::of(node, ends.below), ends) {
-            None => Ok(()),
-            Some(_) => Err(Damaged(format!("duplicate finished transactions of node {node}"))),
+        (self.engine.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
+        for table in TableIndex::stored().filter(|_| self.engine.journal.is_none()) {
+            self.engine.tables.keyspace.reserve(table, &head.layouts[table.index()]);
         }
     }
 
@@ -170,17 +124,13 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    pub(crate) fn tables_to_restore(&mut self) -> &mut Tables {
-        &mut self.tables
-    }
-
     /// Returns a hash of the replicated state, in time linear in the number of items.
     ///
     /// Replicas that have applied the same log have equal digests, whether or not they were
     /// restored from a snapshot, provided that none has applied an intent early. Last-access times
     /// are excluded because they may differ.
     pub fn digest(&self) -> u64 {
-        let hasher = self.tables.hasher();
+        let hasher = self.engine.tables.hasher();
         let mut digest: u64 = 0;
         self.describe(&mut |line| {
             // Addition makes the digest independent of iteration order.
@@ -192,7 +142,7 @@ impl<M: StateMachine> Replica<M> {
     /// Calls `show` with one line for each element of the state that must be equal on all replicas.
     fn describe(&self, show: &mut dyn FnMut(&[u8])) {
         show(format!("partition {} stamp {}", self.id, self.timestamp.0).as_bytes());
-        for (txn, intent) in self.intents.iter() {
+        for (txn, intent) in self.txns.intents().iter() {
             let Intent {
                 age,
                 primary,
@@ -210,20 +160,20 @@ impl<M: StateMachine> Replica<M> {
             );
             show(line.as_bytes());
         }
-        for (txn, Outcome { unconfirmed, since }) in self.outcomes.by_commit() {
+        for (txn, Outcome { unconfirmed, since }) in self.txns.outcomes.by_commit() {
             show(format!("outcome {txn} {unconfirmed:?} {since:?}").as_bytes());
         }
         for (
             CoordinatorId { node, .. },
             CoordinatorHistory { incarnation, below, ended, earlier },
-        ) in &self.finished.by_coordinator
+        ) in &self.txns.finished.by_coordinator
         {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }
-        let hasher = self.tables.hasher();
+        let hasher = self.engine.tables.hasher();
         let mut line = Vec::new();
         for table in TableIndex::stored() {
-            self.tables.keyspace.for_each(table, &mut |item| {
+            self.engine.tables.keyspace.for_each(table, &mut |item| {
                 line.clear();
                 line.push(table.into());
                 line.extend_from_slice(&item.expires().map_or(u64::MAX, |at| at.0).to_le_bytes());

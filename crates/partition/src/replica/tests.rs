@@ -3,11 +3,14 @@
 
 use super::*;
 use crate::record::EntryWriter;
+use crate::replica::locked::LockedHashes;
 use bytes::Bytes;
 use quorate_base::ids::Age;
+use quorate_batch::machine::Scope;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult};
 use quorate_commands::Redis;
 use quorate_testkit::rng::SeededRng;
+use quorate_txn::protocol::LockKey;
 use quorate_txn::protocol::{Lock, Mode, Prepared, ToPartition, TxnPart};
 use std::collections::BTreeSet;
 
@@ -196,17 +199,22 @@ impl LogGenerator {
         for _ in 0..self.rng.range(0..6) {
             let op = self.op();
             if Redis::access(op.head(0).code) == Access::Read {
-                replica.read(&op.op(0), timestamp, &mut Vec::new());
+                replica.engine.read(&op.op(0), timestamp, &mut Vec::new());
             }
             let (table, key) = (self.table(), self.key());
             let lock_key = LockKey::Key(table, key);
             replica
+                .engine
                 .key_snapshots(&[LockRequest { key: lock_key, access: Access::Read }], timestamp);
         }
-        replica.sweep(TableIndex::default(), 0, 100, timestamp);
-        replica.expired();
-        replica.done_below(NodeId(1 + self.rng.range(0..3) as u16), Incarnation(1), self.sequence);
-        replica.reset_watches(Incarnation(self.rng.range(0..9)));
+        replica.engine.sweep(TableIndex::default(), 0, 100, timestamp);
+        replica.engine.expired();
+        replica.txns.done_below(
+            NodeId(1 + self.rng.range(0..3) as u16),
+            Incarnation(1),
+            self.sequence,
+        );
+        replica.engine.reset_watches(Incarnation(self.rng.range(0..9)));
     }
 }
 
@@ -226,7 +234,7 @@ fn local_reads_do_not_make_replicas_diverge() {
         }
         assert_eq!(leader.dump(), follower.dump(), "seed {seed}");
         assert_eq!(leader.digest(), follower.digest());
-        assert_eq!(leader.locked, follower.locked);
+        assert_eq!(leader.txns.locked, follower.txns.locked);
         assert_eq!(leader.last_timestamp(), follower.last_timestamp());
     }
 }
@@ -300,7 +308,7 @@ fn write_with_oversized_reply_is_not_reported_as_rejected() {
     assert_eq!(answers.replies.result(1), OpResult::Deferred, "a read can be retried");
     assert_eq!(answers.replies.get(2), too_large.as_bytes());
     let mut value = Vec::new();
-    replica.read(&single("get", &["a"]).op(0), Millis(6), &mut value);
+    replica.engine.read(&single("get", &["a"]).op(0), Millis(6), &mut value);
     assert_eq!(value, b"$1\r\n2\r\n");
 }
 
@@ -353,9 +361,9 @@ fn replies_of_a_txn_part_are_bounded() {
     writer.decide(prepare.txn, Decision::Abort);
     replica.apply_entry(&writer.take(Millis(6)), true, &mut answers).unwrap();
     assert_eq!(answers.applied, [Applied::Decided(Decision::Abort)]);
-    assert!(replica.intents().is_empty());
+    assert!(replica.txns.intents().is_empty());
     let mut value = Vec::new();
-    replica.read(&single("get", &["b"]).op(0), Millis(7), &mut value);
+    replica.engine.read(&single("get", &["b"]).op(0), Millis(7), &mut value);
     assert_eq!(value, b"$-1\r\n");
 }
 
@@ -366,8 +374,8 @@ fn dry_run_frees_its_copy_of_a_large_collection() {
     let push = single("rpush", &["list", &"v".repeat(1_000)]);
     (0..200).for_each(|_| replica.run(&push.op(0), Millis(5), &mut Vec::new()));
     for name in ["llen", "del"] {
-        replica.evaluate(single(name, &["list"]).as_batch_ref(), Millis(5)).unwrap();
-        assert_eq!(replica.overlay.tables.garbage_bytes(), 0, "{name}");
+        replica.engine.evaluate(single(name, &["list"]).as_batch_ref(), Millis(5)).unwrap();
+        assert_eq!(replica.engine.overlay.tables.garbage_bytes(), 0, "{name}");
     }
 }
 
@@ -400,8 +408,8 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     vote.push(b"+OK\r\n");
     let applied = [Applied::Voted(vote), Applied::Refused, Applied::Decided(Decision::Commit)];
     assert_eq!(answers.applied, applied);
-    assert_eq!(replica.locked, LockedHashes::default());
-    assert_eq!(replica.outcomes().len(), 1, "the other participant has to confirm");
+    assert_eq!(replica.txns.locked, LockedHashes::default());
+    assert_eq!(replica.txns.outcomes().len(), 1, "the other participant has to confirm");
 }
 
 #[test]
@@ -431,8 +439,8 @@ fn only_the_log_decides_which_prepares_are_rejected() {
     // Only one replica receives the watermark. That may stop a proposal, but must not reject a
     // logged prepare.
     let (late, lock_requests) = part(single("set", &["a", "1"]), 3, 0);
-    one.done_below(NodeId(1), Incarnation(5), 10);
-    assert!(one.is_finished(late.txn) && !other.is_finished(late.txn));
+    one.txns.done_below(NodeId(1), Incarnation(5), 10);
+    assert!(one.txns.is_finished(late.txn) && !other.txns.is_finished(late.txn));
     for replica in [&mut one, &mut other] {
         let applied = apply(replica, Mutation::Prepare(Box::new(late.clone()), &lock_requests));
         assert!(matches!(applied, Applied::Voted(_)));
@@ -443,7 +451,7 @@ fn only_the_log_decides_which_prepares_are_rejected() {
     let (later, later_locks) = part(single("set", &["c", "1"]), 10, 0);
     for replica in [&mut one, &mut other] {
         apply(replica, Mutation::Prepare(Box::new(next.clone()), &next_locks));
-        assert!(replica.is_finished(later.txn));
+        assert!(replica.txns.is_finished(later.txn));
         let refused = apply(replica, Mutation::Prepare(Box::new(later.clone()), &later_locks));
         assert_eq!(refused, Applied::Refused);
         apply(replica, Mutation::Began(NodeId(1), Incarnation(6)));
@@ -476,7 +484,7 @@ fn applied_timestamps_never_decrease() {
     assert_eq!(one.dump(), other.dump());
     assert_eq!((one.last_timestamp(), other.last_timestamp()), (Millis(600), Millis(600)));
     let mut reply = Vec::new();
-    one.read(&single("get", &["a"]).op(0), Millis(600), &mut reply);
+    one.engine.read(&single("get", &["a"]).op(0), Millis(600), &mut reply);
     assert_eq!(reply, b"$1\r\n3\r\n", "it expired at 600 and was recreated");
 }
 

@@ -104,12 +104,16 @@ fn snapshot_plus_later_entries_reproduces_the_replica() {
 #[test]
 fn snapshot_preserves_intents() {
     let (mut generator, mut old) = populated_replica(2, 300);
-    while old.intents().len() < 3 {
+    while old.txns.intents().len() < 3 {
         let entry = generator.entry();
         apply(&mut old, &entry);
     }
     let new = restore(&snapshot(&mut old), &mut generator).unwrap();
-    assert_eq!(format!("{:?}", old.intents()), format!("{:?}", new.intents()), "with replies");
+    assert_eq!(
+        format!("{:?}", old.txns.intents()),
+        format!("{:?}", new.txns.intents()),
+        "with replies"
+    );
 }
 
 #[test]
@@ -168,7 +172,7 @@ fn snapshot_preserves_expiry_and_access_times() {
 #[test]
 fn corruption_is_detected_with_its_offset() {
     let (mut generator, mut replica) = populated_replica(8, 10);
-    while replica.intents().is_empty() || replica.outcomes().is_empty() {
+    while replica.txns.intents().is_empty() || replica.txns.outcomes().is_empty() {
         let entry = generator.entry();
         apply(&mut replica, &entry);
     }

@@ -26,7 +26,7 @@ impl Run {
     /// Returns whether node `n` has an intent in partition `n`, which it leads initially.
     fn has_intent(&self, node: usize) -> bool {
         let partition = self.world.partition(node, PartitionId(node as u32));
-        partition.is_some_and(|one| !one.replica().intents().is_empty())
+        partition.is_some_and(|one| !one.replica().txns.intents().is_empty())
     }
 
     /// Makes the Coordinator suspect a node briefly, which triggers a poll.

@@ -10,50 +10,12 @@
 //! Holds have names, so that one migration cannot end the hold of another. The names are an item of
 //! the partition's catalog table, and therefore part of its snapshots and digests.
 
+use super::restrictions::{ClientAccess, HOLDS_KEY, RESTRICTIONS};
 use super::{Expires, Tables};
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::SlotRange;
-use serde::{Deserialize, Serialize};
-
-/// The catalog key of the names, which are separated by spaces. The key is absent without a hold.
-pub(super) const KEY: &[u8] = b"holds";
-
-/// The requests that a partition accepts from clients. Each restriction is stored as a hold.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClientAccess {
-    /// All requests.
-    #[default]
-    Open,
-    /// Only reads, because the cluster is not the primary.
-    ReadOnly,
-    /// None, because a standby has applied only part of a cut.
-    Loading,
-}
-
-/// The names of the holds that restrict clients.
-const RESTRICTIONS: [(ClientAccess, &str); 2] =
-    [(ClientAccess::ReadOnly, "(read-only)"), (ClientAccess::Loading, "(loading)")];
 
 impl Tables {
-    /// Returns the holds that an operator can remove.
-    pub fn removable_holds(&self) -> impl Iterator<Item = &str> {
-        self.holds().filter(|hold| RESTRICTIONS.iter().all(|(_, name)| hold != name))
-    }
-
-    /// Returns the requests that clients may send.
-    pub fn client_access(&self) -> ClientAccess {
-        RESTRICTIONS
-            .iter()
-            .find(|(_, name)| self.holds().any(|hold| hold == *name))
-            .map_or(ClientAccess::Open, |(access, _)| *access)
-    }
-
-    /// Returns whether the partition is sealed, or is not [open](ClientAccess::Open).
-    #[inline]
-    pub fn is_restricted(&self) -> bool {
-        self.is_restricted
-    }
-
     /// Changes the requests that clients may send.
     pub fn set_client_access(&mut self, access: ClientAccess) {
         // The new hold comes first, or keys would expire in between.
@@ -67,15 +29,6 @@ impl Tables {
             .for_each(|(_, name)| self.remove_holds(Some(name)));
     }
 
-    /// Returns the names of the holds, oldest first.
-    pub fn holds(&self) -> impl Iterator<Item = &str> {
-        let names = match self.expiry.is_held() && self.seal.is_none() {
-            true => self.keyspace.content(self.key(TableIndex::CATALOG, KEY)),
-            false => &[],
-        };
-        std::str::from_utf8(names).unwrap_or_default().split_ascii_whitespace()
-    }
-
     /// Adds a hold, unless it exists. `name` must not be empty or contain white space.
     ///
     /// The first hold removes the items that have already expired, which takes one scan of the
@@ -84,7 +37,7 @@ impl Tables {
         if !self.expiry.is_held() {
             TableIndex::all().for_each(|table| self.remove_expired(table, SlotRange::ALL));
         }
-        let mut names: Vec<&str> = self.holds().collect();
+        let mut names: Vec<&str> = self.restrictions.holds().collect();
         if !names.contains(&name) {
             names.push(name);
         }
@@ -95,16 +48,16 @@ impl Tables {
     /// and are removed in the background as usual.
     pub fn remove_holds(&mut self, name: Option<&str>) {
         let is_kept = |other: &&str| name.is_some_and(|name| name != *other);
-        let names: Vec<&str> = self.holds().filter(is_kept).collect();
+        let names: Vec<&str> = self.restrictions.holds().filter(is_kept).collect();
         self.store_holds(&names.join(" "));
     }
 
     fn store_holds(&mut self, names: &str) {
-        let hash = self.keyspace.hasher.hash(KEY);
+        let hash = self.keyspace.hasher.hash(HOLDS_KEY);
         if names.is_empty() {
-            self.remove(TableIndex::CATALOG, hash, KEY);
+            self.remove(TableIndex::CATALOG, hash, HOLDS_KEY);
         } else {
-            self.put(TableIndex::CATALOG, hash, KEY, names.as_bytes(), Expires::Never);
+            self.put(TableIndex::CATALOG, hash, HOLDS_KEY, names.as_bytes(), Expires::Never);
         }
         self.undo.affect_all();
         self.reload_catalog();

@@ -10,26 +10,15 @@
 //! cancel 9    fails
 //! ```
 
-use super::{Access, CopyPurpose, Expires, Tables, holds};
+use super::restrictions::{HOLDS_KEY, Restrictions, SEAL_KEY};
+use super::{Access, CopyPurpose, Expires, Tables};
 use crate::table::{SlotBlock, Table};
 use quorate_base::ids::{Millis, TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::{SlotRange, slot_of};
 
-/// The catalog key of the latest attempt's number. A seal adds its timestamp.
-pub const SEAL_KEY: &[u8] = b"seal";
-
 /// The catalog key of the fence of bulk loads, which every partition has.
 pub const FENCE_KEY: &[u8] = b"fence";
-
-/// The record that a partition's keys will never change again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seal {
-    /// The number of the attempt that sealed the partition.
-    pub attempt: u64,
-    /// The partition's time at the seal. No client has seen a later one.
-    pub timestamp: Millis,
-}
 
 /// The keys in a range of slots, on their way from a sealed partition to a new one.
 pub struct SlotKeys {
@@ -47,16 +36,10 @@ impl std::fmt::Debug for SlotKeys {
 }
 
 impl Tables {
-    /// Returns the seal, if the partition has one.
-    #[inline]
-    pub fn seal(&self) -> Option<Seal> {
-        self.seal
-    }
-
     /// Seals the partition. Returns false, and does nothing, if it is sealed or if this attempt or a later one has
     /// been cancelled. The seal of an unsafe recovery `is_forced`, and overrides cancellations.
     pub fn try_seal(&mut self, attempt: u64, is_forced: bool) -> bool {
-        let (latest, timestamp) = self.latest_attempt();
+        let (latest, timestamp) = self.restrictions.latest_attempt();
         let is_open = timestamp.is_none()
             && (latest < attempt || is_forced || !enabled(Rule::CancelledSealsFail));
         if is_open {
@@ -70,7 +53,7 @@ impl Tables {
 
     /// Makes all later seals of an attempt fail. Returns false if that attempt has sealed the partition.
     pub fn cancel_seal(&mut self, attempt: u64) -> bool {
-        let (latest, timestamp) = self.latest_attempt();
+        let (latest, timestamp) = self.restrictions.latest_attempt();
         if timestamp.is_none() && latest < attempt {
             self.put_in_catalog(SEAL_KEY, &attempt.to_le_bytes());
         }
@@ -99,7 +82,7 @@ impl Tables {
         }
         self.keyspace.for_each(TableIndex::CATALOG, &mut |item| {
             let is_checkpoint = item.key().len() <= 5 && item.key().iter().all(u8::is_ascii_digit);
-            if is_checkpoint || [holds::KEY, FENCE_KEY].contains(&item.key()) {
+            if is_checkpoint || [HOLDS_KEY, FENCE_KEY].contains(&item.key()) {
                 let slot = slot_of(item.key()).0;
                 for keys in
                     all.iter_mut().filter(|keys| !is_checkpoint || keys.slots.contains(slot))
@@ -128,21 +111,8 @@ impl Tables {
 
     /// Updates the state that is derived from items of the catalog table.
     pub(super) fn reload_catalog(&mut self) {
-        let (attempt, timestamp) = self.latest_attempt();
-        self.seal = timestamp.map(|timestamp| Seal { attempt, timestamp });
-        // Replicas pass their keys on at different entries after the seal, so none may expire or be evicted.
-        self.expiry.set_held(
-            self.seal.is_some() || self.stored(TableIndex::CATALOG, holds::KEY).is_some(),
-        );
-        self.is_restricted =
-            self.seal.is_some() || self.client_access() != holds::ClientAccess::Open;
-    }
-
-    fn latest_attempt(&self) -> (u64, Option<Millis>) {
-        let (numbers, _) =
-            self.keyspace.content(self.key(TableIndex::CATALOG, SEAL_KEY)).as_chunks();
-        let number = |at: usize| numbers.get(at).copied().map(u64::from_le_bytes);
-        (number(0).unwrap_or(0), number(1).map(Millis))
+        self.restrictions = Restrictions::read(&self.keyspace);
+        self.expiry.set_held(self.restrictions.suspend_expiry());
     }
 
     fn put_in_catalog(&mut self, key: &[u8], value: &[u8]) {

@@ -463,7 +463,7 @@ fn restarted_follower_does_not_start_its_clock_from_an_earlier_term() {
     transfer(&mut cluster, NodeId(1));
     cluster.unresponsive = None;
     cluster.run(500);
-    assert_eq!(local(&mut cluster).replica.incarnation_of(restarted), Some(incarnation));
+    assert_eq!(local(&mut cluster).replica.txns.incarnation_of(restarted), Some(incarnation));
 
     transfer(&mut cluster, restarted);
     let now = cluster.now();

@@ -1,17 +1,17 @@
 //! Dry runs: computing the replies of a transaction part on copies of its keys, without changing
 //! the tables.
 
-use super::Replica;
+use super::Engine;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::{CostLimit, Scope, StateMachine, TxnCost, constant_replies};
 use quorate_batch::{BatchRef, Op, Replies};
 use quorate_store::tables::{Access, KeyRef, TableSizes};
 use quorate_store::watches::Watches;
 
-impl<M: StateMachine> Replica<M> {
+impl<M: StateMachine> Engine<M> {
     /// Computes the replies of a transaction part without changing the tables. Unless the replies
     /// are constant, the keys are copied to the overlay and the operations run there.
-    pub(super) fn evaluate(
+    pub(crate) fn evaluate(
         &mut self,
         ops: BatchRef<'_>,
         timestamp: Millis,
@@ -67,9 +67,10 @@ impl<M: StateMachine> Replica<M> {
         });
         let growth = self.overlay.growth();
         if whole {
-            // A whole-partition operation may have moved keys between tables.
+            // A whole-partition operation may have moved keys between tables, or added a hold.
             self.overlay.tables.begin(timestamp, Access::Write);
             TableIndex::all().for_each(|table| self.overlay.tables.clear(table));
+            self.overlay.tables.remove_holds(None);
         }
         self.overlay.tables.observers.watches = Watches::default();
         self.overlay.clear();
