@@ -1,9 +1,10 @@
-//! When the archiver may lock all partitions for a cut, and how long it waits for the locks.
+//! Schedules the archiver's cuts. A *cut* locks all partitions to read their log positions at one
+//! instant. A *round* is one pass of the archiver's loop.
 //!
-//! Writers queue behind a waiting cut, so the wait is short, and grows only if cuts are slow or
-//! fail. A failed attempt is followed by a pause of ten times its wait. Behind a long script, the
-//! archiver thus waits 50 ms and pauses 0.5 s, then waits 100 ms and pauses 1 s, and so on. Other
-//! writers lose less than a tenth of their time.
+//! Writes queue behind a cut that waits for locks, so its timeout is short, and grows only if cuts
+//! are slow or fail. After a failure, the archiver pauses for ten times the timeout. If a script
+//! holds a lock, it waits 50 ms and pauses 0.5 s, then waits 100 ms and pauses 1 s, up to 800 ms
+//! and 8 s. Failed cuts thus block writes for less than a tenth of the time.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ impl CutPacer {
     /// Records a cut that has taken `duration`, in the round that began at `round`.
     pub(crate) fn succeeded(&mut self, round: Instant, duration: Duration) {
         self.due = round + INTERVAL.max(duration + INTERVAL * 3 / 4);
-        // Under load, a cut that took 40 ms may well take 80 ms next time.
+        // Durations vary under load, so allow three times the last one, and shrink slowly.
         self.wait = (self.wait * 7 / 8).max(duration * 3).clamp(WAIT_MIN, WAIT_MAX);
     }
 
@@ -44,8 +45,8 @@ impl CutPacer {
         self.wait = (self.wait * 2).min(WAIT_MAX);
     }
 
-    /// Returns the start of the round after the one that began at `round`: `period` later, or as
-    /// soon as a pause ends.
+    /// Returns when the next round starts: `period` after `round`, or earlier if the next attempt
+    /// becomes due in between.
     pub(crate) fn next_round(&self, round: Instant, period: Duration) -> Instant {
         if self.due > round { self.due.min(round + period) } else { round + period }
     }

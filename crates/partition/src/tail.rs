@@ -2,7 +2,7 @@
 //!
 //! A snapshot lets the WAL discard entries at any time, so the archiver reads this *tail* instead.
 //! Followers keep one too, because they may lead next, and a restart refills it while it replays
-//! the WAL. A tail shares the buffers in which the entries arrived, so it costs little CPU.
+//! the WAL. Large entries stay in the buffers in which they arrived, which saves a copy.
 //!
 //! A tail never delays a write. If the object store is unreachable until the tails reach their
 //! memory limit, the Bucket drops the oldest entries, and the archive starts again from a snapshot.
@@ -14,7 +14,8 @@ use quorate_store::eventual::record::SiblingRule;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The size in bytes from which entries go into a new run. Memory is freed in whole runs.
+/// The size limit in bytes of a *run*: consecutive entries that are freed together. A larger entry
+/// gets its own run.
 const RUN_BYTES: usize = 64 << 10;
 
 /// The estimated memory of an entry besides its data, in bytes: its place in a run, its reference
@@ -28,8 +29,8 @@ pub struct LogPosition {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The replica's time after that entry. A partition that has lost its only disk repeats its
-    /// indexes and terms, but not its times.
+    /// The replica's timestamp after that entry. A partition that loses its only disk reuses
+    /// indexes and terms, so the timestamp distinguishes the new log from the old one.
     pub timestamp: Millis,
 }
 
@@ -72,7 +73,7 @@ impl LogRun {
 pub struct LogEnd {
     /// The last applied entry.
     pub position: LogPosition,
-    /// The intents that have committed, although the log records that only after `position`.
+    /// The committed transactions whose commit markers are not in the log up to `position`.
     pub committed: Vec<TxnId>,
     /// Whether a split or merge has frozen the keys.
     pub is_sealed: bool,
@@ -114,9 +115,9 @@ impl LogTail {
         self.bytes
     }
 
-    /// Returns the entries after `start`, up to the index `last` or until they have `bytes_max`
-    /// bytes. Returns `None` if the next entry is not here, or if this log does not pass through
-    /// `start`.
+    /// Returns the entries after `start`, up to index `last` or until they total `bytes_max` bytes.
+    /// Returns `None` if the tail lacks the next entry, or has a different term or timestamp at
+    /// `start.index`.
     pub fn read(&self, start: LogPosition, last: u64, bytes_max: usize) -> Option<LogRun> {
         let first =
             self.runs.partition_point(|run| run.start.index <= start.index).checked_sub(1)?;

@@ -411,8 +411,9 @@ impl Executor {
     /// `needed` bytes of that reply.
     ///
     /// A command that merges the replies of several partitions reserves memory only once, from an
-    /// estimate for all missing replies, and then fetches them without a limit. To reserve again,
-    /// it would have to return its reservation while it still held the earlier replies.
+    /// estimate for all missing replies, and then fetches them without a limit. To avoid deadlock,
+    /// a session releases its reservation before it waits for another. A second wait would thus
+    /// leave the earlier replies in memory without counting them against the budget.
     pub(super) async fn resume(&mut self, needed: u32, limit: ReplyLimit) -> io::Result<()> {
         let mut allowance = u32::MAX;
         if limit != ReplyLimit::Merged {

@@ -5,7 +5,7 @@
 //! therefore use only one of the following:
 //!
 //! - Any of the Bucket's in-memory partitions. The writes are applied immediately.
-//! - One partition with a log. A script runs on that partition's tables, its writes go into one
+//! - The partition that the batch was sent to, if it has a log. A script's writes go into one
 //!   entry, and its reply waits for the commit. The writes of an abandoned script are undone.
 //!
 //! A script *opens* each key before using it. Opening fails if the key breaks this rule, is locked,

@@ -10,7 +10,7 @@
 //!
 //! Removing an expired record deletes it for all replicas. One wrong clock must not cause that, so
 //! the record stays until it has expired by the clocks of all replicas. Its values are freed
-//! earlier.
+//! earlier. If memory is short, a peer that has never reported its clock is ignored after 10 s.
 
 use super::ReplicaMessage;
 use crate::Liveness;
