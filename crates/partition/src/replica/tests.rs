@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_base::ids::Age;
 use quorate_batch::machine::Scope;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult};
-use quorate_commands::Redis;
+use quorate_commands::{Redis, seal};
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::protocol::LockKey;
 use quorate_txn::protocol::{Lock, Mode, Prepared, ToPartition, TxnPart};
@@ -551,4 +551,15 @@ fn unknown_operation_from_a_peer_is_detected_before_logging() {
             assert_eq!(message.is_known::<Redis>(), expected, "{message:?}");
         }
     }
+}
+
+#[test]
+fn vote_on_a_seal_depends_on_cancellations_but_not_on_earlier_votes() {
+    let mut replica = replica();
+    replica.run(&seal::cancellation(ID, 7).op(0), Millis(1), &mut Vec::new());
+    let votes = [7, 8, 8, 7].map(|attempt| {
+        let (_, part) = &seal::transaction(&[ID], attempt).parts[0];
+        replica.engine.evaluate(part.batch.as_batch_ref(), Millis(2)).unwrap().bytes == b"+OK\r\n"
+    });
+    assert_eq!(votes, [false, true, true, false]);
 }

@@ -45,9 +45,7 @@ pub(super) const RESTRICTIONS: [(ClientAccess, &str); 2] =
 /// A partition's seal and holds.
 #[derive(Debug, Default)]
 pub struct Restrictions {
-    /// The latest attempt that has sealed the partition or was cancelled, or 0.
-    attempt: u64,
-    sealed_at: Option<Millis>,
+    seal: Option<Seal>,
     /// The holds' names. A sealed partition has passed them on to its children.
     holds: String,
     limits_clients: bool,
@@ -56,22 +54,14 @@ pub struct Restrictions {
 impl Restrictions {
     /// Decodes the items of the catalog table.
     pub(super) fn read(keyspace: &Keyspace) -> Restrictions {
-        let content = |name| {
-            keyspace.content(KeyRef {
-                table: TableIndex::CATALOG,
-                hash: keyspace.hasher.hash(name),
-                name,
-            })
-        };
-        let number =
-            |at: usize| content(SEAL_KEY).as_chunks().0.get(at).copied().map(u64::from_le_bytes);
-        let (attempt, sealed_at) = (number(0).unwrap_or(0), number(1).map(Millis));
-        let holds = std::str::from_utf8(content(HOLDS_KEY)).ok().filter(|_| sealed_at.is_none());
+        let (attempt, sealed_at) = latest_attempt(keyspace);
+        let seal = sealed_at.map(|timestamp| Seal { attempt, timestamp });
+        let holds =
+            std::str::from_utf8(content(keyspace, HOLDS_KEY)).ok().filter(|_| seal.is_none());
         let mut read = Restrictions {
-            attempt,
-            sealed_at,
+            seal,
             holds: holds.unwrap_or_default().into(),
-            limits_clients: sealed_at.is_some(),
+            limits_clients: seal.is_some(),
         };
         read.limits_clients |= read.client_access() != ClientAccess::Open;
         read
@@ -86,7 +76,7 @@ impl Restrictions {
     /// Returns the seal, if the partition has one.
     #[inline]
     pub fn seal(&self) -> Option<Seal> {
-        self.sealed_at.map(|timestamp| Seal { attempt: self.attempt, timestamp })
+        self.seal
     }
 
     /// Returns the names of the holds, oldest first.
@@ -107,14 +97,24 @@ impl Restrictions {
             .map_or(ClientAccess::Open, |(access, _)| *access)
     }
 
-    /// Returns the number of the latest attempt at a seal, and its time if it has succeeded.
-    pub(super) fn latest_attempt(&self) -> (u64, Option<Millis>) {
-        (self.attempt, self.sealed_at)
-    }
-
     /// Returns whether keys must neither expire nor be evicted. A seal has that effect because the
     /// replicas pass their keys on at different entries after it, and must pass on the same keys.
     pub(super) fn suspend_expiry(&self) -> bool {
-        self.sealed_at.is_some() || !self.holds.is_empty()
+        self.seal.is_some() || !self.holds.is_empty()
     }
+}
+
+/// Returns the latest attempt that has sealed the partition or was cancelled, or 0, and the time of
+/// its seal.
+///
+/// Commands must use this instead of [`Restrictions`]. A seal's vote comes from a dry run on an
+/// [overlay](super::Overlay), which gets a copy of the item but does not decode it.
+pub(super) fn latest_attempt(keyspace: &Keyspace) -> (u64, Option<Millis>) {
+    let (numbers, _) = content(keyspace, SEAL_KEY).as_chunks();
+    let number = |at: usize| numbers.get(at).copied().map(u64::from_le_bytes);
+    (number(0).unwrap_or(0), number(1).map(Millis))
+}
+
+fn content<'a>(keyspace: &'a Keyspace, name: &[u8]) -> &'a [u8] {
+    keyspace.content(KeyRef { table: TableIndex::CATALOG, hash: keyspace.hasher.hash(name), name })
 }

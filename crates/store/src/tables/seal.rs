@@ -10,7 +10,7 @@
 //! cancel 9    fails
 //! ```
 
-use super::restrictions::{HOLDS_KEY, Restrictions, SEAL_KEY};
+use super::restrictions::{HOLDS_KEY, Restrictions, SEAL_KEY, latest_attempt};
 use super::{Access, CopyPurpose, Expires, Tables};
 use crate::table::{SlotBlock, Table};
 use quorate_base::ids::{Millis, TABLES, TableIndex};
@@ -39,7 +39,7 @@ impl Tables {
     /// Seals the partition. Returns false, and does nothing, if it is sealed or if this attempt or a later one has
     /// been cancelled. The seal of an unsafe recovery `is_forced`, and overrides cancellations.
     pub fn try_seal(&mut self, attempt: u64, is_forced: bool) -> bool {
-        let (latest, timestamp) = self.restrictions.latest_attempt();
+        let (latest, timestamp) = latest_attempt(&self.keyspace);
         let is_open = timestamp.is_none()
             && (latest < attempt || is_forced || !enabled(Rule::CancelledSealsFail));
         if is_open {
@@ -53,7 +53,7 @@ impl Tables {
 
     /// Makes all later seals of an attempt fail. Returns false if that attempt has sealed the partition.
     pub fn cancel_seal(&mut self, attempt: u64) -> bool {
-        let (latest, timestamp) = self.restrictions.latest_attempt();
+        let (latest, timestamp) = latest_attempt(&self.keyspace);
         if timestamp.is_none() && latest < attempt {
             self.put_in_catalog(SEAL_KEY, &attempt.to_le_bytes());
         }
