@@ -158,6 +158,8 @@ rules! {
     RepliesWaitForEarlierWrites,
     /// A command on a whole table, such as `DBSIZE`, waits for the uncommitted writes of all keys.
     ScansWaitForEarlierWrites,
+    /// A reply of the catalog waits for its uncommitted writes, or a node could act on a lost revision.
+    CatalogWaitsForEarlierWrites,
     /// A script that has read an uncommitted write waits for its commit.
     ScriptsWaitForEarlierWrites,
     /// Keyspace events are sent only after their write is committed.

@@ -15,7 +15,8 @@ use quorate_store::waiters::WaitTarget;
 /// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only the keys named in the arguments.
+    /// Only the keys named in the arguments. An operation that names none may access any key of the
+    /// catalog table.
     Keys,
     /// The whole partition. A write takes a partition-wide lock.
     Partition,

@@ -385,15 +385,21 @@ impl<M: StateMachine> LocalReplica<M> {
         if tables.undo.is_empty() {
             return false;
         }
-        if op.head.table == TableIndex::CATALOG {
-            return tables.undo.affects_table(TableIndex::CATALOG);
-        }
+
         if M::scope(op.head.code) != Scope::Keys || M::has_dynamic_keys(op) {
             return enabled(Rule::ScansWaitForEarlierWrites);
         }
-        let (hasher, mut sees) = (tables.hasher(), false);
-        M::keys(op, &mut |table, key| sees = sees || tables.undo.affects(table, hasher.hash(key)));
-        sees && enabled(Rule::RepliesWaitForEarlierWrites)
+        let (hasher, mut sees) = (tables.hasher(), None);
+        M::keys(op, &mut |table, key| {
+            sees = Some(sees == Some(true) || tables.undo.affects(table, hasher.hash(key)))
+        });
+        match sees {
+            Some(sees) => sees && enabled(Rule::RepliesWaitForEarlierWrites),
+            None => {
+                tables.undo.affects_table(TableIndex::CATALOG)
+                    && enabled(Rule::CatalogWaitsForEarlierWrites)
+            }
+        }
     }
 
     /// Holds a reply until all writes so far are committed, and this replica has proved that it

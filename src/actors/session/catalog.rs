@@ -338,6 +338,10 @@ async fn swap(
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
+        // Applications reload their library at startup. Each new revision would fail the others' swaps.
+        if !change.flushes && payload == before.dump() {
+            return Ok(());
+        }
         // Every thread has a copy, and every change logs all libraries.
         let bytes_max = worker.setup.scripts_bytes_max();
         if !added.is_empty() && after.bytes() > bytes_max {

@@ -55,6 +55,50 @@ fn replies_that_would_reveal_an_uncommitted_write_wait_for_it() {
     });
 }
 
+/// The second `SCRIPT LOAD` changes nothing, so only the first has an entry to wait for.
+#[test]
+fn catalog_replies_wait_for_an_uncommitted_change() {
+    setup().detects(Rule::CatalogWaitsForEarlierWrites).run(|cluster| {
+        let (load, digest) = ("SCRIPT LOAD return(1)", "930269f31393d0be681588b6ab08dccee7d6bb67");
+        let lines = [&format!("SCRIPT EXISTS {digest}"), &format!("EVALSHA {digest} 0"), load];
+        let mut clients = [1, 2, 3].map(|id| cluster.connect(id));
+        assert_eq!(cluster.call(1, "SET a 1"), "OK");
+        let _writer = write_without_commit(cluster, &[load]);
+        for (client, line) in clients.iter_mut().zip(lines) {
+            client.send(line);
+            assert_eq!(client.reply_within(ms(30)), None, "{line} is answered");
+        }
+        allow_commit(cluster);
+        assert_eq!(clients.map(|mut client| client.reply()), ["[1]", "1", &format!("{digest:?}")]);
+    });
+}
+
+#[test]
+fn unchanged_library_is_reloaded_without_a_write() {
+    setup().run(|cluster| {
+        let source = "#!lua name=l\nredis.register_function('f', function() return 1 end)";
+        let (mut client, load) = (cluster.connect(1), ["FUNCTION", "LOAD", "REPLACE", source]);
+        let name = client.call_words(&load);
+        let _writer = write_without_commit(cluster, &["SET a 1"]);
+        client.send_words(&load);
+        assert_eq!((name.as_str(), client.reply_within(ms(300))), ("\"l\"", Some(name.clone())));
+        allow_commit(cluster);
+    });
+}
+
+#[test]
+fn catalog_survives_the_failover_of_a_cache() {
+    setup().class("replicas: 1\ndurability: none\nfailover: true").run(|cluster| {
+        assert_eq!(cluster.call(1, "SET a 1"), "OK");
+        let digest = cluster.call(1, "SCRIPT LOAD return(1)");
+        cluster.kill(1);
+        let line = format!("SCRIPT EXISTS {}", digest.trim_matches('"'));
+        let reply = cluster.retry_until(cluster.now() + TIMEOUT, &mut cluster.connect(2), &line);
+        assert_eq!(reply, "[1]");
+        cluster.start(1);
+    });
+}
+
 #[test]
 fn keyspace_events_wait_for_the_commit() {
     setup().detects(Rule::EventsWaitForTheCommit).run(|cluster| {

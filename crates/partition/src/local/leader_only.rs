@@ -29,10 +29,15 @@ impl<M: StateMachine> LocalReplica<M> {
     pub(super) fn may_skip_log(&mut self, op: &Op<'_>, now: Now) -> bool {
         let mut may_skip = M::scope(op.head.code) == Scope::Keys
             && !M::has_dynamic_keys(op)
-            && op.head.table != TableIndex::CATALOG
             && self.has_lease(now);
-        M::keys(op, &mut |table, key| may_skip = may_skip && self.is_absent_from_log(table, key));
-        may_skip
+        // The catalog table survives a failover, so only writes of client keys may skip the log.
+        let mut has_keys = false;
+        M::keys(op, &mut |table, key| {
+            has_keys = true;
+            may_skip =
+                may_skip && table != TableIndex::CATALOG && self.is_absent_from_log(table, key);
+        });
+        may_skip && has_keys
     }
 
     /// Returns whether no uncommitted write and no intent concerns the key.
