@@ -612,7 +612,8 @@ impl LogWriter<'_> {
         let uploading_since = uploads.borrow().values().map(|upload| upload.since.sequence).min();
         let manifest = Manifest { uploading_since, ..draft.borrow().clone() };
         let end_of = |id: &PartitionId| Some((*id, manifest.chains.0.get(id)?.end.position.index));
-        let stored: BTreeMap<_, _> = self.runs.partitions.iter().filter_map(end_of).collect();
+        let stored: BTreeMap<_, _> =
+            self.runs.partitions.iter().chain(self.skipped.keys()).filter_map(end_of).collect();
         let range = manifest.newest.map(|_| (manifest.oldest, manifest.mark.sequence));
         draft.borrow_mut().advance();
         archive.create(&archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?).await?;
