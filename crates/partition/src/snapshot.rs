@@ -78,7 +78,7 @@ impl<M: StateMachine> Restorer<M> {
         }
     }
 
-    /// Makes the result a replica with a [journal](Replica::journal). [`Restorer::take_keys`]
+    /// Makes the result a replica with a journal of its committed writes. [`Restorer::take_keys`]
     /// returns its keys instead.
     #[must_use]
     pub fn without_keys(self) -> Restorer<M> {

@@ -1,7 +1,7 @@
 //! A leader executes writes before they are committed. Nobody may see them until then, and a leader
 //! that loses them must undo them.
 
-use crate::scripted::{Client, Cluster, Condition, Rule, Setup, TIMEOUT, ms};
+use crate::scripted::{Client, Cluster, Condition, IN_MEMORY, Rule, Setup, TIMEOUT, ms};
 
 /// Returns the setup of one partition, which node 1 leads.
 fn setup() -> Setup {
@@ -86,16 +86,19 @@ fn unchanged_library_is_reloaded_without_a_write() {
     });
 }
 
+/// No other table has replicas, so the cache's partition stores the catalog.
 #[test]
 fn catalog_survives_the_failover_of_a_cache() {
-    setup().class("replicas: 1\ndurability: none\nfailover: true").run(|cluster| {
+    let cache = "tables: [{ index: 0, replicas: 1, durability: none, failover: true }]";
+    setup().class(IN_MEMORY).with(cache).run(|cluster| {
         assert_eq!(cluster.call(1, "SET a 1"), "OK");
         let digest = cluster.call(1, "SCRIPT LOAD return(1)");
-        cluster.kill(1);
+        let leader = cluster.leader_of("a", 1).unwrap();
+        cluster.kill(leader);
         let line = format!("SCRIPT EXISTS {}", digest.trim_matches('"'));
-        let reply = cluster.retry_until(cluster.now() + TIMEOUT, &mut cluster.connect(2), &line);
-        assert_eq!(reply, "[1]");
-        cluster.start(1);
+        let mut client = cluster.connect(leader % 3 + 1);
+        assert_eq!(cluster.retry_until(cluster.now() + TIMEOUT, &mut client, &line), "[1]");
+        cluster.start(leader);
     });
 }
 

@@ -30,7 +30,8 @@ pub struct Intent {
     /// The locked keys, including keys that are only read.
     pub(super) lock_requests: PackedLockRequests,
     pub(super) writes: Writes,
-    /// Whether the participants' leaders exchange votes directly. See [`Prepare::is_direct`].
+    /// Whether the participants' leaders exchange votes directly. See
+    /// [`quorate_txn::protocol::Prepare::is_direct`].
     pub is_direct: bool,
     /// Whether this replica has sent tracking clients the keys that the intent writes. It is not
     /// part of the replicated state.
