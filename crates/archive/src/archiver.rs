@@ -354,9 +354,10 @@ struct LogWriter<'a> {
     /// The partitions whose leaders report a shorter log than the archive has, each with the time
     /// of the first report.
     behind: BTreeMap<PartitionId, Instant>,
-    /// The chains that have lost the entries after an index. The warning waits until the segment is
-    /// stored, because a deposed archiver also misses the entries that its successor has released.
-    skipped: BTreeMap<PartitionId, u64>,
+    /// The chains that have skipped entries, each with its last index if it was restorable. The warning
+    /// waits until the segment is stored, because a deposed archiver also misses the entries that its
+    /// successor has released.
+    skipped: BTreeMap<PartitionId, Option<u64>>,
     /// The partitions of the last cut, or none if the chains have moved on since.
     scope: Scope,
     /// The partitions that the last cut has reached. One more may make the next cut restorable.
@@ -597,9 +598,8 @@ impl LogWriter<'_> {
             self.behind.insert(id, behind_since);
             return None;
         } else {
-            if !matches!(chain.base, Base::Missing) {
-                self.skipped.insert(id, chain.end.position.index);
-            }
+            let lost = (!matches!(chain.base, Base::Missing)).then_some(chain.end.position.index);
+            self.skipped.entry(id).or_insert(lost);
             draft.skip(id, end);
             self.archiver.uploads.borrow_mut().remove(&id);
         }
@@ -619,6 +619,7 @@ impl LogWriter<'_> {
         archive.create(&archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?).await?;
         self.archiver.stored.set(range);
         for (id, index) in std::mem::take(&mut self.skipped) {
+            let Some(index) = index else { continue };
             log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
         }
         for (id, index) in stored {

@@ -158,7 +158,7 @@ rules! {
     RepliesWaitForEarlierWrites,
     /// A command on a whole table, such as `DBSIZE`, waits for the uncommitted writes of all keys.
     ScansWaitForEarlierWrites,
-    /// A reply of the catalog waits for its uncommitted writes, or a node could act on a lost revision.
+    /// The catalog replies only from committed state, or a node could act on a lost revision.
     CatalogWaitsForEarlierWrites,
     /// A script that has read an uncommitted write waits for its commit.
     ScriptsWaitForEarlierWrites,

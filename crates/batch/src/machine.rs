@@ -15,8 +15,8 @@ use quorate_store::waiters::WaitTarget;
 /// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only the keys named in the arguments. An operation that names none may access any key of the
-    /// catalog table.
+    /// Only the keys named in the arguments. An operation that names none may access those keys of
+    /// the catalog table that no transaction writes, because it waits for no lock.
     Keys,
     /// The whole partition. A write takes a partition-wide lock.
     Partition,

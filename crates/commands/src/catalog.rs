@@ -303,23 +303,28 @@ impl Catalog<'_> {
         is_loaded: bool,
         bytes_max: usize,
     ) -> bool {
+        if !is_loaded && self.has(digest) {
+            return true;
+        }
+        // Only scripts count. Transactions write other keys of this table, such as checkpoints, and the
+        // leader may apply them at another moment than its followers.
+        let size = |source: &[u8]| source.len() + SCRIPT_OVERHEAD_BYTES;
         let listed = self.get(EVALUATED).to_vec();
         let mut evaluated: Vec<&[u8]> = listed.chunks(DIGEST_BYTES).collect();
         evaluated.retain(|other| !is_loaded || *other != digest);
         let mut bytes = self.number(SCRIPTS_BYTES) as usize;
         while !self.has(digest) {
-            let count = self.0.keyspace.len(TableIndex::CATALOG);
-            let fits = bytes + source.len() + count * SCRIPT_OVERHEAD_BYTES <= bytes_max
-                && (is_loaded || evaluated.len() < EVALUATED_MAX);
+            let fits =
+                bytes + size(source) <= bytes_max && (is_loaded || evaluated.len() < EVALUATED_MAX);
             if fits {
                 self.put(digest, source);
-                bytes += source.len();
+                bytes += size(source);
                 evaluated.extend((!is_loaded).then_some(digest));
             } else if evaluated.is_empty() {
                 break;
             } else {
                 let oldest = evaluated.remove(0);
-                bytes = bytes.saturating_sub(self.get(oldest).len());
+                bytes = bytes.saturating_sub(size(self.get(oldest)));
                 self.remove(oldest);
             }
         }
@@ -397,6 +402,18 @@ mod tests {
         let mut reply = Vec::new();
         Redis::run(&query.batch(PartitionId(0)).op(0), tables, Millis(1), &mut reply);
         CatalogReply::read(&reply).unwrap()
+    }
+
+    #[test]
+    fn room_for_scripts_does_not_depend_on_other_keys() {
+        let mut tables = Tables::new(KeyHasher::new(1));
+        tables.begin(Millis(1), quorate_store::tables::Access::Write);
+        [b"1", b"2"].into_iter().for_each(|checkpoint| Catalog(&mut tables).put(checkpoint, b"x"));
+        let fits = [0, 1].map(|room| {
+            let query = CatalogQuery::Cache(Sha::of(b"a"), b"a", SCRIPT_OVERHEAD_BYTES + room);
+            execute(&mut tables, query).content.is_some()
+        });
+        assert_eq!(fits, [false, true]);
     }
 
     #[test]

@@ -338,7 +338,7 @@ async fn swap(
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
-        // Applications reload their library at startup. Each new revision would fail the others' swaps.
+        // Skip an unchanged library, so that clients that load it at the same time do not conflict.
         if !change.flushes && payload == before.dump() {
             return Ok(());
         }

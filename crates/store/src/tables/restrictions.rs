@@ -107,7 +107,7 @@ impl Restrictions {
 /// Returns the latest attempt that has sealed the partition or was cancelled, or 0, and the time of
 /// its seal.
 ///
-/// Commands must use this instead of [`Restrictions`]. A seal's vote comes from a dry run on an
+/// A seal must use this instead of [`Restrictions`], because its vote comes from a dry run on an
 /// [overlay](super::Overlay), which gets a copy of the item but does not decode it.
 pub(super) fn latest_attempt(keyspace: &Keyspace) -> (u64, Option<Millis>) {
     let (numbers, _) = content(keyspace, SEAL_KEY).as_chunks();

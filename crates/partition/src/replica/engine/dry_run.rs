@@ -67,10 +67,11 @@ impl<M: StateMachine> Engine<M> {
         });
         let growth = self.overlay.growth();
         if whole {
-            // A whole-partition operation may have moved keys between tables, or added a hold.
+            // A whole-partition operation may have moved keys between tables, or added a hold or seal.
             self.overlay.tables.begin(timestamp, Access::Write);
             TableIndex::all().for_each(|table| self.overlay.tables.clear(table));
             self.overlay.tables.remove_holds(None);
+            self.overlay.tables.restrictions = Default::default();
         }
         self.overlay.tables.observers.watches = Watches::default();
         self.overlay.clear();
