@@ -16,6 +16,8 @@ use tempfile::TempDir;
 pub struct StoreState {
     /// Whether every request fails.
     pub is_down: bool,
+    /// No object can be created whose name contains this text.
+    pub refused: Option<&'static str>,
     /// The percentage of requests that fail, lose their reply, or take seconds.
     pub fault_percent: u8,
     /// The number of requests so far.
@@ -82,6 +84,9 @@ impl Store for Directory {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         let path = self.root.join(name);
         self.serve(move || {
+            if with_store(|state| state.refused).is_some_and(|text| name.contains(text)) {
+                return Err(ArchiveError::Unavailable("the upload has failed".into()));
+            }
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             (!path.exists())
                 .then(|| fs::write(&path, bytes).unwrap())

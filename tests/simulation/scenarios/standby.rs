@@ -226,6 +226,33 @@ fn both_sites_split_and_merge_without_another_load() {
     });
 }
 
+/// The archive has no cut from before the splits, and the primary is lost before partition 4 has a snapshot.
+#[test]
+fn standby_loads_a_cut_in_which_only_some_children_have_snapshots() {
+    Setup::elastic().with(ARCHIVE).unstarted().run(|cluster| {
+        with_store(|store| (store.is_down, store.refused) = (true, Some("-4-")));
+        cluster.start_all();
+        let (primary, mut rng, mut client) = (Site::first(cluster), seeded(), cluster.connect(2));
+        write_filler(cluster, 20, 10);
+        for parent in [0, 1] {
+            write_at_random(&mut client, &mut rng, 50);
+            primary.tool().admin(&format!("partitions split {parent}"));
+        }
+        (0..10).for_each(|key| drop(client.call(&format!("DEL filler:{key}"))));
+        with_store(|store| store.is_down = false);
+        primary.wait_status(|status| status.newest.is_some());
+        write_at_random(&mut client, &mut rng, 50);
+        cluster.advance(seconds(5));
+        assert_eq!(fs::read_dir(directory("a/snapshots")).unwrap().count(), 2);
+        let standby = Site::start(cluster, &[4], &[STANDBY, "partitions: 3"]);
+        assert_equal(&primary, &standby);
+        cluster.kill_all(&[1, 2, 3]);
+        with_store(|store| store.refused = None);
+        standby.tool().admin("promote");
+        assert_eq!((standby.call("SET a 1").as_str(), standby.loads()), ("OK", 1));
+    });
+}
+
 #[test]
 fn reads_are_consistent_and_writes_apply_once_under_faults() {
     for from in [1, 3] {

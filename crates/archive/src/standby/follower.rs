@@ -9,12 +9,15 @@
 //! snapshots again.
 
 use super::committer::{AppliedCut, Committer, LocalCluster};
-use super::shadows::{CatalogCopy, Shadow, Shadows, needed_chains};
+use super::shadows::{
+    CatalogCopy, NeededChain, Shadow, Shadows, confine, generations, needed_chains,
+};
 use crate::archive::{Archive, no_backup};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
 use quorate_batch::Batch;
+use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_base::ids::{Millis, PartitionId, TableSet};
@@ -59,7 +62,10 @@ pub struct Follower<'a> {
     shadows: Shadows,
     /// The last cut that the shadows have reached, unless they must be loaded.
     cut: Option<AppliedCut>,
-    /// The entries of new partitions whose parents are not sealed yet.
+    /// The new partitions whose parents are not sealed yet, as they first appeared. A later manifest
+    /// may give them a snapshot, and then no longer names the parents.
+    waiting: BTreeMap<PartitionId, Chain>,
+    /// The entries of these partitions.
     early: Vec<(PartitionId, LogRun)>,
     /// The users and libraries that the standby has stored.
     catalog: Option<CatalogCopy>,
@@ -92,6 +98,7 @@ impl<'a> Follower<'a> {
             id,
             shadows: shadows.unwrap_or_default(),
             cut,
+            waiting: BTreeMap::new(),
             early: Vec::new(),
             catalog: None,
         })
@@ -306,6 +313,15 @@ impl<'a> Follower<'a> {
             == 1
             && self.shadows.serving() == 1;
 
+        for (id, _) in
+            runs.iter().filter(|(id, run)| run.start.index == 0 && !self.shadows.0.contains_key(id))
+        {
+            let is_new = |chain: &&Chain| {
+                matches!(chain.base, Base::Parents(_)) && chain.end.eventual.is_none()
+            };
+            self.waiting
+                .extend(manifest.chains.0.get(id).filter(is_new).map(|chain| (*id, chain.clone())));
+        }
         self.early.extend(runs);
         loop {
             let runs =
@@ -313,14 +329,16 @@ impl<'a> Follower<'a> {
             if !self.apply_runs(manifest, runs, is_visible && is_lone).await? {
                 return Ok(false);
             }
-            if !self.shadows.add_new(manifest, self.committer.hasher) {
+            let before = self.waiting.len();
+            self.waiting
+                .retain(|id, chain| !self.shadows.add_new(*id, chain, self.committer.hasher));
+            if self.waiting.len() == before {
                 break;
             }
         }
 
-        self.early.retain(|(id, _)| {
-            manifest.chains.0.get(id).is_some_and(|chain| !chain.parents().is_empty())
-        });
+        self.waiting.retain(|id, _| manifest.chains.0.contains_key(id));
+        self.early.retain(|(id, _)| self.waiting.contains_key(id));
         Ok(self.early.iter().map(|(_, run)| run.bytes.len()).sum::<usize>()
             + self.shadows.deferred_bytes()
             <= 2 * self.committer.bytes_max)
@@ -373,29 +391,10 @@ impl<'a> Follower<'a> {
     /// Replaces all keys with the state at the cut `goal`, starting from the snapshots of `base`.
     async fn load(&mut self, base: &Manifest, goal: &Manifest) -> Result<()> {
         let (archive, last) = (self.archive, base.mark.sequence);
-        (self.shadows, self.cut, self.early) = Default::default();
+        (self.shadows, self.cut, self.waiting, self.early) = Default::default();
         self.committer.begin_load().await?;
-        // Each snapshot is loaded where its log begins, because earlier segments may have lost
-        // entries.
-        let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
-        let chains: Vec<_> = needed_chains(base).collect();
-        let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
-        let mut segments = stream::iter(first..=last)
-            .map(|sequence| archive.segment(sequence))
-            .buffered(self.read_ahead(first, base).await?);
-        while let Some(Segment { manifest, mut runs }) = segments.try_next().await? {
-            for &(id, chain, tables) in
-                chains.iter().filter(|(_, chain, _)| start(chain) == manifest.mark.sequence)
-            {
-                self.check_size(&manifest)?;
-                self.load_snapshot(id, chain, tables).await?;
-            }
-            runs.retain(|(id, _)| base.chains.0.get(id).is_some_and(|chain| chain.since.is_some()));
-
-            self.apply_runs(&manifest, runs, false)
-                .await?
-                .then_some(())
-                .ok_or_else(needs_snapshots)?;
+        for (number, chains) in generations(base).iter().enumerate() {
+            self.load_chains(base, chains, number > 0).await?;
         }
         let cut =
             self.shadows.reach_cut(base).and(self.describe(base)).ok_or_else(needs_snapshots)?;
@@ -408,21 +407,64 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Returns the latest cut up to `goal` whose snapshots follow all splits, merges and moves of
-    /// tables. A recent one is then replayed like a new one.
+    /// Loads one of the [`generations`] of a cut. If it `is_later` than the first, its snapshots must
+    /// replace keys.
+    async fn load_chains(
+        &mut self,
+        cut: &Manifest,
+        chains: &[NeededChain<'_>],
+        is_later: bool,
+    ) -> Result<()> {
+        let (archive, last) = (self.archive, cut.mark.sequence);
+        // Each snapshot is loaded where its log begins, because earlier segments may have lost
+        // entries.
+        let start = |chain: &Chain| chain.since.map_or(last, |since| since.sequence.min(last));
+        let first = chains.iter().map(|(_, chain, _)| start(chain)).min().unwrap_or(last);
+        let mut segments = stream::iter(first..=last)
+            .map(|sequence| archive.segment(sequence))
+            .buffered(self.read_ahead(first, cut).await?);
+        while let Some(Segment { manifest, mut runs }) = segments.try_next().await? {
+            for &(id, chain, tables) in
+                chains.iter().filter(|(_, chain, _)| start(chain) == manifest.mark.sequence)
+            {
+                self.check_size(&manifest)?;
+                if !chain.parents().is_empty() {
+                    self.shadows
+                        .add_new(id, chain, self.committer.hasher)
+                        .then_some(())
+                        .ok_or_else(needs_snapshots)?;
+                    continue;
+                }
+                if let Some(tables) = tables.filter(|_| is_later) {
+                    let mut clear = Batch::new();
+                    RangeChange::new(RangeAction::Clear, tables.iter()).push(&mut clear);
+                    self.committer.add(&confine(clear, chain.slots, tables)).await?;
+                }
+                self.load_snapshot(id, chain, tables).await?;
+            }
+            runs.retain(|(id, _)| {
+                chains.iter().any(|(own, chain, _)| own == id && chain.since.is_some())
+            });
+            self.apply_runs(&manifest, runs, false)
+                .await?
+                .then_some(())
+                .ok_or_else(needs_snapshots)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the latest cut up to `goal` whose snapshots follow all moves of tables. A recent move is
+    /// then replayed like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
         let mut base = goal.clone();
         loop {
-            let children = base.chains.0.values().filter(|chain| !chain.parents().is_empty());
             let moved = base.table_move.filter(|moved| {
-                needed_chains(&base)
+                generations(&base)
+                    .iter()
+                    .flatten()
                     .any(|(_, chain, tables)| tables.is_some() && moved.is_in(chain))
             });
-            let before = children
-                .map(|chain| chain.since.unwrap_or(base.mark).sequence.saturating_sub(1))
-                .chain(moved.map(|moved| moved.before))
-                .min();
-            let Some(before) = before else {
+            let Some(before) = moved.map(|moved| moved.before) else {
                 return Some(base)
                     .filter(|base| base.gaps == goal.gaps)
                     .ok_or_else(needs_snapshots);

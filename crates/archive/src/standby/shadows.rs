@@ -11,7 +11,7 @@
 //! to it, it *defers* all further changes until the next cut, the point at which all shadows have
 //! reached the same instant.
 
-use crate::manifest::{Base, Catalog, Chain, Manifest};
+use crate::manifest::{Catalog, Chain, Manifest};
 use crate::replay::query;
 use quorate_base::ids::{PartitionId, TableSet};
 use quorate_base::slots::{SLOTS, SlotRange};
@@ -115,34 +115,34 @@ impl Shadow {
                     .push_op(&change);
             }
         }
-        self.confine(journal, tables)
+        confine(journal, self.head.slots, tables)
     }
+}
 
-    /// Limits the changes of whole tables to the partition's own slots and tables.
-    fn confine(&self, journal: Batch, tables: TableSet) -> Batch {
-        if journal.iter().all(|change| RangeChange::read(&change).is_none()) {
-            return journal;
-        }
-        let mut changes = Batch::new();
-        for change in journal.iter() {
-            let Some(mut range) = RangeChange::read(&change) else {
-                changes.push_op(&change);
-                continue;
-            };
-            range.tables.retain(|table| tables.contains(*table));
-            let Some(slots) = range.slots.intersection(self.head.slots) else { continue };
-            let is_divided = slots != SlotRange::ALL && range.action != RangeAction::Purge;
-            for part in slots.cut(
-                (0..SLOTS)
-                    .step_by(RANGE_SLOTS)
-                    .filter(|cut| is_divided && *cut > slots.first && *cut <= slots.last),
-            ) {
-                range.slots = part;
-                range.push(&mut changes);
-            }
-        }
-        changes
+/// Limits the changes of whole tables to a partition's own slots and tables.
+pub(super) fn confine(journal: Batch, own: SlotRange, tables: TableSet) -> Batch {
+    if journal.iter().all(|change| RangeChange::read(&change).is_none()) {
+        return journal;
     }
+    let mut changes = Batch::new();
+    for change in journal.iter() {
+        let Some(mut range) = RangeChange::read(&change) else {
+            changes.push_op(&change);
+            continue;
+        };
+        range.tables.retain(|table| tables.contains(*table));
+        let Some(slots) = range.slots.intersection(own) else { continue };
+        let is_divided = slots != SlotRange::ALL && range.action != RangeAction::Purge;
+        for part in slots.cut(
+            (0..SLOTS)
+                .step_by(RANGE_SLOTS)
+                .filter(|cut| is_divided && *cut > slots.first && *cut <= slots.last),
+        ) {
+            range.slots = part;
+            range.push(&mut changes);
+        }
+    }
+    changes
 }
 
 /// Returns whether a change can add keys only to these tables.
@@ -163,41 +163,29 @@ pub(super) struct Shadows(pub BTreeMap<PartitionId, Shadow>);
 type SavedShadows = Vec<(PartitionId, ShadowHead, ByteBuf)>;
 
 impl Shadows {
-    /// Creates the shadows of new partitions. A child waits until its parents are sealed, because
-    /// their changes must come first. Returns whether there were any.
-    pub(super) fn add_new(&mut self, manifest: &Manifest, hasher: KeyHasher) -> bool {
-        let before = self.0.len();
-        for (&id, chain) in &manifest.chains.0 {
-            let Base::Parents(parents) = &chain.base else { continue };
-            let is_sealed = |parent| {
-                self.0
-                    .get(parent)
-                    .is_some_and(|shadow| shadow.replica.tables().restrictions.seal().is_some())
-            };
-            if self.0.contains_key(&id)
-                || chain.end.eventual.is_some()
-                || !parents.iter().all(is_sealed)
-            {
-                continue;
-            }
-            let tables = parents
-                .first()
-                .map_or(Some(TableSet::default()), |parent| self.0[parent].head.tables);
-            let deferred =
-                parents.iter().any(|parent| self.0[parent].deferred.is_some()).then(Batch::new);
-            let parents = self.0.iter_mut().filter(|(parent, _)| parents.contains(parent));
-            let parts = parents
-                .flat_map(|(_, parent)| parent.replica.give_up_keys(&[(id, chain.slots)], None))
-                .collect();
-            self.0.insert(
-                id,
-                Shadow {
-                    deferred,
-                    ..Shadow::new(Replica::inherit(id, hasher, parts), 0, chain.slots, tables)
-                },
-            );
+    /// Creates the shadow of a partition whose log begins. Returns false while a parent is not
+    /// sealed, because the parents' changes must come first.
+    pub(super) fn add_new(&mut self, id: PartitionId, chain: &Chain, hasher: KeyHasher) -> bool {
+        let parents = chain.parents();
+        let is_sealed = |parent| {
+            self.0
+                .get(parent)
+                .is_some_and(|shadow| shadow.replica.tables().restrictions.seal().is_some())
+        };
+        if !parents.iter().all(is_sealed) {
+            return false;
         }
-        self.0.len() > before
+        let tables =
+            parents.first().map_or(Some(TableSet::default()), |parent| self.0[parent].head.tables);
+        let deferred =
+            parents.iter().any(|parent| self.0[parent].deferred.is_some()).then(Batch::new);
+        let parents = self.0.iter_mut().filter(|(parent, _)| parents.contains(parent));
+        let parts = parents
+            .flat_map(|(_, parent)| parent.replica.give_up_keys(&[(id, chain.slots)], None))
+            .collect();
+        let shadow = Shadow::new(Replica::inherit(id, hasher, parts), 0, chain.slots, tables);
+        self.0.insert(id, Shadow { deferred, ..shadow });
+        true
     }
 
     /// Applies the transactions that the primary's leaders had applied before logging their commit,
@@ -230,7 +218,7 @@ impl Shadows {
             if !deferred.iter().all(|change| is_within(&change, tables)) {
                 return None;
             }
-            changes.push(shadow.confine(deferred, tables));
+            changes.push(confine(deferred, shadow.head.slots, tables));
         }
         self.0.retain(|id, _| cut.chains.0.contains_key(id));
         for (id, chain, tables) in needed_chains(cut) {
@@ -303,10 +291,42 @@ impl Shadows {
     }
 }
 
+/// A chain, with the tables whose keys are wanted from it.
+pub(super) type NeededChain<'a> = (PartitionId, &'a Chain, Option<TableSet>);
+
+/// Returns the chains from which a cut is loaded, in *generations*. A chain comes after all earlier
+/// owners of its keys.
+///
+/// Suppose that partition 0 has split into 1 and 2, and only 1 has a snapshot yet. The first
+/// generation is partition 0, with all of its keys. In the second, 2 continues with its half, and
+/// the snapshot of 1 replaces the other half.
+pub(super) fn generations(cut: &Manifest) -> Vec<Vec<NeededChain<'_>>> {
+    let mut wanted: BTreeMap<_, _> =
+        needed_chains(cut).map(|(id, _, tables)| (id, tables.is_some())).collect();
+    for (id, chain) in cut.chains.0.iter().rev() {
+        if wanted.contains_key(id) {
+            wanted.extend(chain.parents().iter().map(|parent| (*parent, true)));
+        }
+    }
+    let mut generations: Vec<Vec<NeededChain<'_>>> = Vec::new();
+    for (&id, chain) in &cut.chains.0 {
+        let Some(&has_keys) = wanted.get(&id) else { continue };
+        let precedes = |(other_id, other, tables): &NeededChain<'_>| {
+            let shares_table = tables
+                .is_some_and(|tables| tables.iter().any(|table| chain.tables.contains(table)));
+            chain.parents().contains(other_id)
+                || shares_table && other.slots.intersection(chain.slots).is_some()
+        };
+        let own =
+            generations.iter().rposition(|one| one.iter().any(precedes)).map_or(0, |last| last + 1);
+        generations.resize_with(generations.len().max(own + 1), Vec::new);
+        generations[own].push((id, chain, has_keys.then_some(chain.tables)));
+    }
+    generations
+}
+
 /// Returns the strong chains that hold keys or the catalog, each with the tables that it serves.
-pub(super) fn needed_chains(
-    cut: &Manifest,
-) -> impl Iterator<Item = (PartitionId, &Chain, Option<TableSet>)> {
+pub(super) fn needed_chains(cut: &Manifest) -> impl Iterator<Item = NeededChain<'_>> {
     let serving = cut.chains.serving();
     cut.chains.0.iter().filter(|(_, chain)| chain.end.eventual.is_none()).filter_map(
         move |(id, chain)| match serving.contains(id) {
