@@ -100,7 +100,7 @@ pub struct Manifest {
 /// instant.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct TableMove {
-    /// The segment of the cut before the change.
+    /// The segment of the cut before the change, or `after` if there is none.
     pub before: u64,
     /// The segment of the cut after it.
     pub after: u64,
@@ -492,6 +492,10 @@ impl Manifest {
                 .filter(|table| classes.get(table) != self.classes.get(table))
                 .collect();
             self.table_move = Some(TableMove { before, after: self.mark.sequence, tables });
+        } else if !self.has_cut_of_writer() && table_moves > 0 {
+            // The logs may include a move from before the first cut. No earlier cut can stand in.
+            let after = self.mark.sequence;
+            self.table_move = Some(TableMove { before: after, after, tables: TableSet::default() });
         }
         (self.classes, self.table_moves) = (classes, table_moves);
     }
@@ -514,6 +518,12 @@ impl Manifest {
         // A sealed partition's snapshot may lack the keys that its children still need.
         let has_children = self.chains.has_children(id);
         let Some(chain) = self.chains.0.get_mut(&id).filter(|_| !has_children) else { return true };
+        // A standby learns a child's parents from the segment with its first entries.
+        if !chain.parents().is_empty()
+            && chain.since.is_some_and(|since| since.sequence == self.mark.sequence)
+        {
+            return false;
+        }
         let Some((blob, index)) =
             upload.stored.clone().filter(|(_, index)| *index <= chain.end.position.index)
         else {

@@ -615,6 +615,24 @@ fn tables_move_in_both_directions_between_two_cuts() {
 }
 
 #[test]
+fn table_that_moves_before_the_first_cut_is_loaded_from_new_snapshots() {
+    Setup::elastic().with(ARCHIVE).unstarted().run(|cluster| {
+        with_store(|store| store.is_down = true);
+        cluster.start_all();
+        let primary = Site::first(cluster);
+        let increment =
+            || primary.connect().pipeline(&["SELECT 1", "INCR a", "SELECT 0", "INCR a"]);
+        increment();
+        primary.tool().admin("partitions split 0");
+        let tables = "tables: [{ index: 1, durability: interval }]";
+        primary.apply(&format!("{ARCHIVE}\n{tables}"), "--drop 1");
+        increment();
+        with_store(|store| store.is_down = false);
+        assert_equal(&primary, &Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+    });
+}
+
+#[test]
 fn move_between_partitions_of_the_standby_copies_no_list() {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let (primary, standby) =

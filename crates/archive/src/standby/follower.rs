@@ -396,8 +396,13 @@ impl<'a> Follower<'a> {
         for (number, chains) in generations(base).iter().enumerate() {
             self.load_chains(base, chains, number > 0).await?;
         }
-        let cut =
-            self.shadows.reach_cut(base).and(self.describe(base)).ok_or_else(needs_snapshots)?;
+        // Deferred changes would mean that a table has moved within these logs.
+        let cut = self
+            .shadows
+            .reach_cut(base)
+            .filter(Vec::is_empty)
+            .and(self.describe(base))
+            .ok_or_else(needs_snapshots)?;
         self.cut = Some(cut);
         if last == goal.mark.sequence {
             self.commit(cut).await?;
@@ -465,9 +470,7 @@ impl<'a> Follower<'a> {
                     .any(|(_, chain, tables)| tables.is_some() && moved.is_in(chain))
             });
             let Some(before) = moved.map(|moved| moved.before) else {
-                return Some(base)
-                    .filter(|base| base.gaps == goal.gaps)
-                    .ok_or_else(needs_snapshots);
+                return Ok(base);
             };
             let earlier = self
                 .archive
