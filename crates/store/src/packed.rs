@@ -516,6 +516,11 @@ impl<'a> PackedMut<'a> {
     pub(crate) fn set_pair(&mut self, key: Element<'_>, value: Element<'_>) -> Result<bool, Full> {
         let found = self.as_ref().search(key, 2).map(|(_, old)| old);
         match found.and_then(|old| Some(old..entry_end(self.bytes, old).ok()?)) {
+            // A counter or a timestamp usually replaces a value of the same size.
+            Some(old) if old.len() == value.0.size() => {
+                value.0.write(&mut self.bytes[old]);
+                Ok(false)
+            }
             Some(old) => self.splice(old, 1, &[value]).map(|()| false),
             None => {
                 let end = self.bytes.len();
