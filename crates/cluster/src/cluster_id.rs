@@ -17,6 +17,7 @@
 //! | The settled ids differ. | None, until an operator intervenes |
 //! | The settled ids are equal. | That id |
 //! | Another node has the lowest node id, and is thus the *proposer*. | The proposer's id |
+//! | This node already has a proposal. | That id |
 //! | Some peer has not responded. | None yet |
 //! | All peers hold the same proposal, because the proposer lost its disk. | That id |
 //! | Otherwise | A random id |

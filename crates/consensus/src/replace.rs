@@ -14,7 +14,8 @@
 //! 4  no-op change      1 2 3.5                         majority of 1 2 3.5
 //! ```
 //!
-//! Step 4 makes recovery treat step 3 as committed.
+//! Step 4 lets a restarted replica see that step 3 is committed, although its stored commit index
+//! may be older. A leader proposes a membership change only after the previous one has committed.
 //!
 //! Adding the new replica as a fourth voter would raise the quorum to three. If its disk were lost
 //! again, the two healthy replicas could not make progress. In a joint configuration (Ongaro 2014,

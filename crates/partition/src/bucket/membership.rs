@@ -303,7 +303,8 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Deletes the local replicas of these partitions, and returns whether all are gone. A replica
-    /// that still leads or has waiting clients stays, so the caller must try again.
+    /// with a log must first resign as leader and answer its waiting clients. This call starts the
+    /// resignation, and the caller must try again.
     ///
     /// The caller must have dispatched the outbox, so that no write of a deleted replica remains.
     /// Freeing a large replica takes long, so it goes to `removed`.
