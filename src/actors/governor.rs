@@ -126,7 +126,7 @@ impl NodeMemory {
     pub fn uses(&self, tables: u64, log: u64, resident: u64) -> MemoryUses {
         let [clients, peers] =
             [&self.clients, &self.peers].map(|bytes| bytes.load(Ordering::Relaxed) as u64);
-        // The logs and the archive's tails share their newest entries, so a sum would count those twice.
+        // A sum would count an entry twice if it is in both a log and the archive's tail.
         let (heap, log) =
             (meter::heap() as u64, log.max(self.tails.load(Ordering::Relaxed) as u64));
         MemoryUses {

@@ -15,8 +15,8 @@ use quorate_store::waiters::WaitTarget;
 /// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only the keys named in the arguments. An operation that names none may access those keys of
-    /// the catalog table that no transaction writes, because it waits for no lock.
+    /// Only the keys named in the arguments. An operation without keys uses the catalog table. It
+    /// waits for no lock, so it must not access a key that a transaction writes.
     Keys,
     /// The whole partition. A write takes a partition-wide lock.
     Partition,
