@@ -163,7 +163,10 @@ fn cache_makes_room_for_one_partition_in_all_the_others() {
                 cluster.advance(Duration::from_secs(2));
                 let names: String = (0..keys).map(|key| format!(" {prefix}{key}")).collect();
                 let used: usize = client.info("used_memory").parse().unwrap();
-                assert!((22 << 20..(24 << 20) + 50_000).contains(&used), "{used} bytes");
+                // If the large value is the last victim, no later write fills its place.
+                let is_gone = prefix == "{tag}" && client.call("EXISTS large0") == "0";
+                let least = if is_gone { 21 << 20 } else { 22 << 20 };
+                assert!((least..(24 << 20) + 50_000).contains(&used), "{used} bytes");
                 format!("EXISTS{names}")
             };
             write("old", 14_000, 2_000);
