@@ -1,7 +1,7 @@
 //! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
 //!
 //! A *share* reserves bytes of a budget, so that many large commands cannot exhaust the memory
-//! together. A share expires after 250 ms, or up to 2 s while memory is short. A client that stops
+//! together. A share expires after 250 ms, or up to 2 s while memory is scarce. A client that stops
 //! halfway through a large `SET` therefore cannot block the other clients.
 
 use super::governor::NodeMemory;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 /// The time after which a share expires.
 const LEASE: Duration = Duration::from_millis(250);
 
-/// The number of leases for which a share lasts while memory is short. On an overloaded node,
+/// The number of leases for which a share lasts while memory is scarce. On an overloaded node,
 /// expired shares would otherwise admit requests faster than they finish.
 const SHORTAGE_LEASES_MAX: usize = 8;
 
@@ -69,7 +69,9 @@ impl Budget {
         let memory = memory.clone();
         actix_rt::spawn(async move {
             for _ in 0..SHORTAGE_LEASES_MAX {
-                if timeout(LEASE, &mut returned).await.is_ok() || !memory.is_short() {
+                let is_returned = timeout(LEASE, &mut returned).await.is_ok();
+                // Clients are disconnected as soon as memory is short, so slow down before that.
+                if is_returned || !(memory.is_short() || memory.is_crowded()) {
                     break;
                 }
             }
