@@ -36,8 +36,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a leader may report a log that ends before the archive's. A deposed leader does so
-/// briefly. Any other has lost committed entries.
+/// How long a chain waits before it counts entries as lost. A deposed leader briefly reports a log
+/// that is too short, and the only follower with the entries may be briefly unreachable.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
 
 /// The number of partitions whose entries are requested at once.
@@ -59,6 +59,8 @@ const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which an idle primary notices a promotion. A busy one notices it at its next
 /// segment.
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+
+const UPLOADING: &str = "snapshots are being uploaded";
 
 /// The fixed inputs of an archiver.
 #[derive(Clone, Debug)]
@@ -351,8 +353,7 @@ struct LogWriter<'a> {
     archiver: &'a Archiver<'a>,
     /// The entries of the next segment.
     runs: PackedRuns,
-    /// The partitions whose leaders report a shorter log than the archive has, each with the time
-    /// of the first report.
+    /// The partitions that may have lost entries, each with the time of the first sign.
     behind: BTreeMap<PartitionId, Instant>,
     /// The chains that have skipped entries, each with its last index if it was restorable. The warning
     /// waits until the segment is stored, because a deposed archiver also misses the entries that its
@@ -453,17 +454,10 @@ impl LogWriter<'_> {
                 &reached,
                 &mut uploads.borrow_mut(),
             );
-            let is_restorable = draft.borrow().time().is_some()
-                && scope.keys().all(|id| {
-                    !scope[id].is_serving
-                        || draft
-                            .borrow()
-                            .chains
-                            .0
-                            .get(id)
-                            .is_some_and(|chain| !matches!(chain.base, Base::Missing))
-                });
-            draft.borrow_mut().writer.is_final = is_demoting && awaited.is_none() && is_restorable;
+            if is_demoting && !draft.borrow().is_self_contained(&scope) {
+                awaited.get_or_insert(UPLOADING.into());
+            }
+            draft.borrow_mut().writer.is_final = is_demoting && awaited.is_none();
             self.store_segment().await?;
             (self.scope, self.reached) = (scope, reached);
         }
@@ -474,7 +468,7 @@ impl LogWriter<'_> {
                 (status.newest, status.gaps, status.problem) = (Some(time), draft.gaps, awaited)
             });
         } else {
-            self.archiver.report("snapshots are being uploaded".into());
+            self.archiver.report(UPLOADING.into());
         }
         Ok(())
     }
@@ -552,11 +546,13 @@ impl LogWriter<'_> {
     }
 
     /// Requests a chain's next entries from each replica in turn, because a new leader may have
-    /// started from a snapshot. Returns `None` if the leader is unreachable.
+    /// started from a snapshot. Returns `None` if the leader is unreachable, and `Pending` if only
+    /// an unreachable follower may have them.
     async fn read(&self, id: PartitionId, end: &LogEnd) -> Option<Response> {
         let (source, start) =
             (self.archiver.source, self.archiver.draft.borrow().chains.0.get(&id)?.end.position);
         let nodes = if start.index < end.position.index { source.replicas(id) } else { Vec::new() };
+        let mut failure = Response::Nothing;
         for (nth, node) in nodes.into_iter().enumerate() {
             match timeout(
                 READ_TIMEOUT,
@@ -570,10 +566,11 @@ impl LogWriter<'_> {
                     return Some(Response::Entries(parents, run));
                 }
                 Ok(None) | Err(_) if nth == 0 => return None,
+                Ok(None) | Err(_) => failure = Response::Pending,
                 _ => {}
             }
         }
-        Some(Response::Nothing)
+        Some(failure)
     }
 
     /// Adds a response to a chain. Returns whether the chain has reached `end`, or `None` if it
@@ -592,7 +589,8 @@ impl LogWriter<'_> {
         }
         if chain.end.position == end.position {
             chain.end = end.clone();
-        } else if chain.end.position.index > end.position.index
+        } else if (chain.end.position.index > end.position.index
+            || matches!(response, Response::Pending))
             && behind_since.elapsed() < BEHIND_MAX
         {
             self.behind.insert(id, behind_since);

@@ -204,8 +204,8 @@ impl<'a> History<'a> {
                 "'{name}' may mean several landmarks: give the number that `admin history` shows"
             ))),
             None => Err(loss.unwrap_or(ArchiveError::Usage(format!(
-                "the archive has no landmark '{name}': see `admin history`; a new one appears \
-                 within seconds"
+                "the archive has no landmark '{name}' in its restorable range: see `admin \
+                 history`; a new one appears within seconds"
             )))),
         }
     }
@@ -217,10 +217,9 @@ impl<'a> History<'a> {
         mut visit: impl FnMut(&Manifest) -> ControlFlow<()>,
     ) -> Result<Option<ArchiveError>> {
         let (mut next, mut loss) = (Some(self.head.mark.sequence), None);
-        // The landmarks of the oldest cut precede it, so retention may have deleted their objects.
-        let first = self.head.oldest.saturating_add((self.head.oldest > 0).into());
         while let Some(sequence) = next {
-            let (found, skipped) = self.archive.first_readable((first..=sequence).rev()).await?;
+            let (found, skipped) =
+                self.archive.first_readable((self.head.oldest..=sequence).rev()).await?;
             loss = loss.or(skipped);
             next = found
                 .filter(|manifest| visit(manifest).is_continue())

@@ -110,7 +110,7 @@ pub struct TableMove {
 
 impl TableMove {
     /// Returns whether a chain's log includes the change. A standby cannot start from such a chain.
-    pub(crate) fn is_in(self, chain: &Chain) -> bool {
+    fn is_in(self, chain: &Chain) -> bool {
         chain.end.eventual.is_none()
             && chain.since.is_some_and(|since| since.sequence <= self.after)
     }
@@ -390,6 +390,23 @@ impl Manifest {
     /// Returns whether the current writer has stored the newest cut.
     pub(crate) fn has_cut_of_writer(&self) -> bool {
         self.newest.is_some_and(|(cut, _)| cut >= self.writer.timeline)
+    }
+
+    /// Returns the latest move of tables, if a load from this cut's snapshots would replay it.
+    pub(crate) fn move_after_snapshots(&self) -> Option<TableMove> {
+        let (moved, mut needed) = (self.table_move?, self.chains.clone());
+        needed.retain(self.chains.serving());
+        needed.0.values().any(|chain| moved.is_in(chain)).then_some(moved)
+    }
+
+    /// Returns whether a standby can load every partition of `scope` from this cut alone. The last
+    /// cut of a demotion must allow that, because no snapshots follow it.
+    pub(crate) fn is_self_contained(&self, scope: &Scope) -> bool {
+        let has_base =
+            |id| self.chains.0.get(id).is_some_and(|chain| !matches!(chain.base, Base::Missing));
+        self.time().is_some()
+            && scope.iter().all(|(id, one)| !one.is_serving || has_base(id))
+            && self.move_after_snapshots().is_none()
     }
 
     /// Extends a chain with the entries that follow its end.

@@ -22,16 +22,16 @@ pub(crate) async fn oldest_needed(
     Ok(found.newest.map_or(0, |(sequence, _)| sequence))
 }
 
-/// Deletes the objects that neither the cut `oldest` nor any later one needs.
+/// Deletes the objects that are not needed for the cut `oldest`, its landmarks or any later moment.
 pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Result<()> {
     let settled = oldest.uploading_since.unwrap_or(u64::MAX).min(oldest.mark.sequence);
     let is_before = |name: &str, end: u64| number_of(name).is_some_and(|number| number < end);
-    let is_used = |directory: &str| {
-        oldest.chains.0.values().filter_map(Chain::blob).any(|blob| blob.directory == directory)
-    };
+    let kept = || oldest.chains.0.values().chain(oldest.events.chains.0.values());
+    let is_used =
+        |directory: &str| kept().filter_map(Chain::blob).any(|blob| blob.directory == directory);
     archive.delete_blobs(|directory| is_before(directory, settled) && !is_used(directory)).await?;
 
-    let first = oldest.chains.first_segment().unwrap_or(u64::MAX).min(settled);
+    let first = kept().filter_map(|chain| Some(chain.since?.sequence)).fold(settled, u64::min);
     for directory in archive
         .store
         .list(LOG)

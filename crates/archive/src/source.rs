@@ -50,7 +50,7 @@ pub enum Response {
     Entries(Vec<PartitionId>, LogRun),
     /// The snapshot's log index and its next chunk, which is empty at the end.
     Chunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
-    /// The replica's snapshot is too old, and it is taking a new one.
+    /// The data may be available later, for example once the replica has taken a newer snapshot.
     Pending,
     /// The replica has nothing to return.
     Nothing,

@@ -43,6 +43,7 @@ pub async fn verify(history: &History<'_>, progress: &mut dyn FnMut(u64, u64)) -
         .chains
         .first_segment()
         .into_iter()
+        .chain(oldest.events.chains.first_segment())
         .chain(oldest.uploading_since)
         .fold(head.oldest, u64::min);
     let read = |sequence| async move { (sequence, archive.manifest(sequence).await) };
@@ -61,7 +62,10 @@ pub async fn verify(history: &History<'_>, progress: &mut dyn FnMut(u64, u64)) -
         };
         let mut is_restorable =
             manifest.chains.first_segment().is_none_or(|needed| last_lost < Some(needed));
-        for blob in manifest.chains.0.values().filter_map(Chain::blob) {
+        // A landmark may start from snapshots that its cut has replaced.
+        let chains = manifest.chains.0.values();
+        for blob in chains.clone().chain(manifest.events.chains.0.values()).filter_map(Chain::blob)
+        {
             if !is_intact.contains_key(&blob.directory) {
                 let before = findings.losses.len();
                 for part in 0..blob.parts {
@@ -69,8 +73,8 @@ pub async fn verify(history: &History<'_>, progress: &mut dyn FnMut(u64, u64)) -
                 }
                 is_intact.insert(blob.directory.clone(), findings.losses.len() == before);
             }
-            is_restorable &= is_intact[&blob.directory];
         }
+        is_restorable &= chains.filter_map(Chain::blob).all(|blob| is_intact[&blob.directory]);
         findings.last_restorable = is_restorable.then_some(time).or(findings.last_restorable);
     }
     findings.losses.extend(loss.clone());

@@ -1,9 +1,10 @@
 //! The continuous archive, and restores from it through the `admin` tool.
 
 use super::backups::{start_afresh, write_filler};
-use crate::object_store::{directory, with_store};
+use crate::object_store::{directory, inspect, with_store};
 use crate::scripted::{Cluster, Setup, TIMEOUT, seconds};
-use quorate_archive::archive::segment_name;
+use futures::FutureExt;
+use quorate_archive::archive::{Archive, segment_name};
 use quorate_base::archive::ArchiveStatus;
 use quorate_base::rules::Rule;
 use std::fs;
@@ -91,6 +92,22 @@ fn flush_is_undone_with_every_write_before_it() {
                 .all(|name| history.contains(name)),
             "{history}"
         );
+    });
+}
+
+#[test]
+fn flush_before_the_first_cut_is_undone() {
+    Setup::new().with(ARCHIVE).with("process_memory: 1GiB").unstarted().run(|cluster| {
+        with_store(|store| store.is_down = true);
+        cluster.start_all();
+        // The backlog fills several segments, of which only the last has a cut.
+        (0..20).for_each(|_| write_filler(cluster, 20, 50_000));
+        cluster.connect(1).pipeline(&["SET a 1", "FLUSHALL"]);
+        with_store(|store| store.is_down = false);
+        archived(cluster);
+        let first = async { Archive::open(inspect("a"), None).await?.manifest(0).await };
+        assert_eq!(first.now_or_never().unwrap().unwrap().time(), None);
+        assert_eq!(query_at(cluster, "--before flushall", "GET a"), "\"1\"");
     });
 }
 
@@ -195,6 +212,32 @@ fn failovers_and_a_full_restart_lose_no_entry() {
         assert_eq!(query_at(cluster, "--before flushall", "GET n"), "\"4\"");
         assert_eq!(status(cluster).gaps, 0);
         assert!((1..=3).all(|id| !cluster.log(id).contains("starting again from a snapshot")));
+    });
+}
+
+#[test]
+fn only_follower_with_the_entries_may_be_briefly_unreachable() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        archived(cluster);
+        with_store(|store| store.is_down = true);
+        cluster.connect(1).pipeline(&["SET a 1", "FLUSHALL"]);
+        // A node that restarts from a snapshot no longer has the earlier entries.
+        for id in [1, 2] {
+            cluster.call(id, "BGSAVE");
+            cluster.advance(seconds(2));
+            cluster.kill(id);
+            cluster.start(id);
+        }
+        cluster.isolate(&[3]);
+        cluster.advance(seconds(15));
+        with_store(|store| store.is_down = false);
+        cluster.wait_for("the archiver waits for node 3", TIMEOUT, || {
+            let reports = [1, 2].map(|id| cluster.status(id).unwrap()["archive"].to_string());
+            reports.concat().contains("partition 0 is unavailable").then_some(())
+        });
+        cluster.heal();
+        archived(cluster);
+        assert_eq!(query_at(cluster, "--before flushall", "GET a"), "\"1\"");
     });
 }
 

@@ -633,6 +633,58 @@ fn table_that_moves_before_the_first_cut_is_loaded_from_new_snapshots() {
 }
 
 #[test]
+fn demotion_waits_for_the_snapshots_after_a_table_has_moved() {
+    Setup::elastic().with(ARCHIVE).unstarted().run(|cluster| {
+        with_store(|store| (store.is_down, store.refused) = (true, Some("snapshots/")));
+        cluster.start_all();
+        let primary = Site::first(cluster);
+        let tables = "tables: [{ index: 1, durability: interval }]";
+        primary.apply(&format!("{ARCHIVE}\n{tables}"), "--drop 1");
+        primary.connect().pipeline(&["INCR a", "SELECT 1", "INCR a"]);
+        let contents = primary.contents();
+        with_store(|store| store.is_down = false);
+        let standby = Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]);
+        standby.wait_problem("next snapshots");
+        cluster.after(seconds(10), |_| with_store(|store| store.refused = None));
+        primary.tool().admin("demote");
+        standby.tool().admin("promote");
+        assert_eq!(standby.contents(), contents);
+    });
+}
+
+#[test]
+fn child_is_archived_before_the_seal_of_its_parent() {
+    Setup::elastic().with(ARCHIVE).with("process_memory: 1GiB").run(|cluster| {
+        let primary = Site::first(cluster);
+        let standby = Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]);
+        let count = |name: &str| fs::read_dir(directory(name)).map_or(0, Iterator::count);
+        let push = |text: &str| {
+            let lines = Vec::from_iter((0..20).map(|list| format!("RPUSH l{list} {text}")));
+            primary.connect().pipeline(&lines);
+        };
+        standby.catch_up(&primary);
+        with_store(|store| store.is_down = true);
+        push("first");
+        cluster.advance(seconds(2));
+        // The parent's backlog takes three segments, and the children's entries fit in the first.
+        (0..20).for_each(|_| write_filler(cluster, 20, 50_000));
+        push("parent");
+        primary.tool().admin("partitions split 0");
+        push("child");
+        // That segment waits for the children's snapshots, so the next cut names no parents.
+        let held: &str = segment_name(count("a/log/0000000") as u64 + 1).leak();
+        with_store(|store| (store.is_down, store.refused) = (false, Some(held)));
+        cluster.wait_for("both children have snapshots", TIMEOUT, || {
+            (count("a/snapshots") >= 2).then_some(())
+        });
+        cluster.advance(seconds(1));
+        with_store(|store| store.refused = None);
+        assert_equal(&primary, &standby);
+        assert_eq!(standby.loads(), 1);
+    });
+}
+
+#[test]
 fn move_between_partitions_of_the_standby_copies_no_list() {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let (primary, standby) =

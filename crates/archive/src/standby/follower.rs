@@ -462,24 +462,16 @@ impl<'a> Follower<'a> {
     /// then replayed like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
         let mut base = goal.clone();
-        loop {
-            let moved = base.table_move.filter(|moved| {
-                generations(&base)
-                    .iter()
-                    .flatten()
-                    .any(|(_, chain, tables)| tables.is_some() && moved.is_in(chain))
-            });
-            let Some(before) = moved.map(|moved| moved.before) else {
-                return Ok(base);
-            };
+        while let Some(moved) = base.move_after_snapshots() {
             let earlier = self
                 .archive
-                .manifest(before)
+                .manifest(moved.before)
                 .await?
                 .newest
                 .filter(|(cut, _)| (goal.writer.timeline..base.mark.sequence).contains(cut));
             base = self.archive.manifest(earlier.ok_or_else(needs_snapshots)?.0).await?;
         }
+        Ok(base)
     }
 
     /// Creates a shadow, and adds the keys of its snapshot unless it serves no `tables`.
@@ -528,7 +520,11 @@ impl<'a> Follower<'a> {
 }
 
 fn needs_snapshots() -> ArchiveError {
-    ArchiveError::Unavailable("waiting for the primary's next snapshots".into())
+    ArchiveError::Unavailable(
+        "waiting for the primary's next snapshots: if it is lost, use `admin restore` on a new \
+         cluster, or `admin promote --force` for this standby's older state"
+            .into(),
+    )
 }
 
 /// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the
