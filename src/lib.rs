@@ -5,7 +5,7 @@
 //! group. A client may send any command to any node. Commands that span partitions are made atomic
 //! by two-phase locking and two-phase commit.
 //!
-//! This crate contains the I/O. The protocol logic is in the libraries under `crates/`, called
+//! This crate drives a node's I/O. The protocol logic is in state machines under `crates/`, called
 //! *cores*. A core takes a message and the current time and returns effects. It has no clock,
 //! socket or thread, so the simulator can run the same code. An *actor* owns a core, passes
 //! messages to it and performs its effects.

@@ -1,6 +1,6 @@
 //! The Bucket: the actor that owns one worker thread's partitions and client connections.
 //!
-//! Sessions are tasks on the Bucket's thread, so a command for one of its keys never crosses
+//! Sessions are tasks on the Bucket's thread, so their commands reach this Bucket without crossing
 //! threads. The Bucket also creates the state that its Sessions share ([`WorkerState`]).
 
 mod access;
@@ -399,9 +399,9 @@ impl Handler<Execute> for Bucket {
     }
 }
 
-/// Handles a request from another node that has outlived its serving lease, and that the sender may
-/// therefore have abandoned. A request of at most `PIECE_BYTES` is answered as not executed, and
-/// its sender retries.
+/// Handles a request from another node that has outlived its *serving lease*: the period in which
+/// this node may execute that node's requests. The sender may have abandoned the request. A request
+/// of at most `PIECE_BYTES` is answered as not executed, and its sender retries.
 ///
 /// Receiving a larger request can itself outlast the lease, so every retry might fail too. Such a
 /// request waits instead: it runs if a ping renews the lease, and is rejected if the lease is

@@ -7,8 +7,9 @@
 //!
 //! Each node works from its own copies, which differ in their [lease](quorate_base::lease):
 //!
-//! - Stale users would honour a revoked permission. A copy is valid only under a lease, and a
-//!   change is acknowledged once no old copy has one. A majority of the nodes can renew a lease.
+//! - Stale users would honour a revoked permission. A copy counts as current only under a lease,
+//!   and a change is acknowledged once no old copy has one. A majority of the nodes can renew a
+//!   lease.
 //! - Stale libraries would run a deleted function, so they have leases too. Cached scripts still
 //!   run while the catalog is unavailable.
 //! - A stale map only costs a request a retry, so a change is acknowledged at once.

@@ -2,8 +2,8 @@
 //!
 //! A data connection carries requests, replies, raft messages and the commit protocol. Connection
 //! `i` ends at worker `i` of each node, modulo its number of workers. A worker sends on the
-//! connection with its own index, so its packets keep their order and leave without crossing
-//! threads. A reply returns on the connection of its request.
+//! connection with its own index, so its packets leave without crossing threads. A reply returns on
+//! the connection of its request.
 //!
 //! ```text
 //!     node 1, two workers          node 2, three workers

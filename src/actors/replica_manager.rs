@@ -44,7 +44,8 @@ use tokio::sync::oneshot;
 /// peers report the generations that they have seen, so that none is reused.
 const GENERATION_WAIT: Duration = Duration::from_secs(1);
 
-/// The progress of a node's start. A node without a log has nothing to persist, and serves at once.
+/// The progress of a node's start. A node without a log has no replicas to persist, and serves as
+/// soon as the cluster has formed.
 ///
 /// ```text
 /// a restart          Resuming ─────────────────────────────────────────────▶ Serving

@@ -13,9 +13,10 @@
 //! A round holds the pipelined commands that run together, in one batch per destination (a local
 //! Bucket or another node). Commands on the same key keep their order, and the rest may overlap.
 //!
-//! A command that involves more than individual keys is a *barrier*: it ends the round and runs
-//! alone. In the pipeline `SET a 1`, `SET b 2`, `DBSIZE`, `DEL a`, both `SET`s form one round.
-//! `DBSIZE` waits for them and delays the `DEL`, or it could miss a key.
+//! A command that must not overlap with others, such as one that reads a whole table, is a
+//! *barrier*: it ends the round and runs alone. In the pipeline `SET a 1`, `SET b 2`, `DBSIZE`,
+//! `DEL a`, both `SET`s form one round. `DBSIZE` waits for them and delays the `DEL`, or it could
+//! miss a key.
 
 mod acl;
 mod barrier;

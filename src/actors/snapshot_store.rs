@@ -5,12 +5,12 @@
 //! written and keeps serving in between.
 //!
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
-//! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
-//! slows down on a busy disk or machine. It does not pause while the log is too long, or while
-//! writes outrun the snapshot.
+//! therefore pauses after each piece, in proportion to the time that the piece took
+//! ([`SnapshotThrottle`]), and so slows down on a busy disk or machine. It does not pause while the
+//! log is too long, or while writes outrun the snapshot.
 //!
-//! A snapshot that a follower is waiting for goes first. Instead of these pauses, it obeys the rate
-//! limit of its transfer, if there is one.
+//! A snapshot that a follower is waiting for goes first, unless the log is too long. Instead of
+//! these pauses, it obeys the rate limit of its transfer, if there is one.
 
 mod transfer;
 mod upload;

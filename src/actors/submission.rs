@@ -3,8 +3,8 @@
 //! A client that does not pipeline produces batches of one command. But many Sessions read in the
 //! same turn of the event loop, and their batches can be served together. Each Session submits its
 //! batch, the first one wakes the Bucket, and the Bucket takes the whole queue. This saves a
-//! message and a channel per command, and lets the cache misses of fifty single commands overlap as
-//! in one long batch.
+//! message and a channel per command, and lets the CPU cache misses of many single commands overlap
+//! as in one long batch.
 //!
 //! The queue is confined to one thread and needs no synchronisation. Batches for other threads and
 //! nodes are sent as [`Execute`](crate::actors::messages::execute::Execute).

@@ -2,8 +2,8 @@
 //!
 //! Buckets send it the records that their raft groups must persist. Records accumulate in the
 //! mailbox during a sync. When the mailbox is drained, they are persisted with one write and one
-//! sync (group commit), and each Bucket is notified. Records of tables with `durability: interval`
-//! are acknowledged after the write, and synced within a second.
+//! sync (group commit), and each Bucket is notified. Ordinary entries of tables with
+//! `durability: interval` are acknowledged after the write, and synced within a second.
 //!
 //! Between writes, the actor reads back entries for followers that need entries no longer in
 //! memory.

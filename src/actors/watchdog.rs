@@ -1,4 +1,5 @@
-//! Samples a node's threads from the control thread, and reports when the node is busy.
+//! Samples a node's threads from the control thread, and reports when the node is *busy*: delayed
+//! by a long command or disk write, but not failed.
 //!
 //! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's Buckets and
 //! Coordinators, and to the other nodes through the PeerLinks, which run on this thread too.

@@ -1,4 +1,4 @@
-//! `--role server`: a single node that takes the options of `redis-server`.
+//! `--role server`: a single node that takes the common options of `redis-server`.
 //!
 //! Each option overrides one setting of a built-in `cluster.yaml`. The node opens no port besides
 //! the client port unless asked to, and names its data directory after that port. Servers with

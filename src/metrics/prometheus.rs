@@ -3,7 +3,7 @@
 //! The library's own counters are atomics, and its histograms take a lock. The node therefore keeps
 //! plain numbers in its actors, and a [`Scrape`] presents one sample of them as a [`Collector`].
 //!
-//! Every label has a fixed set of values: a constant list, the configured nodes, the tables or the
+//! Every label has a bounded set of values: a constant list, the cluster's nodes, the tables or the
 //! worker threads. No value comes from a client.
 
 use super::{CommandClass, DiskUsage, ErrorCounts, Histogram, Snapshot, Timings, Usage};

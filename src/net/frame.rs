@@ -1,7 +1,7 @@
 //! Framing of the peer protocol. A frame is a four-byte little-endian length followed by that many
 //! bytes of MessagePack.
 //!
-//! Outgoing frames are appended to one buffer and sent in a single write. Incoming bytes are split
+//! Outgoing frames are appended to a buffer, so that many share one write. Incoming bytes are split
 //! into frames without copying.
 
 use quorate_base::error::InvalidMessage;

@@ -1,7 +1,7 @@
 //! The HTTP API: node status for operators, load balancers and Prometheus, key access without a Redis
 //! client ([`keys`]), and the web [`console`].
 //!
-//! Handlers do not depend on any actor. They send an [`NodeRequest`] on a channel and await the
+//! Handlers do not depend on any actor. They send a [`NodeRequest`] on a channel and await the
 //! reply. Every path is listed in [`routes`] and in `openapi.json`, which is also served.
 //!
 //! Clients are untrusted. The number of connections is limited, and an idle connection is closed

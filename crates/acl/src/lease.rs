@@ -2,8 +2,8 @@
 //!
 //! The catalog orders all changes, but a node does not query it for each command. Instead, nodes
 //! exchange revisions twice a second, and the node with the newer revision sends its users.
-//! Responses from a majority, or one from the catalog, *confirm* a node's copy for [`LEASE`]
-//! from the time of the request (Gray and Cheriton, 1989).
+//! Responses from a majority, or one from a replicated catalog, *confirm* a node's copy for
+//! [`LEASE`] from the time of the request (Gray and Cheriton, 1989).
 //!
 //! A change is acknowledged once all nodes enforce it and have persisted it. If some nodes do not
 //! respond, a majority is enough, after a wait that outlasts every existing lease. Any later lease
@@ -13,8 +13,9 @@
 //! until it has read a replicated catalog, or has caught up with enough nodes to intersect every
 //! majority.
 //!
-//! Only the cluster map's voters count towards a majority. They change one at a time, and a response
-//! counts only if its sender knows of no later change. Two majorities therefore always overlap.
+//! Only the cluster map's voters count towards a majority. The voters change one at a time, and a
+//! response counts only if its sender knows of no newer set of voters. Two majorities therefore
+//! always overlap.
 
 use super::users::{Revision, UsersText};
 use quorate_base::ids::{Millis, NodeId, Now};

@@ -88,8 +88,8 @@ pub struct ArchiverSetup {
 /// The store should [retry](crate::store::RetryingStore) by itself.
 ///
 /// # Errors
-/// Fails if the archive cannot be opened, or if another archiver has advanced it. The caller should
-/// then start again.
+/// Fails if the archive cannot be opened, if it belongs to an unrelated cluster, or if another
+/// archiver has advanced it. The caller should then start again.
 pub async fn run(
     archive: &Archive,
     head: Option<Manifest>,

@@ -1,10 +1,10 @@
-//! Schedules the archiver's cuts. A *cut* locks all partitions to read their log positions at one
-//! instant. A *round* is one pass of the archiver's loop.
+//! Schedules the archiver's cuts. A *cut* locks the archived strong partitions to read their log
+//! positions at one instant. A *round* is one pass of the archiver's loop.
 //!
 //! Writes queue behind a cut that waits for locks, so its timeout is short, and grows only if cuts
 //! are slow or fail. After a failure, the archiver pauses for ten times the timeout. If a script
-//! holds a lock, it waits 50 ms and pauses 0.5 s, then waits 100 ms and pauses 1 s, up to 800 ms
-//! and 8 s. Failed cuts thus block writes for less than a tenth of the time.
+//! holds a lock, the archiver waits 50 ms and pauses 0.5 s, then waits 100 ms and pauses 1 s, up to
+//! 800 ms and 8 s. Failed cuts thus block writes for less than a tenth of the time.
 
 use std::time::Duration;
 use tokio::time::Instant;

@@ -175,7 +175,8 @@ pub trait Source {
         request: Request,
     ) -> LocalBoxFuture<'static, Option<Response>>;
     /// Commits a new random token to the catalog, and returns it for the next manifests. Fails
-    /// unless `previous`, the archive's current token, is 0 or among the catalog's recent tokens.
+    /// unless `previous`, the archive's current token, is 0 or among the catalog's recent tokens. A
+    /// catalog without a log forgets its tokens, so the check is then skipped.
     ///
     /// This keeps a cluster that was started from copied disks from writing to the original's
     /// archive. The copy has the same cluster id, but its catalog lacks the tokens that the

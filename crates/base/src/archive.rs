@@ -21,7 +21,8 @@ pub struct ArchiveStatus {
     pub applied: Option<Millis>,
 }
 
-/// Whether a cluster writes its archive or follows it. Only a primary accepts writes.
+/// Whether a cluster writes its archive or follows it. Only a primary accepts clients' writes. The
+/// usual transitions are:
 ///
 /// ```text
 ///            admin demote              last cut is stored             admin promote

@@ -11,11 +11,9 @@ pub const REPLICAS: [u8; 4] = [1, 3, 5, 7];
 /// The maximum number of replicas of an eventual table.
 pub const EVENTUAL_REPLICAS_MAX: u8 = 7;
 
-/// A storage class. Tables of the same class share partitions.
+/// A storage class. Tables of the same class and placement share partitions.
 ///
-/// Classes are ordered by strength, with replica count ranking above durability. A transaction
-/// stores its decision in the strongest class that it touches, and syncs the decision if any of its
-/// classes is synced. The only remaining difference is therefore the number of replicas.
+/// Classes are ordered by mode, then by replica count, and then by durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Class {
     /// The consistency mode.

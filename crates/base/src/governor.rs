@@ -5,7 +5,7 @@
 //!
 //! | Memory in use | Action |
 //! | --- | --- |
-//! | Any | A request may take a quarter of the memory that is free below the high watermark. |
+//! | Any | Most requests may take 1/4 of the room below the high watermark, within fixed bounds. |
 //! | Above the low watermark, 75% | The largest clients are disconnected, and leaders measure every write. |
 //! | Above the high watermark, 85% | Only small requests succeed. |
 //! | Above the critical watermark, 90% | Snapshots and backups that hold old values start again. Stalled peers lose their links. |
@@ -13,8 +13,9 @@
 //! The rest is for work that a node cannot refuse, such as applying a committed entry.
 //!
 //! Clients and requests give way to the tables. The tables' *capacity* therefore ignores them: it is the
-//! memory halfway between 75% and 85%, less the overhead. For example, a node of 1,000 MiB with 50 MiB of
-//! overhead can hold 750 MiB of tables. By default, `maxmemory` stops writes earlier, at 600 MiB.
+//! memory halfway between 75% and 85%, less the overhead. For example, a node of 2,000 MiB with 50
+//! MiB of overhead can hold 1,550 MiB of tables. By default, `maxmemory` stops writes earlier, at
+//! 1,200 MiB.
 
 use crate::meter::RequestLimits;
 use serde::{Deserialize, Serialize};
@@ -86,7 +87,8 @@ pub struct SharedSlots {
 }
 
 impl SharedSlots {
-    /// Returns whether a user may take more slots. `held` returns how many it would then have on this thread.
+    /// Returns whether a user may take more of the supply. `held` returns how many units the user
+    /// would then have on this thread.
     ///
     /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, a further one is
     /// admitted only if its user has at most 125 on this thread. One user can therefore take only half of the reserve.

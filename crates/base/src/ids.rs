@@ -316,8 +316,8 @@ impl Incarnation {
     }
 }
 
-/// The highest incarnation and replica generation observed for a node. The node may only rejoin
-/// with higher values.
+/// The highest incarnation and replica generation observed for a node. The node's next process and
+/// its new replicas must use higher values.
 ///
 /// A node records both values in its data directory. If the directory is lost, the node relies on
 /// the values that its peers remember. The wall clock is no substitute, because it may be behind.
@@ -429,7 +429,7 @@ impl fmt::Display for Age {
 /// The id of a replica in its raft group: a node id and a generation.
 ///
 /// A replica that may have lost acknowledged writes must not rejoin under its old id. It rejoins as
-/// a learner with the next generation.
+/// a learner with a higher generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId(pub u64);
 

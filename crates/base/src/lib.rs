@@ -1,4 +1,4 @@
-//! Definitions that every other crate shares. This crate depends on no other crate of the
+//! Definitions that the other crates share. This crate depends on no other crate of the
 //! workspace.
 //!
 //! A distributed store passes many small integers around, and a partition number used as a slot
@@ -31,8 +31,7 @@
 //! # Other modules
 //!
 //! - [`class`] defines the storage classes, and [`schema`] assigns them their partitions.
-//! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
-//!   corrupt file.
+//! - [`error`] has the shared errors, such as an invalid configuration or a corrupt file.
 //! - [`eviction`] names the eviction policies.
 //! - [`governor`] divides a node's memory, and [`meter`] measures it.
 //! - [`node`] describes a node's addresses.

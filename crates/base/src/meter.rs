@@ -13,7 +13,7 @@
 //!          Err(Exhausted)             undoes the write, logs nothing, and replies -OOM
 //! ```
 //!
-//! A committed entry must be applied in full, so it is never applied inside `run`. There
+//! A committed entry must be applied in full, so it is never applied inside `run`. Outside `run`,
 //! [`has_room`] and [`reserve`] are always true, and replicas stay deterministic.
 
 use std::cell::Cell;

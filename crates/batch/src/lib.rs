@@ -1,5 +1,5 @@
 //! Batches of operations and their replies: the unit of work between a client connection and a
-//! Bucket.
+//! Bucket, the actor that runs a group of partitions.
 //!
 //! A client may pipeline hundreds of commands in one socket read. A message and an allocation per
 //! command would cost more than executing it, so the operations for one destination travel together

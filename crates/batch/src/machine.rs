@@ -184,8 +184,7 @@ pub trait StateMachine: 'static {
     /// Returns the number of bytes that the operation may add to its keys' values, beyond its own
     /// arguments. `values` returns the current total size of those values.
     ///
-    /// Called only for single-partition operations for which [`StateMachine::max_growth`] is
-    /// non-zero.
+    /// Called only for operations for which [`StateMachine::max_growth`] is non-zero.
     fn growth(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
         0
     }

@@ -3,8 +3,8 @@
 //! Commands must appear to take effect in the order sent. Two commands that name the same key
 //! therefore run in order, even if both are reads: otherwise the first could see another client's
 //! write that the second misses. Commands with no key in common may run concurrently, regardless of
-//! the commands between them. Each command thus waits for exactly the earlier commands that it
-//! overlaps with.
+//! the commands between them. An *exclusive* command may access keys that it does not name, so it
+//! overlaps with every other command.
 //!
 //! A *lane* is the queue of operations for one destination. The destination executes them in
 //! arrival order, so within a lane the earlier operation only needs to have started. A transaction

@@ -46,10 +46,11 @@ impl WaitLimits {
     /// The limits of the seal of a split or merge. They include the time to log it, on a slow disk too.
     pub const SEAL: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::from_secs(1) };
 
-    /// The limits of one attempt of a blocking command, whose client holds a turn meanwhile.
+    /// The limits of one attempt of a blocking command, such as `BLPOP`. The wait for a leader is
+    /// short, because the client holds up the clients behind it in the key's queue.
     ///
-    /// Waits for locks are not shortened. Slow disks and contention also cause them, and attempts
-    /// that time out for those reasons would only add to the load.
+    /// Waits for locks are not shortened. Slow disks and contention also cause such waits, and
+    /// attempts that time out for these reasons would only add to the load.
     pub const BLOCKING: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::MAX };
 }
 

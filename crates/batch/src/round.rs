@@ -164,7 +164,7 @@ impl Redirect {
 ///
 /// Reads after the last write are marked for redirection. An earlier read cannot be retried,
 /// because it could observe a later write that the node did execute. `unknown` writes the replies
-/// to those reads and to the writes.
+/// to the earlier reads and to the writes.
 pub fn lost<M: StateMachine>(batch: &Batch, unknown: impl Fn(Access, &mut Vec<u8>)) -> Replies {
     let mut replies = Replies::default();
     let writes = |head: OpHead| M::access(head.code) == Access::Write;

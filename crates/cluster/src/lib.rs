@@ -33,6 +33,7 @@
 //! - A cluster is **formed** once all nodes have connected to each other for the first time.
 //! - A **suspected** node is connected but does not respond. A **busy** node is running a long
 //!   command, and its peers keep waiting.
+//! - A connection is **stalled** if it stays open but delivers nothing.
 //! - An **unverified** replica may have lost writes that it acknowledged, for example in a power
 //!   failure.
 //!

@@ -40,8 +40,9 @@
 //! ping is accompanied by a keepalive on the snapshot connection.
 //!
 //! Once the link is up, the node with the smaller id also dials one *data connection* per worker
-//! thread. Each starts with the nonce of the receiver's dial ([`Link::is_own_nonce`]), and has a
-//! [`StallDetector`] at both ends. All connections of a link are closed together.
+//! thread of the node that has more. Each starts with the nonce of the receiver's dial
+//! ([`Link::is_own_nonce`]), and has a [`StallDetector`] at both ends. All connections of a link
+//! are closed together.
 //!
 //! **An established link** has a failure detector (`detector`), which decides when the peer is
 //! suspected or lost, and a serving lease (`lease`), which limits the time in which the peer's

@@ -2,7 +2,8 @@
 //!
 //! `cluster.yaml` creates the first map. Later revisions are written to the catalog with a
 //! compare-and-swap, and spread from node to node. Each node persists a revision before it acts on
-//! it. Requests never consult the catalog, so its failure stops only changes to the map.
+//! it. Requests are routed with the node's own copy, so routing continues while the catalog is
+//! unavailable.
 //!
 //! | Module | Decides |
 //! | --- | --- |
@@ -271,8 +272,8 @@ impl ClusterMap {
     /// Returns the map with the schema of the node's own file, unless the map defines the tables.
     /// Returns `None` if that schema does not fit the map's partitions.
     ///
-    /// The eviction policies and budgets always come from the map: a leader with a policy of its
-    /// own would delete keys from all replicas.
+    /// The partitions, the Raft replica counts, the memory budgets and the eviction policies always
+    /// come from the map. A leader with a policy of its own would delete keys from all replicas.
     pub fn with_configured(mut self, schema: &Schema) -> Option<ClusterMap> {
         if self.defines_tables {
             return Some(self);

@@ -1,9 +1,9 @@
 //! The rules that judge one node's health, for `/readyz`, Sentinel, the metrics and the status.
 //!
-//! A load balancer and a Sentinel client must not get opposite answers from one node, so both use
-//! the table of [`CHECKS`]. They differ in how severe a failure must be. Take a node that has
-//! restarted with an empty disk. It forwards commands, so Sentinel may offer it. But it fails
-//! `/readyz`, because a rolling restart must not stop the next node yet.
+//! `/readyz` and Sentinel both use the table of [`CHECKS`], so that their rules do not drift apart.
+//! They differ in how severe a failure must be. Take a node that has restarted with an empty disk.
+//! It forwards commands, so Sentinel may offer it. But it fails `/readyz`, because a rolling
+//! restart must not stop the next node yet.
 
 use serde::{Deserialize, Serialize};
 

@@ -2,11 +2,11 @@
 //!
 //! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are
 //! empty. Outside, the Session joins the queue of each key at the key's leader
-//! ([`waits`](super::waits)) and runs the command when it has the turn. `docs/blocking.md` lists
-//! the guarantees.
+//! ([`waits`](super::waits)) and runs the command when it has the turn. `docs/concepts/blocking.md`
+//! lists the guarantees.
 //!
-//! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or
-//! lost notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
+//! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`] or read, so a
+//! stale or lost notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
 //!
 //! | [`QueueState`] on a, b, c | Action |
 //! | --- | --- |
@@ -19,7 +19,8 @@
 //!
 //! A client can hold the turn on `b` while it is behind on `a`. That cannot deadlock, because a
 //! client joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so
-//! each link in a chain of waiting clients leads back in time.
+//! each link in a chain of waiting clients leads back in time. Only the first 64 keys are joined in
+//! order. A deadlock on later keys ends when a leader revokes an unused turn.
 //!
 //! A client must not keep a turn that it cannot use. If one of its keys is unavailable, it leaves
 //! other queues, and rejoins them when the key is available again:

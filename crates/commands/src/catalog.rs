@@ -1,12 +1,13 @@
 //! The catalog, which stores the cluster's scripts, function libraries, users and map.
 //!
-//! The catalog is a table that clients cannot select. It lives in one partition of the most durable
-//! storage class, so it is logged, replicated and snapshotted like any other table.
+//! The catalog is a table that clients cannot select. Its scripts and records live in one partition
+//! (`Config::catalog`), where they are logged, replicated and snapshotted like any other table.
 //!
-//! Scripts never change, so each is stored under its digest. Everything else is a [`CatalogRecord`],
-//! which changes by compare-and-swap. Suppose two nodes read revision 4 of the users, and each adds
-//! a user. Both send revision 5, and the catalog keeps the first. The reply's [`RecordStamp`] shows
-//! the second node that it has lost, so it adds its user to revision 5 instead.
+//! Scripts never change, so each is stored under its digest. The libraries, the users and the map
+//! are each a [`CatalogRecord`], which changes by compare-and-swap. Suppose two nodes read revision
+//! 4 of the users, and each adds a user. Both send revision 5, and the catalog keeps the first. The
+//! reply's [`RecordStamp`] shows the second node that it has lost, so it adds its user to revision
+//! 5 instead.
 
 use super::call::Call;
 use super::command::{PLAIN, SCRIPTING, Spec, Split, WRITE, data};
@@ -109,8 +110,9 @@ pub enum CatalogQuery<'a> {
     Get(CatalogRecord, u64),
     /// Replaces a record, unless it has already reached the stamp's revision. The reply has no content.
     ///
-    /// If a writer is given, it must have made the stored revision. Nodes keep the users and the map on
-    /// their own disks, and give none for these, so that they can refill a catalog that has lost its data.
+    /// If the third field is set, the stored stamp's `writer` must equal it. Nodes keep the users
+    /// and the map on their own disks, and pass `None` for both, so that they can refill a catalog
+    /// that has lost its data.
     Put(CatalogRecord, RecordStamp, Option<u64>, &'a [u8]),
     /// Returns the source of a script, if it is stored.
     Source(Sha),

@@ -3,7 +3,7 @@
 //! A cluster-mode client sends a key's commands to the master of its slot. It sends `DBSIZE`,
 //! `KEYS` and `SCAN` to every master, and combines the replies. Two rules serve such a client:
 //!
-//! - A command on a slot that another node leads is answered with `MOVED` ([`Redirects`]).
+//! - A command on a slot that another node leads is usually answered with `MOVED` ([`Redirects`]).
 //! - Each partition is counted and scanned by exactly one master ([`NodeShare`]).
 //!
 //! A **master** is a node that leads at least one partition of table 0, and therefore appears in
@@ -80,8 +80,9 @@ impl Reach {
 /// here first. The node cannot know when the client has done so, because the rest of a pipeline can
 /// arrive arbitrarily late. A connection therefore never serves a slot that it has redirected.
 ///
-/// Usually the later commands get the same redirect. One that cannot is rejected too, and so is every
-/// command after it. The connection then closes, and the client repeats them on a new one:
+/// Usually the later commands get the same redirect. One that cannot be redirected is rejected too,
+/// and so is every command after it. The connection then closes, and the client repeats them on a
+/// new one:
 ///
 /// ```text
 /// SET k 1     -MOVED       another node leads k
@@ -148,8 +149,8 @@ pub fn beyond_cut(replicas: &[NodeId], reaches: impl Fn(NodeId) -> bool) -> Opti
 /// The slot ranges that one node covers in `DBSIZE`, `KEYS` and `SCAN`.
 ///
 /// A range belongs to the first of its replicas, in placement order, that is a master. In a settled
-/// cluster that is its leader. Unlike leadership, the shares change only with the placement or
-/// the set of masters, so a leader change cannot move a range out from under a scan.
+/// cluster that is its leader. Unlike leadership, the shares change only with the placement or the
+/// set of masters, so most leader changes do not move a range out from under a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeShare {
     /// The slots that the node covers, in order.

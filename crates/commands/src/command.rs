@@ -354,8 +354,7 @@ impl CommandGroup {
 /// Returns the indexes of the keys that follow the `numkeys` argument at index `at`. The range is
 /// empty if `numkeys` is not a valid count or exceeds the number of remaining arguments.
 ///
-/// The spec of such a command has [`MOVABLE_KEYS`] and [`NO_KEYS`], and lists its keys through a
-/// [`VisitKeysFn`].
+/// The spec of such a command has [`MOVABLE_KEYS`], and lists its keys through a [`VisitKeysFn`].
 pub(super) fn counted_keys(args: Args<'_>, at: usize) -> Range<usize> {
     let number = if at < args.len() { parse_int(args.get(at)) } else { None };
     let number = number.and_then(|number| usize::try_from(number).ok());

@@ -1,8 +1,9 @@
 //! `DUMP` and `RESTORE`, which serialise a value to a self-describing payload and back.
 //!
 //! Payloads use Redis's layout ([`payload`](mod@payload)), so each server can restore the other's
-//! dumps. `DUMP` writes the formats of Redis 7.0 ([`mod@write`]), byte for byte where the order of
-//! elements is defined. `RESTORE` also reads the formats of older and newer versions ([`dumped`]).
+//! dumps. `DUMP` usually writes the formats of Redis 7.0 ([`mod@write`]), byte for byte where the
+//! order of elements is defined. `RESTORE` also reads the formats of older and newer versions
+//! ([`dumped`]).
 //!
 //! ```text
 //! DUMP      a value --write--> payload
@@ -10,7 +11,7 @@
 //! ```
 //!
 //! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use
-//! two *native* formats, which preserve encodings and have no size limit ([`backup`]). Only
+//! *native* formats, which preserve encodings and have no size limit ([`backup`]). Only
 //! `RESTORE-NATIVE` accepts the native formats, and only administrators may call it.
 //!
 //! An import reads the same formats from an RDB file ([`read_file`]). It decodes each value in the

@@ -7,10 +7,11 @@
 //! CLUSTER FENCE 8          from here on, the delayed write fails
 //! ```
 //!
-//! Each partition stores a *fence*: the lowest epoch whose writes it accepts. The fence only rises,
-//! so a delayed `CLUSTER FENCE` cannot revive a write. It is an item of the catalog table, and is
-//! checked when a write is applied, so all replicas decide alike. A partition without a fence
-//! accepts no epoch, because it may have lost its fence in a restart.
+//! A load tags each write with a number, its *epoch*. Each partition stores a *fence*: the lowest
+//! epoch whose writes it accepts. The fence only rises, so a delayed `CLUSTER FENCE` cannot revive
+//! a write. It is an item of the catalog table, and is checked when a write is applied, so all
+//! replicas decide alike. A partition without a fence accepts no epoch, because it may have lost
+//! its fence in a restart.
 
 use super::argv::Argv;
 use super::call::Call;

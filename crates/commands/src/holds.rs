@@ -1,8 +1,8 @@
 //! `CLUSTER HOLD`, `CLUSTER UNHOLD` and `CLUSTER HOLDS`, with which a migration suspends expiry and
-//! eviction. [`Tables::add_hold`](quorate_store::tables::Tables::add_hold) explains the effect.
+//! eviction. See [`Tables::add_hold`](quorate_store::tables::Tables::add_hold).
 //!
-//! A change locks all partitions of the storage class, like `FLUSHDB`. Every transaction therefore
-//! runs entirely with a hold or entirely without it.
+//! Adding or removing a hold locks all partitions of the storage class, like `FLUSHDB`. Every
+//! transaction therefore runs entirely with a hold or entirely without it.
 
 use super::call::Call;
 use super::error::{CommandError, CommandResult, SYNTAX};

@@ -37,7 +37,8 @@ pub struct SlowLogEntry {
     pub name: String,
 }
 
-/// The arguments of a command as the slow log keeps them: at most 32, of at most 128 bytes each.
+/// The arguments of a command as the slow log keeps them: the list is cut to 32 arguments, and each
+/// argument to 128 bytes. A note marks each cut.
 ///
 /// Every transaction copies its arguments in case it turns out to be slow, so they share one
 /// allocation. A length byte precedes each argument.

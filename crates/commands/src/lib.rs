@@ -34,7 +34,7 @@
 //! - An **operation** is a command, or part of one, addressed to one partition. It carries an
 //!   opcode instead of the command name.
 //! - A **table** is a Redis logical database, as chosen by `SELECT`.
-//! - A **session** serves one client connection. It answers commands that need no data from its own
+//! - A **session** serves one client connection. It answers commands such as `PING` from its own
 //!   state ([`client`]) and the node's statistics ([`stats`]).
 //! - An **effect** is a write made by a script, logged in place of the script.
 //!
@@ -45,7 +45,7 @@
 //!
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |
-//! | Planning | One command | `resolve`, [`gate`], [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
+//! | Planning | One command | `resolve`, [`gate`], `request_plan`, [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
 //! | | Transactions and scripts | [`transaction`], [`workspace`], [`ttl`], [`tracking`] |
 //! | | Blocked clients | [`blocked`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
@@ -53,7 +53,7 @@
 //! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events` |
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
-//! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`] |
+//! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive` |
 //! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes` |
 //! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `float`, `double` |
 //! | | Node state | [`stats`], [`settings`], [`latency`], [`histogram`] |

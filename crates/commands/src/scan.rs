@@ -13,9 +13,9 @@
 //! The position is a [`TableCursor`]. It names no partition or node, so it stays valid if a partition
 //! moves, splits or merges. The scan may then repeat some keys.
 //!
-//! On the cluster port, a scan covers only the node's [`NodeShare`], and the cursor has that share's digest.
-//! If the digest is outdated, ranges may have moved between shares, so the scan starts again and covers
-//! all ranges.
+//! On the cluster port, a scan covers only the node's [`NodeShare`], and the cursor has that
+//! share's digest. If the digest is outdated, slot ranges may have moved between shares, so the
+//! scan starts again and covers all ranges.
 
 use super::argv::{Argv, ArgvBuf};
 use super::cluster_mode::NodeShare;

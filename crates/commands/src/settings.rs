@@ -322,9 +322,11 @@ impl Settings {
     }
 
     /// Converts the percentages in the memory limits to bytes. `maxmemory` is relative to the
-    /// available memory, and precedes the tables' budgets, which are relative to it.
+    /// available memory. It is converted first, because the other limits are relative to
+    /// `maxmemory`.
     ///
-    /// Also enlarges the configured request limit to hold a value whose limit was raised at run time.
+    /// Also enlarges `client-query-buffer-limit` to fit a `proto-max-bulk-len` that was raised at
+    /// run time, and forces `noeviction` on eventual tables.
     fn resolve(&mut self) {
         const BUFFER: &str = "client-query-buffer-limit";
         const VALUE: &str = "proto-max-bulk-len";

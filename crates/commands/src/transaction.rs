@@ -1,8 +1,8 @@
 //! Redis transactions: `MULTI`, `EXEC` and `WATCH`.
 //!
-//! Between `MULTI` and `EXEC`, the session adds commands to a [`Queue`]. As in Redis, only the name
-//! and arity are checked before `EXEC`. [`Queue::plan`] then turns the queue into one transaction
-//! over all partitions involved:
+//! Between `MULTI` and `EXEC`, the session adds commands to a [`Queue`]. As in Redis, a command's
+//! arguments are not parsed before `EXEC`. [`Queue::plan`] then turns the queue into one
+//! transaction over all partitions involved:
 //!
 //! - A command that can run in its keys' partitions becomes operations for those partitions, in
 //!   queue order.
@@ -15,7 +15,8 @@
 //! - `DBSIZE` returns the partitions' key counts, corrected for the keys that earlier commands of
 //!   the transaction created or removed ([`KeyCount`]). The partitions count once, and each later
 //!   `DBSIZE` checks only the keys written since the previous one. Counting thus adds at most two
-//!   operations per key named in the transaction.
+//!   operations per key named in the transaction. In a read-modify-write or after a `SWAPDB`,
+//!   `DBSIZE` instead runs after the commit.
 //!
 //! - Connection, node and scan commands run in order after the commit. Their replies keep their
 //!   positions in the `EXEC` reply.

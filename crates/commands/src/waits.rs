@@ -6,7 +6,8 @@
 //! followers never run it.
 //!
 //! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's
-//! value, so it can be part of a transaction.
+//! value, so it can be part of a transaction. For example, `BLPOP a b` guards `a` when it pops from
+//! `b`.
 
 use super::call::Call;
 use super::codes;

@@ -4,7 +4,8 @@
 //! [`effects`], each addressed to one partition. Nothing outside the workspace changes, so an
 //! aborted run has no side effects.
 //!
-//! The leader of a replicated partition can undo writes, so a script needs no copies there: see `direct`.
+//! The leader of a replicated partition can undo writes, so a script can run there without copies:
+//! see `direct`.
 
 mod direct;
 mod replay;

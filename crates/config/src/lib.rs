@@ -1,8 +1,8 @@
 //! Parses `cluster.yaml` into a validated [`Config`].
 //!
-//! One file describes the whole cluster and is the same on every node. A command-line option
-//! selects which node a process is. Every setting is validated during parsing, and errors include
-//! the line number, so no other code needs to check a setting again.
+//! One file describes the whole cluster and is usually the same on every node. A command-line
+//! option selects which node a process is. Settings are validated during parsing, and an error
+//! names the line or the variable at fault.
 //!
 //! # Example
 //!
@@ -18,7 +18,7 @@
 //!
 //! A *table* is a keyspace chosen with `SELECT`. Its *storage class* ([`Class`]) is its consistency
 //! mode, replica count and durability. This file has two classes: table 1 is unreplicated and in
-//! memory, and the other 15 tables default to three synced replicas. Each class gets its own 60
+//! memory, and the other 15 tables default to three synced replicas. Each class gets its own
 //! partitions.
 //!
 //! # Which settings must match

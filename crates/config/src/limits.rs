@@ -57,7 +57,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the default limits of a node with `memory` bytes available, or 0 if that is unknown.
+    /// Returns the default limits of a node with `memory` bytes available. `memory` is 0 if the
+    /// amount is unknown.
     ///
     /// A replicated write needs about ten times its size in buffers. One request of a 32nd of the
     /// memory therefore still fits beside full tables.

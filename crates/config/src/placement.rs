@@ -91,9 +91,9 @@ impl Config {
 
     /// Returns the partition that stores scripts, functions and users.
     ///
-    /// It is the first partition of the first class that ranks highest by being strong, then having
-    /// a log, then replica count. The cluster map records the choice, because replica counts can
-    /// change.
+    /// It is the first partition of the first class that ranks highest by not being eventual, then
+    /// having a log, then replica count, then being strong. The cluster map records the choice,
+    /// because replica counts can change.
     pub fn catalog(&self) -> PartitionId {
         if let Some(catalog) = self.catalog {
             return catalog;

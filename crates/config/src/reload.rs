@@ -20,7 +20,8 @@ impl Config {
     /// Adopts the fields of `new` that a running node can apply. Returns the name and the effect of
     /// each field that differs.
     ///
-    /// A field that needs a restart keeps its value, so every later reload reports it again.
+    /// A field that needs a restart or `admin apply` keeps its value, so later reloads report it
+    /// again.
     pub fn reload(&mut self, new: &Config) -> Vec<(String, ReloadEffect)> {
         use ReloadEffect::{Applied, NeedsAclLoad, NeedsApply, NeedsRestart};
         let mut changes = Vec::new();

@@ -1,7 +1,8 @@
 //! Security settings: users, certificates and secrets.
 //!
-//! A `Config` stores only the locations of secrets. A node reads a secret when it needs it, so
-//! tools can use the same file on a machine that has none of the secrets.
+//! A `Config` stores only the location of a secret that is given as a file or an environment
+//! variable. A node reads the secret when needed, so tools can use the same file on a machine that
+//! has none of the secrets.
 
 mod read;
 

@@ -18,7 +18,7 @@ impl Group {
     /// - This replica is not a voter.
     /// - Its follower lease is active.
     /// - It is installing a snapshot, or it is the only voter and its log is not fully persisted.
-    /// - Its disk is stalled.
+    /// - Its disk is stalled: a write has been pending for an election timeout.
     pub fn campaign(&mut self) {
         if matches!(self.raw.raft.state, StateRole::Leader | StateRole::Candidate)
             || !self.raw.raft.promotable()
@@ -123,8 +123,8 @@ impl Group {
     /// Campaigns at the leader's request, once all committed entries are applied.
     ///
     /// The raft crate ignores the request while a membership change is unapplied. The leader does
-    /// not repeat it, and would block its writes for an election timeout. Waiting is safe, because
-    /// the network could have delayed the request just as well.
+    /// not repeat the request, and would block its writes for an election timeout. Waiting is safe,
+    /// because the network could have delayed the request just as well.
     pub(super) fn accept_transfer(&mut self) {
         let log = &self.raw.raft.raft_log;
         if let Some(request) = self.deferred_transfer.take_if(|_| log.applied >= log.committed)

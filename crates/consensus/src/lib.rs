@@ -30,8 +30,9 @@
 //!    need not be one of the two.
 //! 5. The caller applies the entry and calls [`Group::applied`].
 //!
-//! Every message in the output is safe to send immediately. A message that needs no disk write is
-//! delayed only by earlier writes, because the raft crate's `Ready` batches are persisted in order.
+//! Every message in the output is safe to send immediately. The group may withhold even a message
+//! that needs no disk write until earlier writes finish, because the raft crate's `Ready` batches
+//! are persisted in order.
 //!
 //! # Persistent state
 //!
@@ -390,7 +391,8 @@ impl Group {
     /// A confirmed request also renews the lease, counted from when the request was sent, unless
     /// leadership was handed over in this term.
     ///
-    /// Frequent calls are cheap: calls made while a request is in flight share the next request.
+    /// Frequent calls are cheap: while a request is in flight, calls share the next one, which is
+    /// sent at most every 10 ms.
     pub fn request_read_index(&mut self, now: Now) -> Option<ReadIndexTicket> {
         self.advance_clock(now);
         if !self.is_serving() {

@@ -152,8 +152,9 @@ impl TryFrom<&ConfState> for Members {
 /// A membership change.
 ///
 /// Every quorum before the change overlaps every quorum after it, provided that each change is
-/// proposed only after the previous one is applied. A change either adds or removes a single voter
-/// (Ongaro 2014, 4.1), or uses a joint configuration, which the leader leaves automatically.
+/// proposed only after the previous one is applied. A change of voters either adds or removes a
+/// single voter (Ongaro 2014, 4.1), or uses a joint configuration, which the leader leaves
+/// automatically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a replica as a learner.

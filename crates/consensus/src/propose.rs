@@ -56,7 +56,7 @@ impl Group {
     }
 
     /// Proposes a membership change. Returns `None` unless this replica is a serving leader, the
-    /// change is valid and no other change is pending.
+    /// change is valid, and no other change or leadership transfer is pending.
     ///
     /// A leader cannot remove itself; it must transfer leadership first. It can replace itself, but
     /// the group then stays in the joint configuration until one of the new voters leads.

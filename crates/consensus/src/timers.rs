@@ -54,7 +54,7 @@ impl Ticks {
 /// The raft crate draws timeouts from the thread's random generator, which cannot be seeded. We
 /// override its timeout after every call into the crate and, like the crate, draw a new one when
 /// the term or role changes. Each initial voter draws from a disjoint set of values, so that two
-/// replicas do not campaign simultaneously and split the vote.
+/// replicas rarely campaign simultaneously and split the vote.
 pub(crate) struct Timeouts {
     rng: Random,
     /// The minimum timeout, in ticks. Every timeout is less than twice this value.

@@ -1,7 +1,7 @@
 //! The limit on a leader's unacknowledged appends per follower.
 //!
-//! The raft crate counts appends, not bytes. With a window of 256 appends, entries of 1 MiB would
-//! queue 256 MiB for a slow follower, so the count shrinks as entries grow.
+//! The raft crate counts appends, not bytes. With a window of 64 appends, entries of 1 MiB would
+//! queue 64 MiB for a slow follower, so the count shrinks as entries grow.
 
 use crate::log::Log;
 use raft::Raft;

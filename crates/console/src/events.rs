@@ -1,7 +1,7 @@
 //! The events that each node observes, and their merging into one timeline.
 //!
-//! Several nodes record the same occurrence, so that it survives the failure of any of them. The
-//! timeline shows it once:
+//! Several nodes may record the same occurrence, which then survives the failure of any of them.
+//! The timeline shows it once:
 //!
 //! | Events | Merged by |
 //! | --- | --- |

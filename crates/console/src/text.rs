@@ -1,6 +1,6 @@
 //! The display of keys and values, which are arbitrary bytes from untrusted clients.
 //!
-//! The browser inserts all text as text, so HTML needs no escaping here. This module escapes the
+//! The browser inserts all text as text, so HTML needs no escaping here. This module escapes some
 //! characters that could make one key look like another: invalid UTF-8, control characters, and
 //! invisible characters such as those that reverse the direction of writing.
 

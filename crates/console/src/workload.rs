@@ -1,7 +1,7 @@
 //! The Workload view: commands, hot keys, large keys, lock contention, the slow log and clients.
 //!
-//! Each worker thread reports a [`NodeWorkload`]. [`NodeWorkload::add`] combines those of a node,
-//! and then those of all nodes. [`view`] removes what the user may not see.
+//! Each worker thread reports a [`NodeWorkload`]. [`NodeWorkload::add`] combines the reports of a
+//! node's threads, and then the totals of all nodes. [`view`] removes what the user may not see.
 //!
 //! Rates are integers, in events per 1,000 seconds.
 

@@ -36,7 +36,7 @@
 //! outcomes.
 //!
 //! A given seed produces the same request sequence on each thread. The assignment of requests to
-//! connections depends on the order in which replies arrive.
+//! connections, and the keys that `ycsb-d` reads, depend on the order in which replies arrive.
 
 #![forbid(unsafe_code)]
 // The generator runs outside the nodes and measures real time, so it may use the system clock.

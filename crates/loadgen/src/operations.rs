@@ -10,7 +10,8 @@
 //! | `bank` | 100% transfer between two accounts | Uniform |
 //!
 //! The etcd driver in `bench/etcd` compiles this file too, with `keys`, `requests`, `schedule` and
-//! `stats`, so that both generators send the same operations. These files must not use others.
+//! `stats`, so that both generators send the same operations. These files must not use the crate's
+//! other modules.
 
 use crate::requests::{OPENING_BALANCE, Preset};
 use std::collections::VecDeque;
@@ -56,8 +57,8 @@ impl Operation {
 
 /// One thread's endless stream of operations.
 ///
-/// Threads share no state. They take turns in numbering new keys, and each thread reads only the
-/// prefilled keys and its own finished inserts.
+/// Threads share no state. The numbers of their new keys are interleaved, and each thread reads
+/// only the prefilled keys and its own finished inserts.
 #[derive(Debug)]
 pub(crate) struct Operations {
     preset: Preset,

@@ -5,8 +5,8 @@
 //! `ROLE`. That reply also excludes a Redis replica until it is promoted.
 //!
 //! The helper takes the targets in turn, but avoids one that failed recently. If it avoids them
-//! all, it takes the one whose penalty ends first. A silent target therefore costs at most one
-//! timeout, not one for each connection.
+//! all, it takes the one whose penalty ends first. While another target works, a silent one
+//! therefore does not cost a timeout for each connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;

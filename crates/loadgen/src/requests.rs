@@ -158,8 +158,9 @@ enum Number {
 /// A template for a custom command, as space-separated arguments:
 /// `HSET user:{1000} field:{10} value`.
 ///
-/// `{100}` is replaced by a random number below 100, and `{}` by a counter. Both are zero-padded to
-/// 12 digits, like keys. The argument `;` separates commands, which together count as one request.
+/// `{100}` is replaced by a random number below 100, and `{}` by the thread's request counter. Both
+/// are zero-padded to 12 digits, like keys. The argument `;` separates commands, which together
+/// count as one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
     /// The encoded commands, with zeros in place of the numbers.

@@ -2,8 +2,8 @@
 //!
 //! Sockets are registered once, for edge-triggered read and write events. An event fires when data
 //! arrives or send buffer space becomes free, so a batch costs one read and one write and no
-//! re-registration. A read that does not fill the buffer has drained the socket, and later data
-//! triggers a new event.
+//! re-registration. Without TLS, a read that does not fill the buffer has drained the socket, and
+//! later data triggers a new event.
 //!
 //! A connection is idle, has one batch or operation in flight, or is being replaced.
 

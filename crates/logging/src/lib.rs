@@ -12,7 +12,7 @@
 //! Several nodes can run in one process and share the logger. Each worker thread belongs to one
 //! node, and labels its lines with that node's id ([`set_node`]).
 //!
-//! A logging thread only pushes its line onto a bounded queue, which a dedicated writer thread
+//! A thread that logs only pushes its line onto a bounded queue, which a dedicated writer thread
 //! drains. A blocked or closed standard error, or a full disk, therefore stalls no other thread.
 //! Lines that cannot be queued or written are dropped and counted ([`dropped`]), and the writer
 //! logs the count once output resumes.

@@ -2,8 +2,8 @@
 //!
 //! Work is counted in units of about a nanosecond. A Lua instruction has no fixed cost: one
 //! comparison or one call to `next` may read a whole string or table. The estimated cost therefore
-//! scales with the largest allocation that the script can reach, so large allocations make host
-//! polls more frequent.
+//! scales with the largest allocation that the script can reach, so after a large allocation the
+//! run polls its host for an interruption more often.
 
 use std::cell::Cell;
 

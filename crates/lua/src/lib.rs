@@ -19,7 +19,7 @@
 //!   tracks memory use. A script cannot catch a [`Stop`] or an out-of-memory condition.
 //! * **Runs are isolated and repeatable.** Shared tables are read-only, and settings are reset for
 //!   each run. A run repeated with the same replies and the same seed behaves identically,
-//!   unless it reads `os.clock`.
+//!   unless it observes the interpreter itself, as through `os.clock` or `gcinfo`.
 //! * **A script cannot crash the process.** Bytecode is rejected, and all recursion is bounded.
 //!
 //! # Example

@@ -455,7 +455,7 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Takes a large follower's state out of its partition, so that the caller can free it before
+    /// Takes a follower's large state out of its partition, so that the caller can free it before
     /// loading the leader's snapshot at `index`. The node may lack the memory for both.
     ///
     /// Returns `None` if the state must stay, for example because raft rejects the snapshot's

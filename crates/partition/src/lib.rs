@@ -3,9 +3,9 @@
 //!
 //! A partition executes single operations and its parts of multi-partition transactions. All
 //! replicas must reach the same state, and a prepared transaction must survive a leader change.
-//! Every change is therefore in the raft log, and a new leader rebuilds its locks from the
-//! replicated state. This crate performs no I/O: callers pass in messages and the time, and execute
-//! the returned effects.
+//! A replicated partition therefore puts its changes in the raft log, and a new leader rebuilds its
+//! locks from the replicated state. This crate performs no I/O: callers pass in messages and the
+//! time, and execute the returned effects.
 //!
 //! # Terms
 //!
@@ -32,8 +32,8 @@
 //!
 //! Each mutation is *proposed* with a *completion*, the action to run once it is committed. An
 //! in-memory partition applies the mutation immediately. A replicated partition passes it to its
-//! proposal pipeline and continues when raft commits the entry. Its leader has executed the writes
-//! within the partition by then, and only their replies have waited: see the module `local`.
+//! proposal pipeline and continues when raft commits the entry. Its leader executes most
+//! single-partition writes before the commit, and only their replies wait: see the module `local`.
 //!
 //! # Example
 //!

@@ -1,11 +1,11 @@
 //! This node's replica of a partition, with the log that feeds it and the clock that timestamps its
 //! mutations.
 //!
-//! An in-memory partition has no log, and applies each mutation at once. The leader of a replicated
-//! partition also executes each write at once, on its current state. It then adds the write to the
-//! open entry, and *holds* the reply until that entry commits. If the entry is lost instead, the
-//! tables undo the write. This is the order of a database with a write-ahead log, and of MemoryDB
-//! (SIGMOD 2024).
+//! An in-memory partition normally has no log, and applies each mutation at once. The leader of a
+//! replicated partition also executes each write at once, on its current state. It then adds the
+//! write to the open entry, and *holds* the reply until that entry commits. If the entry is lost
+//! instead, the tables undo the write. This is the order of a database with a write-ahead log, and
+//! of MemoryDB (SIGMOD 2024).
 //!
 //! A reply that logs nothing is held too, if it could reveal an uncommitted write or a stale state:
 //!

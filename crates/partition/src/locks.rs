@@ -2,7 +2,7 @@
 //!
 //! An uncontended lock is taken here without a message. A request that conflicts is queued at the
 //! node's lock manager, which orders the waiters and resolves deadlocks. This module reports every
-//! change of a contended key to that manager.
+//! release of a contended lock to that manager.
 
 use crate::effect::PartitionEffect;
 use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};

@@ -11,7 +11,8 @@
 //! - The leader is deposed, and observes neither before a timeout: the outcome is unknown.
 //!
 //! Transaction outcomes are logged as *markers*. No client waits for markers, so they are prepended
-//! to the next entry. They get their own entry only when the partition is idle.
+//! to the next entry. They get their own entry when the partition is idle, or before a leadership
+//! transfer.
 
 use crate::op::{OpOutcome, OpWaiter, Parked};
 use crate::record::{EntryWriter, OutcomeMarker};

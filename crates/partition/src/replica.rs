@@ -3,10 +3,10 @@
 //! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`] applies
 //! the log to both.
 //!
-//! A replica changes only by applying log entries ([`Replica::apply_entry`], or [`Replica::apply`]
-//! for a single mutation). Entries are applied in order and at their logged timestamps, so the same
-//! log always produces the same state. Leader-only state, such as locks, queues and parked
-//! requests, is outside it.
+//! The replicated state changes by applying log entries ([`Replica::apply_entry`], or
+//! [`Replica::apply`] for a single mutation). Entries are applied in order and at their logged
+//! timestamps, so the same log always produces the same state. Most leader-only state, such as
+//! locks, queues and parked requests, is outside the replica.
 //!
 //! A leader's tables are ahead of the log in two ways. First, it executes writes before it proposes
 //! them, records how to undo them, and skips them when their entry commits

@@ -9,11 +9,11 @@
 //! | "QRSN" | version | head | intents | outcomes | finished | watermark | items, pages | end |
 //! ```
 //!
-//! Each part after the version is a block of [`pages`]. The head gives each table's item count, so
-//! that the tables can be allocated up front. The end block repeats the total, so that a truncated
-//! stream is detected. Every block has a checksum over its kind and content, because snapshots
-//! cross disks and networks and are stored for a long time. A corruption error gives the byte
-//! offset of the affected block.
+//! Each part after the version consists of blocks (see [`pages`]). Only eventual partitions have a
+//! watermark. The head gives each table's item count, so that the tables can be allocated up front.
+//! The end block repeats the total, so that a truncated stream is detected. Every block has a
+//! checksum over its kind and content, because snapshots cross disks and networks and are stored
+//! for a long time. A corruption error gives the byte offset of the affected block.
 
 use crate::replica::{MAGIC, Replica, SnapshotHead, VERSION};
 use quorate_base::error::Damaged;

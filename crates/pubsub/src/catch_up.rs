@@ -8,11 +8,11 @@
 //! - Its node has just started. Node 2 serves as soon as it has reached node 1, which can be before it has
 //!   a link to node 3, or even knows that node 4 has joined.
 //!
-//! In both cases the thread runs a *catch-up*, and holds its messages until that ends. It sends a probe
-//! to every peer, including a peer whose link comes up during the catch-up. Each thread of the peer replies
-//! on its own connection, behind the updates that it has sent there. One reply for the whole node could
-//! overtake them. A reply also has the revision of the peer's cluster map, from which node 2 learns that its
-//! own list of members is out of date.
+//! In both cases the thread runs a *catch-up*, and holds its messages until that ends or times out.
+//! It sends a probe to every peer, including a peer whose link comes up during the catch-up. Each
+//! thread of the peer replies on its own connection, behind the updates that it has sent there. One
+//! reply for the whole node could overtake them. A reply also has the revision of the peer's
+//! cluster map, from which node 2 learns that its own list of members is out of date.
 //!
 //! Catch-ups are numbered. A message waits only for the stalls that preceded it, so a thread that stalls
 //! all the time still publishes.

@@ -9,7 +9,8 @@
 //!  MSET a 1 b 2     a: prepared ── b: committed ── sync 7 ── sync 7 acknowledged ──▶ [a, b]
 //! ```
 //!
-//! Keys are dropped only if their transaction aborts. If its outcome is lost, a timeout sends them.
+//! The keys of an aborted transaction are dropped. After a timeout or at the memory limit, keys are
+//! sent without waiting for the outcome.
 
 use quorate_base::ids::{Millis, TxnId};
 use quorate_store::events::TxnStage;

@@ -1,7 +1,7 @@
 //! Cluster-wide pub/sub: subscribers on any node receive messages published on any other node.
 //!
 //! Broadcasting every message to every node would not scale, and `PUBLISH` must return the number
-//! of receivers. Each worker thread therefore has an [`SubscriptionTable`], which holds its own
+//! of receivers. Each worker thread therefore has a [`SubscriptionTable`], which holds its own
 //! subscribers and the subscriber counts of all other worker threads in the cluster. A publisher
 //! finds the destinations and computes its reply locally.
 //!

@@ -42,8 +42,8 @@ fn has_special_after_star(pattern: &[u8]) -> bool {
 /// Estimates the worst-case cost of matching a channel against a pattern, in 64ths of a step per
 /// byte of the channel name.
 ///
-/// Plain text after a `*` is found by a substring search in linear time. If other special
-/// characters follow the `*`, the pattern must be tried at every position.
+/// Plain text after a `*` is found by a substring search in linear time. If `?`, `[` or `\` follows
+/// the `*`, the estimate is pessimistic: one step per byte of the pattern.
 pub(crate) fn pattern_cost(pattern: &[u8]) -> usize {
     match has_special_after_star(pattern) {
         true => super::TOPIC_BYTES * pattern.len(),

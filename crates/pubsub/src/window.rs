@@ -1,8 +1,8 @@
 //! Flow control for the publish batches sent to one node.
 //!
-//! If the window is full, publishers wait for a responsive node. Batches for a suspected node are
-//! dropped instead. That leaves a *gap*, which must be reported because the node may have missed
-//! key invalidations.
+//! The *window* limits the unacknowledged bytes. While it is full, publishers wait. If the node is
+//! suspected to have failed, the batches that do not fit are dropped instead. That leaves a *gap*,
+//! which must be reported because the node may have missed key invalidations.
 
 use quorate_base::ids::Incarnation;
 use std::collections::BTreeMap;

@@ -167,7 +167,8 @@ impl RequestParser {
     }
 
     /// Parses the next request in `buf`, or returns `None` if it is incomplete. `buf` must contain
-    /// the same bytes as in the previous call, followed by any newly received bytes.
+    /// the same bytes as in the previous call, less the discarded bytes, followed by any newly
+    /// received bytes.
     ///
     /// After an error, the caller must close the connection.
     // Without the hints, the Sentinel port's call would prevent inlining on the data port.

@@ -1,7 +1,7 @@
 //! Parsers for server replies.
 //!
-//! [`ReplyReader`] only finds the end of each reply, which is enough for a load generator.
-//! [`Value::parse`] decodes a complete reply. Both support RESP2 and RESP3.
+//! [`ReplyReader`] finds the end of each reply without building a value, which is enough for a load
+//! generator. [`Value::parse`] decodes a complete reply. Both support RESP2 and RESP3.
 
 use quorate_commands::dump::export::ImageHandle;
 use quorate_commands::reply::Reply;

@@ -7,8 +7,8 @@
 //! For example, while a call on `queue:id` commits, 50 clients send calls on that key. These form
 //! the next batch, which takes one commit instead of 50.
 //!
-//! One call must not fail or delay the rest of its batch, so a batch that is rejected or stalls is
-//! [`split`].
+//! One call must not fail or delay the rest of its batch, so a batch that is rejected or waits too
+//! long for a lock is [`split`].
 
 use super::call::{CallList, ScriptCall};
 use super::job::Job;
@@ -206,7 +206,7 @@ pub struct GroupSplit<T> {
 }
 
 /// Splits a group whose transaction was refused, so that only the call that caused the refusal
-/// fails.
+/// fails. A client with several calls receives the refusal, and retries them one by one.
 ///
 /// Calls that wait for the same reason stay together. Otherwise a failover or a contended key would
 /// turn a batch into hundreds of transactions that compete for the same locks.

@@ -5,7 +5,8 @@
 //!    header: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 | port, 2 |
 //! ```
 //!
-//! The numbers are sizes in bytes.
+//! The numbers are sizes in bytes. `keys` in the header counts the declared keys. `port` is not a
+//! TCP port number: it encodes whether the call came through the cluster port, and for which slot.
 
 use crate::program::Program;
 use quorate_acl::denials::DenialReason;

@@ -1,8 +1,8 @@
 //! Decides where the script calls of a pipeline run.
 //!
 //! A script may access any key, so two calls of one connection could conflict even if their
-//! declared keys differ. To keep their order, only one *group* of consecutive calls is in flight at
-//! a time. A group runs in one of two ways:
+//! declared keys differ. To keep their order, only one *group* of a connection's consecutive calls
+//! is in flight at a time. A group runs in one of two ways:
 //!
 //! - In place: without locks, in the Bucket that leads its keys. Such a group may include ordinary
 //!   operations.

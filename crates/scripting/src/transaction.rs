@@ -123,9 +123,9 @@ fn decode(op: &Op<'_>) -> Option<(Batch, Vec<Watched>)> {
 }
 
 impl Evaluator {
-    /// Runs the calls of a transaction, and appends its result. As after [`Evaluator::run`], its
-    /// effects stay in the workspace. Returns the tables in which the calls have started, which
-    /// differ after a `SELECT`.
+    /// Runs the calls of a transaction, and appends the result to `replies`. As after
+    /// [`Evaluator::run`], the effects stay in the workspace. Returns the tables in which the calls
+    /// have started, which differ after a `SELECT`.
     ///
     /// Returns an error if the transaction must be retried, usually under locks. Only that path can
     /// undo a single call that exceeds a limit, or abort all calls for lack of memory. It also

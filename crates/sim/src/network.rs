@@ -2,8 +2,8 @@
 //!
 //! Messages from one actor to another arrive in order, or are lost when the link breaks. There is
 //! no order between different pairs of actors. If a sender considers the receiver lost or
-//! suspected, every third node also forwards the relayable messages, in any order relative to other
-//! traffic.
+//! suspected, each of the other nodes also forwards the relayable messages, in any order relative
+//! to other traffic.
 
 use super::world::{NODES, PARTITIONS, World, node_id};
 use bytes::Bytes;

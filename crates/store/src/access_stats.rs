@@ -5,8 +5,8 @@
 //! | is new | hits   | time of the last access, in seconds, mod 2^24 |
 //! ```
 //!
-//! Reads update these bytes, so they differ between replicas and never affect a write. Only tables
-//! with an eviction policy count hits.
+//! Reads update these bytes, so they differ between replicas and must not affect the result of a
+//! logged write. Only tables with an eviction policy count hits.
 
 const SECONDS: u32 = (1 << 24) - 1;
 const HITS_SHIFT: u32 = 24;

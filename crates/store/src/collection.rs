@@ -3,8 +3,8 @@
 //! An operation that changes a collection receives a [`Draft`] from
 //! [`Tables::edit`](super::tables::Tables::edit). A packed collection is copied out of its item,
 //! and copied back if it changed. A large collection is edited in place. A packed collection that
-//! outgrows the [`Thresholds`] is converted during the edit. The per-type modules, such as
-//! [`hash`](super::hash), operate on drafts.
+//! outgrows its size limit (for most types, the [`Thresholds`]) is converted during the edit. The
+//! per-type modules, such as [`hash`](super::hash), operate on drafts.
 
 use crate::key::KeyHasher;
 use crate::large::Large;

@@ -275,8 +275,9 @@ impl KeyEventLog {
 
     /// Records the expiry of a key or of some of its hash fields.
     ///
-    /// In an eventual table this records only an unnamed change, because deleted keys count as
-    /// expired there and each replica detects expiry independently.
+    /// In an eventual table this records only a change, which invalidates caches but sends no
+    /// keyspace notification. The reason is that deleted keys count as expired there and each
+    /// replica detects expiry independently.
     pub fn expire(&mut self, table: TableIndex, key: &[u8], expired: Expired, is_eventual: bool) {
         let events: &[EventCode] = match expired {
             _ if is_eventual => &[CHANGED],

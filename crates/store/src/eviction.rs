@@ -19,7 +19,8 @@
 //!   when a key returns soon after failing probation, and shrinks when a key returns soon after
 //!   leaving the main set. Workloads that favour recent keys otherwise do worse than with LRU.
 //!
-//! The random, TTL and LRM policies use the sweep to draw samples, and evict the best key of each.
+//! The random, TTL and LRM policies use the sweep to draw samples, and evict the best key of each
+//! sample.
 //!
 //! The choice depends on reads, so it is not deterministic. The leader chooses, and logs each
 //! victim's removal.

@@ -8,7 +8,7 @@
 //!                    |
 //!   region:      | block | block | ..            up to 256
 //!                   |
-//!   block:       | tags and lengths | free | bodies |       up to 2 KiB
+//!   block:       | tags and lengths | free | bodies |       normally up to 2 KiB
 //! ```
 //!
 //! - **Lookup time**: hashes are uniformly distributed, so a lookup estimates the index of the
@@ -16,7 +16,8 @@
 //!   cache misses for the block's headers and for the element, which share one allocation.
 //! - **Memory**: the overhead is two bytes per set member and three per hash field, plus a share of
 //!   the block's free space (see `bytes`).
-//! - **No long pauses**: the largest structure that is ever moved is one region's list of blocks.
+//! - **No long pauses**: growth splits one block or region at a time, and never rehashes the whole
+//!   collection.
 //! - **Clones** share regions and blocks. A write copies only the shared ones that it modifies.
 //!
 //! Elements are ordered by hash only. A scan makes one ascending pass over the hash space, so it

@@ -18,7 +18,7 @@
 //! A [large](Large) collection is stored outside the item. The item's value is then an 8-byte
 //! owning pointer.
 //!
-//! All unsafe code for item memory is in this file. An [`Item`] or [`ItemRef`] always points to an
+//! Only this file reads or writes the layout. An [`Item`] or [`ItemRef`] always points to an
 //! allocation that its header describes accurately. Every access uses the raw pointer from the
 //! allocator. A reference to the header would not permit access to the bytes after it.
 

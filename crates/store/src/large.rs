@@ -1,12 +1,13 @@
 //! Large collections of any type, which an item references by pointer.
 //!
-//! A small collection is [packed](crate::packed) inside its item. Once it exceeds the
-//! [`Thresholds`](crate::collection::Thresholds) it becomes large, and is never converted back.
+//! A small collection is [packed](crate::packed) inside its item. Once it exceeds its size limit
+//! (for most types, the [`Thresholds`](crate::collection::Thresholds)) it becomes large, and is
+//! never converted back.
 //!
-//! Large collections consist of copy-on-write blocks. A clone takes microseconds regardless of
-//! size, and a change copies only the shared blocks that it touches. Snapshots, backups and
-//! transactions can therefore read a point-in-time version while writes continue. A collection is
-//! serialised in *pieces* of bounded size. Only the pieces of lists and streams are ordered.
+//! Large collections consist of copy-on-write blocks. A clone copies no elements, and a change
+//! copies only the shared blocks that it touches. Snapshots, backups and transactions can therefore
+//! read a point-in-time version while writes continue. A collection is serialised in *pieces* of
+//! bounded size. Only the pieces of lists and streams must be loaded in order.
 
 use crate::encoding::Encoding;
 use crate::fields::{Fields, MemberSet};

@@ -24,9 +24,9 @@
 //! bytes). Numbers are little-endian. Markers e4 to ef and fd to ff are unused. The overhead is two
 //! bytes per collection plus two bytes per element shorter than 128 bytes.
 //!
-//! - **Canonical encoding**: a string that parses as an integer is stored as an integer, and every
-//!   number uses the fewest bytes possible. Equal elements therefore have equal entries, and a
-//!   lookup compares encoded values without formatting integers.
+//! - **Canonical encoding**: a string that is a canonical integer (`7`, but not `007`) is stored as
+//!   an integer, and every number uses the fewest bytes possible. Equal elements therefore have
+//!   equal entries, and a lookup compares encoded values without formatting integers.
 //!
 //! - **Reverse traversal**: lists are popped at both ends, and sorted sets are read backwards.
 //!   Without the trailing marker, reaching the last element would require a scan of all entries,
@@ -37,10 +37,10 @@
 //! - **Pairs**: a hash alternates keys and values. A sorted set alternates members and scores,
 //!   ordered by score and then by member.
 //!
-//! - **Scores** are stored as integers when that is lossless (-0.0 would lose its sign), and
-//!   otherwise as the raw eight bytes of the `f64`. An order-preserving encoding would gain
-//!   nothing, because scores are found by linear scan. It would also distinguish -0.0 from 0.0,
-//!   which are equal scores.
+//! - **Scores** are stored as integers if they are whole and within ±2^53 (except -0.0, which would
+//!   lose its sign), and otherwise as the raw eight bytes of the `f64`. An order-preserving
+//!   encoding would gain nothing, because scores are found by linear scan. It would also
+//!   distinguish -0.0 from 0.0, which are equal scores.
 //!
 //! [`Packed`] reads a collection and [`PackedMut`] edits one. Both find positions by linear scan,
 //! so they suit a few hundred elements, although they work slowly up to [`ENTRIES_MAX`]. Untrusted
@@ -421,7 +421,7 @@ struct FoundPair {
     score: f64,
 }
 
-/// A packed collection that is edited in place. Each edit shifts the following bytes once.
+/// A packed collection that is edited in place. An edit shifts the following bytes.
 ///
 /// The bytes should pass [`check`]. Editing invalid bytes produces garbage, but takes bounded time
 /// and causes no additional panics.

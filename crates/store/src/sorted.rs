@@ -20,9 +20,9 @@
 //! # Memory
 //!
 //! A leaf stores the whole entry: score, fingerprint, length and member. That is 10 bytes plus the
-//! member. An index cell takes 4 bytes, at a load factor between 2/3 and 6/7. A leaf's allocation
-//! is its content, up to 4 KiB, rounded up to an allocator size class. Neighbouring leaves move
-//! entries into the resulting slack.
+//! member. A member over 254 bytes has its own allocation. An index cell takes 4 bytes, at a load
+//! factor between 2/3 and 6/7. A leaf's allocation is its content, up to 4 KiB, rounded up to an
+//! allocator size class. Neighbouring leaves move entries into the resulting slack.
 //!
 //! With random scores, the overhead per member is 17.8 bytes for 16-byte members, 19.2 for 32-byte
 //! members and 21.9 for 64-byte members. After heavy churn it is 18.9 bytes for 16-byte members
@@ -49,7 +49,8 @@
 //!
 //! # Limits
 //!
-//! The index supports 2^28 leaves, which is more than 500 GB.
+//! The index supports 2^28 leaves, which is more than 500 GB. Cells give up tag bits when a leaf
+//! number needs more than 20 bits.
 
 mod index;
 mod leaf;
@@ -286,7 +287,7 @@ impl SortedSet {
         removed
     }
 
-    /// Visits at least `budget` entries in unspecified order, starting at `cursor`, and returns the
+    /// Visits about `budget` entries in unspecified order, starting at `cursor`, and returns the
     /// next cursor. A scan starts and ends with cursor 0. Cursors are less than 2^48.
     ///
     /// A cursor stays valid across all changes: a member that is present throughout the scan is

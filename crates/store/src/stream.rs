@@ -9,7 +9,7 @@
 //! ```
 //!
 //! All data is stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes constant
-//! time, and each later write copies one block of a few kilobytes.
+//! time, and a later write copies only the blocks that it changes, usually a few kilobytes each.
 //!
 //! - **Memory**: a block stores its field names once and delta-encodes ids. The overhead is four or
 //!   five bytes per entry, and a stream with one entry takes about 200 bytes in total.

@@ -16,9 +16,9 @@
 //!                         item: key, value and expiry in one allocation
 //! ```
 //!
-//! - **Splits copy nothing.** Segments divide by slot first, so a partition can pass a range of slots on
-//!   as whole segments: see [`blocks`]. A slot with more than about 800 keys, as with a hash tag, gets a
-//!   nested directory.
+//! - **Cheap partition splits.** Segments divide by slot first, so a partition can pass a range of
+//!   slots on as whole segments: see [`blocks`]. A slot with more than about 800 keys, as with a
+//!   hash tag, gets a nested directory.
 //!
 //! - **No pause for growth.** A full segment doubles from 16 cells up to 1024, and then splits in
 //!   two on the next bit. Doubling needs only the tags. Splitting rehashes the roughly 800
@@ -29,9 +29,10 @@
 //!   reading them. A batch can overlap its misses: it prefetches the cells of all its keys, then
 //!   the items, and then runs the operations. See [`Lookahead`].
 //!
-//! - **Low overhead.** A cell takes eight bytes, and 50% to 80% of the cells are occupied.
+//! - **Low overhead.** A cell takes eight bytes, and 40% to 80% of a growing table's cells are
+//!   occupied.
 //!
-//! - **Hash flooding.** Keys that collide in the top bits would double the directory without bound,
+//! - **Hash flooding.** Keys that collide in the top bits would keep doubling a nested directory,
 //!   so its size is limited relative to the number of segments ([`DIRECTORY_SLACK`]). At the limit,
 //!   the segment grows beyond 1024 cells instead. Keys with identical hashes only make lookups
 //!   slow. The hash seed keeps clients from crafting such keys.

@@ -2,7 +2,7 @@
 //!
 //! The allocator caches the memory that a thread frees, and purges that cache only when the thread
 //! allocates again. An idle node would therefore retain its peak memory indefinitely. To prevent
-//! this, each thread releases its cache once a burst of work has ended.
+//! this, a thread releases its cache when it becomes nearly idle, or when memory is scarce.
 
 use mimalloc::MiMalloc;
 use quorate_base::meter;
@@ -167,8 +167,9 @@ impl IdleDetector {
     /// Performs an idle check and returns whether the thread should release its cached memory.
     /// `work` is the thread's cumulative work counter.
     ///
-    /// Returns true once after each burst. Under memory pressure (`scarce`), returns true at every
-    /// check if there is work since the last release.
+    /// Returns true if the thread has worked since the last release, and is now nearly idle: `work`
+    /// has grown by at most `IDLE_WORK_MAX` since the last check. Under memory pressure (`scarce`),
+    /// the thread need not be idle.
     pub fn check(&mut self, mono: u64, work: u64, scarce: bool) -> bool {
         let done = work.saturating_sub(self.work);
         (self.last_check, self.work) = (mono, work);

@@ -1,7 +1,8 @@
 //! The simulator's state machine, in which each key holds a list of request tags.
 //!
-//! Every writing request appends its own tag. A list therefore records the order of the writes, and
-//! a list in a reply shows which writes that request observed.
+//! A tag is a request's unique number, which the request appends to the keys that it writes. A list
+//! therefore records the order of the writes, and a list in a reply shows which writes that request
+//! observed.
 
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::{Answered, Scope, StateMachine};

@@ -1,7 +1,8 @@
 //! `--role admin`: cluster status and operator actions.
 //!
-//! The tool reads status over HTTP (`/status`). It makes changes by sending commands to the client
-//! port (`CLUSTER TRANSFER`, `CLUSTER RECONFIGURE`, `CLUSTER BACKUP`).
+//! The tool reads status over HTTP (`/status`). It changes a running cluster by sending commands,
+//! such as `CLUSTER RECONFIGURE`, to the client port. A few subcommands, such as `recover`, work on
+//! files instead.
 
 mod apply;
 mod archive;

@@ -1,7 +1,7 @@
 //! `--role bench`: generates load on any RESP server and reports throughput and latency.
 //!
-//! A CSV row is written at the end of each second, so a run can be watched live and an interrupted
-//! run keeps its data. The summary covers the whole run.
+//! With `--csv`, a row is written at the end of each second, so a run can be watched live and an
+//! interrupted run keeps its data. The summary covers the whole run after the warm-up.
 
 use super::login::Login;
 use super::output;

@@ -1,8 +1,9 @@
 //! `--role certs`: creates a certificate authority (CA) and certificates for a cluster's nodes and
 //! clients.
 //!
-//! Running it again renews the certificates. It keeps the CA and reissues all other certificates,
-//! preserving their host names and the permissions of their key files.
+//! Running it again renews the certificates. It keeps the CA and reissues the node and client
+//! certificates, preserving the permissions of their key files. A node keeps its earlier host
+//! names, unless `--name` is given or its host has changed.
 
 use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};

@@ -1,7 +1,7 @@
 //! `--role chat`: runs the chat server, its terminal client, or its load generator.
 //!
-//! This module only defines the options. The service is a separate crate (`chat/`) that does not
-//! depend on this one and uses the cluster like any other application.
+//! This module only turns the options into the service's settings. The service is a separate crate
+//! (`chat/`) that does not depend on this one and uses the cluster like any other application.
 
 use crate::login::{Login, client_port};
 use crate::output;

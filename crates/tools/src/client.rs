@@ -2,8 +2,8 @@
 //!
 //! The client works with any server that speaks the Redis protocol, and formats replies as
 //! redis-cli does. It runs one command from its arguments, or one command per line from a terminal
-//! or a pipe. There is one deliberate difference: an error reply sets the exit status to 1 by
-//! default.
+//! or a pipe. Unlike in redis-cli, an error reply sets the exit status to 1, except in an
+//! interactive session.
 
 pub(super) mod link;
 mod print;

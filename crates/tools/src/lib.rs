@@ -1,7 +1,8 @@
 //! The command-line tools of the `quorate` binary: every role that does not run a node.
 //!
 //! Each role's module has `command`, which defines its options, and `run`, which returns its exit
-//! code. The binary selects one with `--role`. The tools connect to a cluster as ordinary clients:
+//! code. The binary selects one with `--role`. Some tools, such as `certs` and `admin recover`,
+//! work on local files. Most connect to a cluster as ordinary clients:
 //!
 //! ```text
 //! admin ----------------------> HTTP port    (/status)

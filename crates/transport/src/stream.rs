@@ -1,8 +1,8 @@
 //! A plaintext or TLS connection that splits into read and write halves.
 //!
-//! Sessions and Peers write without blocking, and from tasks other than the reading one. After the
-//! handshake, the halves therefore drive rustls directly. Both stay on one thread, and share the
-//! TLS state without a lock.
+//! The actors for client and peer connections write without blocking, and from tasks other than the
+//! reading one. After the handshake, the halves therefore drive rustls directly. Both stay on one
+//! thread, and share the TLS state without a lock.
 
 use super::socket::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpStream, shut_down};
 use rustls::Connection;

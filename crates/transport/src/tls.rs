@@ -1,7 +1,7 @@
 //! TLS 1.2 and 1.3 using rustls: certificates, handshakes and peer identity.
 //!
-//! Session resumption is disabled. Every connection must therefore present a currently valid
-//! certificate, and worker threads share no session cache.
+//! Session resumption is disabled. Every handshake therefore checks the certificates again, and
+//! worker threads share no session cache.
 
 use super::socket::TcpStream;
 use super::stream::Stream;

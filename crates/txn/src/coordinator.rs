@@ -19,7 +19,7 @@
 //! from the primary, the attempt may commit without its knowledge. It can then no longer abort on
 //! its own. If it cannot learn the outcome, the client receives an "outcome unknown" error.
 //!
-//! Small writes that arrive together share one group commit ([`group_commit`]).
+//! Small writes that arrive together can share one group commit ([`group_commit`]).
 
 mod durability;
 mod evaluation;

@@ -37,8 +37,8 @@
 //! - **Independent reads** (`MGET`, `EXISTS`) use `Read`: lock and read, then confirm that the
 //!   locks are still held. Nothing is logged.
 //! - **Independent writes** (`MSET`, `DEL`, `FLUSHDB`) use `Write`: one round of votes, as above.
-//! - **Writes whose replies can prevent the commit** (`XREADGROUP`) use `Write` without voters:
-//!   prepare, then the primary logs a decision.
+//! - **Writes whose replies can prevent the commit** (`XREADGROUP` on several streams) use `Write`
+//!   without voters: prepare, then the primary logs a decision.
 //! - **Writes or replies that depend on another partition** (`LMOVE`, `RENAME`, `SUNION`, `EVAL`)
 //!   use `Interactive`: lock and read, compute the writes, then prepare them.
 //!

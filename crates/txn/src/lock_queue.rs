@@ -1,7 +1,8 @@
 //! The queue of requests that wait for contended keys: two-phase locking with wound-wait.
 //!
-//! Locks are stored in each Bucket's lock table. A request for a free key takes the lock there and
-//! sends no message. A request comes here only if a key is locked or has waiters.
+//! Locks are stored in the lock table of each Bucket, which runs one partition's operations. A
+//! request for a free key takes the lock there and sends no message. A request comes here only if a
+//! key is locked or has waiters.
 //!
 //! The queue therefore tracks only contended keys, but tracks them exactly. Between a key's first
 //! [`Acquire`] and its [`ToLocks::Uncontended`], the Bucket reports every request and release in
@@ -18,8 +19,8 @@
 //! which aborts and releases `b`. A younger request only waits.
 //!
 //! A request gets all its locks in one partition at once, and no younger request overtakes it on a
-//! conflicting key. Every wait is thus for an older request or a wounded one, so no cycle can
-//! persist (Rosenkrantz, Stearns and Lewis 1978).
+//! conflicting key. Every wait is thus for an older request, or for a wounded one that aborts or is
+//! already committing, so no cycle can persist (Rosenkrantz, Stearns and Lewis 1978).
 //!
 //! **Cost.** A request may need a million locks. It *watches* one unavailable key, and is
 //! re-examined only when that key changes. The search for the next unavailable key resumes there

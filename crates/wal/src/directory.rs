@@ -16,15 +16,17 @@
 //!   formed cluster, must be the replacement for a lost one.
 //! - **formed**: whether the cluster has formed. If so, a restart waits for a majority instead of
 //!   all nodes.
-//! - **replica**: the generation of each partition's replica. It increases when acknowledged writes
-//!   may be lost, so that the node rejoins as a new member.
+//! - **replica**: the default generation of the node's replicas, which **replaced** overrides per
+//!   partition. A generation increases when acknowledged writes may be lost, so that the node
+//!   rejoins as a new member.
 //! - **held**: the replicas in this directory. Records and snapshots of any other partition are the
 //!   remains of a deleted replica.
 //! - **suspect**: the unverified partitions, whose logs may lack acknowledged writes. The node
 //!   takes no part in them until they are resolved.
 //! - **segment** and **noted**: the newest log segment, and whether a sync marker exists. Startup
 //!   fails if either file is missing.
-//! - **life**: the node's incarnation, so that the next one is higher regardless of the clock.
+//! - **life**: the node's incarnation (the id of one run), so that the next one is higher
+//!   regardless of the clock.
 //! - **seen**: the latest incarnation and generation of each other node, for a node that loses its
 //!   directory.
 //! - **boot** and **stopped**: the machine's boot id during the last run, and whether the node
@@ -481,8 +483,8 @@ impl<D: Disk> Directory<D> {
         })
     }
 
-    /// Returns the incarnations of recent runs, oldest first. A peer that has seen a later,
-    /// unlisted incarnation proves that this directory is a stale copy.
+    /// Returns the incarnations of recent runs before this one, oldest first. A peer that has seen
+    /// a later, unlisted incarnation proves that this directory is a stale copy.
     ///
     /// The list is empty if the cluster had not formed, since the directory may then replace a lost
     /// one.

@@ -2,9 +2,9 @@
 //! identity file.
 //!
 //! **Data that was synced before a power loss survives it, and recovery distinguishes an unfinished
-//! write from corruption.** On corruption the node refuses to start, and reports the file and byte
-//! offset. That is safer than serving without acknowledged writes, and other replicas have the
-//! data.
+//! write from corruption** (`recovery` describes one blind spot). On corruption the node refuses to
+//! start, and reports the file and byte offset. That is safer than serving without acknowledged
+//! writes, and other replicas have the data.
 //!
 //! ```text
 //! DIR/lock                locked while a process uses the directory

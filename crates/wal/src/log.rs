@@ -1,14 +1,15 @@
 //! A node's write-ahead log, in which all raft groups share one active file and one sync.
 //!
-//! Every write waits for [`SegmentLog::sync`], so the design minimises the cost of a sync:
+//! By default, a client's write waits for [`SegmentLog::sync`], so the design minimises the cost of
+//! a sync:
 //!
-//! - **Group commit.** All pending records form one batch and share one sync.
+//! - **Group commit.** All pending records are written together and share one sync.
 //! - **Preallocation.** Segments are filled with zeros in steps, and dropped segments are reused. A
-//!   sync then flushes only data, with no change of length or extents. Large batches need no zeros,
-//!   because writing them would take longer than flushing the metadata.
+//!   sync then flushes only data, with no change of length or extents. Large batches skip this
+//!   step, because writing the zeros would take longer than flushing the metadata.
 //! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
-//!   `frame`), so a sync only flushes the disk's cache. The page cache would help little, because
-//!   the log is read only on restart or for a lagging follower.
+//!   `aligned_buffer`), so a sync only flushes the disk's cache. The page cache would help little,
+//!   because the log is rarely read back.
 //! - **Space first.** Space is allocated before a batch is written, so [`Error::DiskFull`] never
 //!   leaves a partial batch.
 //!
@@ -319,7 +320,8 @@ impl<D: Disk> SegmentLog<D> {
         LOG_PER_SNAPSHOTS * self.snapshots.values().sum::<u64>()
     }
 
-    /// Runs one garbage collection step, if the log is larger than [`Options::retain_bytes`].
+    /// Runs one garbage collection step, if the log is larger than [`Options::retain_bytes`] or
+    /// half of the free disk space.
     ///
     /// The oldest segment is dropped if its live records total at most a sixteenth of a segment;
     /// they are copied forward first. The current segment qualifies too once it is a quarter full,

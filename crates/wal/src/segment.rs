@@ -1,7 +1,7 @@
 //! The format of a log segment: a header followed by batches.
 //!
 //! ```text
-//! 0     header: magic, format, crc, number, end of the previous segment, owner
+//! 0     header: magic, crc, format, number, end of the previous segment, owner
 //! 4096  batch: magic | crc | count | length | offset | segment | synced | oldest | records
 //!       batch ...
 //!       zeros: the current end

@@ -172,8 +172,8 @@ impl<D: Disk + Clone> Snapshots<D> {
 
 /// The file of a removed snapshot, which is deleted when this is dropped or at the next start.
 ///
-/// Deleting 2 GiB at once can block the thread for seconds, and delays the log's syncs meanwhile. A serving
-/// node therefore shrinks the file first.
+/// Deleting 2 GiB at once can block the thread for seconds, and delays the log's syncs meanwhile. A
+/// serving node therefore shrinks the file in steps first.
 pub struct DiscardedSnapshot<D: Disk = NodeDisk> {
     disk: D,
     path: PathBuf,

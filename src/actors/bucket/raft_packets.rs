@@ -2,8 +2,9 @@
 //! followers.
 //!
 //! If node 1 leads and commits with node 2, then node 3 is a *spare*: no commit waits for it. Node
-//! 3 gets about one packet per [`SPARE_INTERVAL`], and so syncs once for many entries. If node 2
-//! stalls, one commit waits until the interval ends and node 3 receives the entry.
+//! 3 gets its appends in batches, up to [`SPARE_INTERVAL`] late, and so syncs once for many
+//! entries. If node 2 stalls, one commit waits until the interval ends and node 3 receives the
+//! entry.
 //!
 //! The first append after a pause is sent at once, so a light load sees no delay.
 

@@ -18,7 +18,7 @@ impl MapStore {
     /// Tries to correct this node's entry in the map, if its addresses differ.
     ///
     /// Peers connect only to an address that they know, so the catalog may be unreachable. The node
-    /// therefore also asks one of the peers, a different one each time.
+    /// therefore also sends its addresses to one of the unreachable peers, taking them in turn.
     pub(super) fn announce_addresses(&mut self, ctx: &mut Context<Self>) {
         let own = self.setup.own.clone();
         if !self.is_confirmed || self.known.members[&own.id].node.has_addresses_of(&own) {

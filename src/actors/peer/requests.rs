@@ -162,8 +162,8 @@ impl Handler<RequestCompleted> for Peer {
 
 /// Returns whether a batch sent to `other` can stop waiting for that node. That is so if all
 /// partitions that it writes have another leader: any entry that `other` proposed is then either in
-/// the new leader's log or never committed. An unreplicated partition has no other node to retry
-/// on.
+/// the new leader's log or never committed. A batch that uses an unreplicated partition keeps
+/// waiting, because there is no other node to retry on.
 fn can_abandon(batch: &Batch, other: NodeId, router: &Router) -> bool {
     batch.heads().all(|head| {
         let elsewhere = router.leader(head.partition) != other;

@@ -1,9 +1,8 @@
 //! Streams a snapshot to a replica that is too far behind to catch up from the log.
 //!
 //! The receiver pulls: each request names the offset of the next piece. One piece per node is in
-//! flight at a time. Other packets on the link therefore wait for at most one piece, neither side
-//! buffers more than one, and a transfer resumes after a broken link. Messages may be lost, so the
-//! sender repeats an unanswered offer.
+//! flight at a time. Neither side therefore buffers more than one piece, and a transfer resumes
+//! after a broken link. Messages may be lost, so the sender repeats an unanswered offer.
 //!
 //! The cluster map limits the rate at which a node sends and receives the snapshots of planned
 //! moves. Two kinds of transfer ignore that limit:

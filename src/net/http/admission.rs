@@ -2,12 +2,12 @@
 //! the console's static files are exempt.
 //!
 //! A page on another site can make a browser send requests, even to a node that needs no password.
-//! Two checks stop it:
+//! `/put` has its own cross-site check, and this module makes two more:
 //!
 //! | Attack | Check |
 //! | --- | --- |
 //! | A cross-site request to the console's API | The request needs the header [`CONSOLE_HEADER`]. A browser sends it to another site only after a CORS preflight, which this server never grants. |
-//! | DNS rebinding | A browser without credentials must use the node's own host name. |
+//! | DNS rebinding | A browser without credentials must use the node's name, `localhost` or an IP. |
 
 use super::error::HttpError;
 use super::{HttpState, NodeRequest};

@@ -1,7 +1,8 @@
 //! The memory budget for HTTP request and response bodies.
 //!
-//! A body can stay in memory for as long as its client is slow. All HTTP connections share one limit
-//! on such bodies, above which requests are rejected.
+//! A body can stay in memory for as long as its client is slow. All HTTP connections share one
+//! limit on such bodies, above which requests are rejected. A small body, or the only one in
+//! memory, is always accepted.
 
 use super::error::HttpError;
 use axum::http::StatusCode;

@@ -527,12 +527,12 @@ fn needs_snapshots() -> ArchiveError {
     )
 }
 
-/// Makes the cluster `id` the archive's writer, if the present one `may_be_replaced`. Returns the
-/// writer afterwards.
+/// Makes the cluster `id` the archive's writer, if it already is or if the present writer
+/// `may_be_replaced`. Returns the writer afterwards.
 ///
 /// This cluster and the old writer both try to create the next segment, and the store accepts only
-/// one. If this cluster wins, the old writer can store nothing further. If it loses, it tries again
-/// with the following segment.
+/// one. If this cluster wins, the old writer can store nothing further. If this cluster loses, it
+/// tries again with the following segment.
 ///
 /// `forced_at` is the time of a forced promotion, which may be long before this call.
 ///

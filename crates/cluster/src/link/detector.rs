@@ -4,8 +4,8 @@
 //! proves that the peer's process has exited; only a refused connection or a newer incarnation
 //! does.
 //!
-//! - After an election timeout without a pong, the peer is *suspected*. Requests are rerouted and
-//!   the peer's locks are released, but the connections stay open.
+//! - After an election timeout (at most 2 s) without a pong, the peer is *suspected*. Requests are
+//!   rerouted and the peer's unlogged locks are released, but the connections stay open.
 //! - While a data connection is stalled, pongs do not count. A hung worker thread thus leads to
 //!   suspicion too, although another thread sends the pongs.
 //! - If a connection delivers nothing for [`SILENCE_MS`], the peer is *lost*. The link is closed

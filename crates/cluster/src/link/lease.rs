@@ -5,9 +5,9 @@
 //! client then writes `SET k 2`. If node 2 executed the delayed request now, it would overwrite the
 //! newer value. Two rules prevent that.
 //!
-//! **The lease.** Node 1 abandons no request until an election timeout after it has received a
-//! pong, and each of its pings names the last such pong. Node 2's lease starts when it sent that
-//! pong, and lasts 7/8 of the timeout. The lease thus ends before node 1 gives up.
+//! **The lease.** Node 1 abandons no request until an election timeout (at most 2 s) after it has
+//! received a pong, and each of its pings names the last such pong. Node 2's lease starts when it
+//! sent that pong, and lasts 7/8 of the timeout. The lease thus ends before node 1 gives up.
 //!
 //! **The epoch.** When the network recovers, a ping can overtake the abandoned request and renew
 //! the lease. So requests and pings carry node 1's *epoch*, which grows each time that it stops

@@ -19,11 +19,12 @@
 //! cluster of three, and only node 2 has joined so far. Balancing would move the only copy of half
 //! of the data to node 2.
 //!
-//! A cache grows until its node is full, so the keys that it may evict do not count towards a
-//! node's memory.
+//! A cache grows until its node is full, so the keys that it may evict do not count towards the
+//! node's capacity, unless the disk limits that capacity. They do count in step 4, and the planner
+//! prefers a destination that need not evict.
 //!
 //! The replicas of an eventual table are separate partitions. The planner treats them as the
-//! replicas of the first one.
+//! replicas of one partition.
 
 mod leaders;
 

@@ -1,5 +1,6 @@
 //! The steps of a split or merge. Both replace adjacent *parents* with *children* that have the
-//! same slots and the same nodes, so no key crosses the network.
+//! same slots and the same nodes, so no key crosses the network once the parents are on these
+//! nodes.
 //!
 //! A parent and its child must never both accept writes for a slot. The parent is therefore
 //! *sealed*, which ends its writes for good, before the child serves. For example, partitions 1 and

@@ -7,14 +7,14 @@
 //! The thresholds for a split and for the opposite merge are far apart, so that a steady or daily
 //! load does not alternate between them:
 //!
-//! - **CPU.** A partition splits if its thread stays at or above `cpu_percent` for 15 s. Neighbours
-//!   merge if their peaks, over 25 hours by default, add up to at most half of that.
+//! - **CPU.** A partition may split if its thread stays at or above `cpu_percent` for 15 s.
+//!   Neighbours may merge if their peaks, over 25 hours by default, add up to at most half of that.
 //! - **Requests across partitions.** A split for CPU needs a boundary that at most 12% of the
-//!   requests would cross. Partitions merge if at least 30% cross one for `merge_after`.
+//!   requests would cross. Partitions may merge if at least 30% cross one for `merge_after`.
 //! - **Size of the tables.** Tables above `spread_above` get a target size for their partitions, if
 //!   there are more nodes than replicas. They lose it below half of `spread_above`.
-//! - **Size of a partition.** A partition splits at 1.5 times the target. A merged one may have at
-//!   most 2/3 of the target.
+//! - **Size of a partition.** Above `spread_above`, a partition splits at 1.5 times the target. A
+//!   merged one may have at most 2/3 of the target.
 //!
 //! Merges use the peak CPU usage because a cluster that is temporarily slow looks idle, and merging
 //! would slow it down further.

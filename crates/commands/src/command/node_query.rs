@@ -3,7 +3,6 @@
 //! Each worker thread knows only its own clients. A node-wide command such as `CLIENT LIST`,
 //! `SLOWLOG GET` or `CLIENT PAUSE` therefore returns a [`NodeQuery`]. The session sends the
 //! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply.
-//! Workers share no state and never wait for each other.
 
 use super::FullNameFn;
 use super::client::ClientInfo;

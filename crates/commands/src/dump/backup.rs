@@ -8,8 +8,9 @@
 //! | Large collection | `RESTORE-NATIVE` for each piece |
 //! | Record of an eventual table | `V.MERGE` |
 //!
-//! Every command is idempotent, so the caller may retry any command whose outcome is unknown. It
-//! must revoke the first attempt before the key can expire, or a late piece would recreate the key.
+//! Every command is idempotent, so the caller may retry any command whose outcome is unknown. The
+//! caller must revoke the first attempt (`CLUSTER FENCE`) before the key can expire, or a late
+//! piece would recreate the key.
 
 use super::native::{payload, piece_payload, pieces};
 use crate::call::VALUE_BYTES_MAX;

@@ -102,9 +102,10 @@ impl RemoteRecord {
 /// Appends the merges that bring the local record `held` up to date with the replies of a quorum
 /// read.
 ///
-/// A replica that has collected the key's tombstone replies without a record. Its watermark then
-/// deletes the values that the local replica or another reply still has. `address` is the local
-/// address from before the read.
+/// A replica that has collected the key's tombstone replies without a record. Its watermark shows
+/// which writes it has seen, so their values are deleted even if the local replica or another reply
+/// still has them. `address` is the local replica's address from before the read, so that a flush
+/// since then rejects the merges.
 pub fn push_read_repairs(
     batch: &mut Batch,
     (local, address): (PartitionId, ReplicaAddress),

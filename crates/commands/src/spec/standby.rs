@@ -1,8 +1,9 @@
 //! The *changes* that a standby extracts from its primary's log, and the operations that apply them.
 //!
-//! A change is a write with the time at which the primary ran it. Suppose that a counter expires at second 10, and that
-//! the primary increments it at second 9. A standby that gets there at second 12 must still find the counter. Its partitions
-//! therefore have a hold, and only changes make keys expire.
+//! A change is a write with the time at which the primary ran it. Suppose that a counter expires at
+//! second 10, and that the primary increments it at second 9. A standby that gets there at second
+//! 12 must still find the counter. The standby's partitions therefore have a *hold*, which suspends
+//! expiry, and only changes make keys expire.
 //!
 //! The first argument of a change has the time, and whether the primary had a hold itself. Sizes are in bytes:
 //!

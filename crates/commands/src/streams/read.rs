@@ -313,8 +313,9 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
 /// Returns the group's pending entries that have been idle for `min_idle` milliseconds and are
 /// still in the stream, longest idle first.
 ///
-/// Trimmed entries stay pending, and are usually the longest idle. Each one that is skipped also
-/// advances a scan of the untrimmed pending entries. If that scan ends first, it has the answer.
+/// Trimmed entries stay pending, and are usually the longest idle, so skipping them could take
+/// long. Once more have been skipped than there are untrimmed pending entries, the function sorts
+/// the untrimmed ones instead.
 pub(crate) fn claimable<'a>(
     log: &'a EntryLog,
     group: GroupRef<'a>,

@@ -1,7 +1,8 @@
 //! Limits the time needed to replay a script's effects.
 //!
 //! Every replica replays the effects without yielding its worker thread. If that would take too
-//! long, the final states of the written keys are logged instead.
+//! long, the final states of the written keys are logged instead, where that is possible and
+//! cheaper. A script fails if neither form is fast enough.
 
 use super::Workspace;
 use crate::codes;

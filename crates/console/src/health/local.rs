@@ -1,8 +1,8 @@
 //! A node's judgement of its own partitions: which it can serve, and whether it has their data.
 //!
-//! A rolling restart stops the next node as soon as the last one is ready. A node with an empty disk can
-//! forward commands within a second, but its replicas count for no quorum until they have been copied.
-//! If it were ready by then, replacing two disks in a row would lose most partitions.
+//! A rolling restart stops the next node as soon as the previous one is ready. A node with an empty
+//! disk can forward commands within a second, but its replicas count for no quorum until they have
+//! been copied. If it were ready by then, replacing two disks in a row would lose most partitions.
 //!
 //! | A replica that | Fails the check `replicas` |
 //! | --- | --- |
@@ -10,8 +10,9 @@
 //! | Lags after a restart, or is an empty copy of an eventual table | Until it has caught up, while its sources are reachable |
 //! | Arrives or leaves in a move, or stays a learner after `admin recover` | Never, because no quorum counts on it |
 //!
-//! The second row ends for good once the node has caught up. A burst of writes or a new table thus cannot
-//! take all nodes out of a load balancer. Nor can a partition that has lost its quorum.
+//! The second row applies only until the node first catches up after its start. A burst of writes
+//! or a new table thus cannot take all nodes out of a load balancer. Nor can a partition that has
+//! lost its quorum.
 
 use crate::status::ReplicaStatus;
 use quorate_base::class::Class;

@@ -9,7 +9,7 @@
 //!   entry, and its reply waits for the commit. The writes of an abandoned script are undone.
 //!
 //! A script *opens* each key before using it. Opening fails if the key breaks this rule, is locked,
-//! or has its leader elsewhere.
+//! or has its leader elsewhere, among other reasons.
 //!
 //! The batch may also contain ordinary operations on the partition with the log. They run between
 //! the scripts, so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.

@@ -8,7 +8,7 @@
 //!   least lag.
 //! - Every partition has a *preferred* leader, which spreads the load. Another leader transfers to
 //!   the preferred node once that node has been connected for a while, has caught up and is healthy
-//!   ([`super::failback`]). A Bucket transfers one partition at a time.
+//!   ([`super::failback`]). A Bucket returns one partition at a time.
 //! - When the leader's process is known to be dead, the replicas skip the election timeout and
 //!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
 //!   as soon as their follower leases expire.

@@ -167,7 +167,7 @@ impl EventualReplicas {
     /// `address`.
     ///
     /// Returns the new envelope and the key's current record: a flush may have deleted the earlier
-    /// record. Returns `None` while the local replica has a pending transaction.
+    /// record. Returns `None` while the local replica is not serving or has a pending transaction.
     pub fn readdress<M: StateMachine>(
         &mut self,
         partitions: &PartitionSet<M>,

@@ -13,8 +13,9 @@
 //! ```
 //!
 //! All replicas of a parent have the same keys after the seal, so all replicas of a child start
-//! alike, and no key crosses the network. A node that has missed the seal takes the lower path. Its
-//! replica of the child may still vote in elections, like any follower that lags.
+//! alike, and no key crosses the network. A node that has missed the seal needs a snapshot from the
+//! child's leader instead. That node's replica of the child may still vote in elections, like any
+//! follower that lags.
 
 use super::{Bucket, Outbox};
 use crate::partition::Partition;

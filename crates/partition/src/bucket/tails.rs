@@ -42,7 +42,7 @@ impl TailBudget {
     /// returns the bytes that remain. `others` is the size of the other Buckets' tails.
     ///
     /// The limit is the larger of an equal share of the node's limit, and the room that `others`
-    /// leave. When the node runs out of memory, it falls as far as an eighth of that share.
+    /// leave. When the node runs out of memory, the limit falls as far as an eighth of that share.
     pub fn enforce<M: StateMachine>(&self, all: &mut PartitionSet<M>, others: usize) -> usize {
         if self.partitions.is_empty() {
             return 0;

@@ -165,8 +165,8 @@ impl Leader {
     ///
     /// The requester aborts if no answer reports a commit, so the answer must stay true. If the
     /// transaction has not prepared here, it is aborted first, which blocks a late prepare. If it
-    /// has, "undecided" is sent only once no commit can arrive from the primary or the Coordinator.
-    /// Until then there is no answer, and the requester retries.
+    /// is still in doubt here, "undecided" is sent only once no commit can arrive from the primary
+    /// or the Coordinator. Until then there is no answer, and the requester retries.
     pub(super) fn on_status_query<M: StateMachine>(
         &mut self,
         txn: TxnId,

@@ -1,8 +1,8 @@
-//! Partitions whose keys exist only in the leader's memory: those of a table with `failover`.
+//! Partitions of a table with `failover`, whose current keys exist only in the leader's memory.
 //!
 //! Such a partition has an ordinary raft group, which elects the leader and logs transactions. A
-//! single write skips the log, and every leader starts with empty tables. To a client, a failover
-//! looks like the eviction of all the partition's keys.
+//! single write usually skips the log, and every leader starts with empty tables. To a client, a
+//! failover looks like the eviction of all the partition's keys.
 //!
 //! A client never reads a value that a later acknowledged write has replaced:
 //!

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | A read | On the tables | Its reply becomes an error. |
 //! | A heavy write or one-partition transaction | On the tables, with a savepoint | It is undone. |
-//! | A part of a transaction across partitions | On copies of its keys | The prepare is rejected. |
+//! | A heavy part of a multi-partition transaction | On copies of keys | The prepare is rejected. |
 //!
 //! No replica can reject a committed entry, so an oversized one could exhaust the memory of them
 //! all. Take a `MULTI` of 35 large `ZUNIONSTORE`s, with room for one result. The leader stops at

@@ -45,8 +45,9 @@ impl<M: StateMachine> Replica<M> {
     /// partition is the only participant and a voter. Returns `Refused` if the attempt has finished
     /// or another intent conflicts.
     ///
-    /// The operations are passed both decoded and encoded. `replies` is true if a client is waiting
-    /// for their replies.
+    /// A *voter* is a participant whose logged prepare counts towards the commit. The operations
+    /// are passed both decoded and encoded. `replies` is true if a client is waiting for their
+    /// replies.
     pub(super) fn prepare_part(
         &mut self,
         head: PrepareHead,

@@ -127,8 +127,8 @@ impl<M: StateMachine> Replica<M> {
     /// Returns a hash of the replicated state, in time linear in the number of items.
     ///
     /// Replicas that have applied the same log have equal digests, whether or not they were
-    /// restored from a snapshot, provided that none has applied an intent early. Last-access times
-    /// are excluded because they may differ.
+    /// restored from a snapshot, provided that none has applied an intent before its outcome was
+    /// logged. Last-access times are excluded because they may differ.
     pub fn digest(&self) -> u64 {
         let hasher = self.engine.tables.hasher();
         let mut digest: u64 = 0;

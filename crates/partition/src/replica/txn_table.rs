@@ -6,7 +6,8 @@
 //! 1. Its prepare creates an [`Intent`], which locks its keys against other intents and writes.
 //! 2. Its commit removes the intent. [`FinishedTxns`] now rejects a duplicate of the prepare, and
 //!    [`Outcomes`] answers the other participants until they have logged the commit too.
-//! 3. Once the Coordinator's low watermark is 39, that number alone rejects the prepare.
+//! 3. Once the Coordinator reports that all its transactions below 39 have finished, that *low
+//!    watermark* alone rejects the prepare.
 //!
 //! The table stores an intent's writes, but has no access to the keys.
 

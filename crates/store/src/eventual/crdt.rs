@@ -151,7 +151,7 @@ impl Record {
     /// Returns the number to compare with [`PIECES_MAX`].
     ///
     /// A node gets a new writer id after each crash, and so adds another piece to each counter.
-    /// Near the limit, the pieces that one node has for one name count once, so that the value
+    /// Above the limit, the pieces that one node has for one name count once, so that the value
     /// stays writable.
     pub fn counted_pieces(&self) -> usize {
         if self.siblings().len() <= PIECES_MAX {
@@ -264,8 +264,8 @@ impl Record {
     /// Adds the value of a record from a backup as new writes of `replica`. Returns whether it
     /// added any.
     ///
-    /// Sets and hashes keep their other members and fields. A counter becomes a written number, so
-    /// importing it at two replicas does not double it.
+    /// Sets and hashes keep their other members and fields. A counter is imported like a `SET` of
+    /// its total, so importing it at two replicas does not double it.
     pub fn import_merged(&mut self, other: &Record, replica: ReplicaId, timestamp: Millis) -> bool {
         let Some((mut value, expires)) = other.merged(timestamp) else { return false };
         let before = self.merged(timestamp);

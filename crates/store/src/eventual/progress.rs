@@ -1,5 +1,5 @@
-//! The durable replication state of one replica: its watermark, its address and the retired
-//! writers.
+//! The durable replication state of one replica: its watermark, its address and the retired writers
+//! (replica ids that no longer write).
 //!
 //! Replication messages can arrive arbitrarily late. Two rules keep them from restoring deleted
 //! data:
@@ -235,8 +235,9 @@ impl ReplicationProgress {
 
     /// Returns a dot above all writes of each retired writer whose watermark can now be made final.
     ///
-    /// That is possible once all `peers` other replicas have completed a round after they began to
-    /// reject the writer. From then on, no unseen write of that writer can arrive at this replica.
+    /// That is possible once all `peers` other replicas have completed an anti-entropy round to
+    /// this one after they began to reject the writer. From then on, no unseen write of that writer
+    /// can arrive at this replica.
     pub fn drained_writers(&self, peers: usize) -> impl Iterator<Item = Dot> {
         let agrees = |round: &&CompletedRound| round.retired == self.retired.len();
         let is_drained = self.rounds.values().filter(agrees).count() >= peers;

@@ -227,8 +227,8 @@ impl Record {
     ///
     /// This is not a deletion: another replica keeps the values if they have not expired by its
     /// clock. Extending a TTL rewrites the value under a new dot, which this function does not
-    /// affect. That does not hold for the pieces of a CRDT value: one piece holds the expiry for
-    /// all of them, and it may have been replaced on another replica.
+    /// affect. Do not call this on a CRDT value: one of its pieces holds the expiry for all of
+    /// them, and may have been replaced on another replica.
     pub fn free_expired(&mut self, now: Millis) -> bool {
         let mut changed = false;
         for sibling in &mut self.siblings {

@@ -1,4 +1,4 @@
-//! A block: a few dozen elements in one allocation.
+//! A block: up to a few hundred elements in one allocation.
 //!
 //! ```text
 //! 0       8       16      24      32                                              end

@@ -22,8 +22,9 @@
 //!   read only the cells. Splitting a segment needs the members' full hashes. Each member is found
 //!   in its leaf by its fingerprint, which is the top byte of the tag.
 //!
-//! - Segments grow by an eighth to a quarter instead of doubling. The load factor is therefore at
-//!   least 2/3, or 1/3 after removals. Split segments merge again when they become small.
+//! - Segments grow by an eighth to a quarter instead of doubling. Except in the smallest segments,
+//!   the load factor is therefore at least 2/3, or 1/3 after removals. Split segments merge again
+//!   when they become small.
 //!
 //! - When a leaf id needs more bits, the affected segment shortens its tags.
 
@@ -373,7 +374,7 @@ impl Index {
         });
     }
 
-    /// Visits at least `budget` members starting at `cursor`, and returns the next cursor. A scan
+    /// Visits about `budget` members starting at `cursor`, and returns the next cursor. A scan
     /// starts and ends with cursor 0.
     ///
     /// A cursor consists of a *window* (all hashes with a given prefix) and a tag. All members

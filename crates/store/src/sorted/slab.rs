@@ -2,7 +2,7 @@
 //!
 //! A plain vector with millions of rows copies them all when it grows. This vector adds a chunk
 //! instead. Clones share the chunks and the chunk list, so cloning is nearly free. The first write
-//! after a clone copies the list and one chunk, each a few hundred pointers long.
+//! after a clone copies the list and the chunk that it changes.
 
 use crate::shared::SharedSlice;
 use std::ops::{Index, IndexMut};

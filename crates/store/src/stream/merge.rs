@@ -2,7 +2,7 @@
 //! pending entries, then their owners.
 //!
 //! A part is itself a stream. A pending entry whose owner is not known yet belongs to a
-//! *placeholder*: a consumer with an empty name that has never been seen.
+//! *placeholder*: a consumer with an empty name and a last-seen time of 0.
 
 use super::{ConsumerRef, Delivery, EntryId, GroupMut, PendingEntry, Stream};
 use quorate_base::ids::Millis;

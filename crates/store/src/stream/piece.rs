@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Parts appear in this order, so each refers only to earlier parts and can be validated
-//! immediately. Decoding renumbers the groups. Counters and times that are out of range are
+//! immediately. Decoding renumbers the groups. Entry counters and times that are out of range are
 //! clamped, not rejected, so the decoded stream satisfies the same invariants as one that commands
 //! built.
 

@@ -148,8 +148,8 @@ impl<B: TreeBlock> SharedTree<B> {
     /// Applies `change` to the block whose key range covers `key`. Returns `None` if the tree is
     /// empty.
     ///
-    /// Any element that `change` adds must belong in that block: after the block's first key, or,
-    /// in the first block only, before all existing keys.
+    /// Any element that `change` adds must be in that block's key range, as `key` is, because the
+    /// existing separators are not adjusted.
     pub(super) fn edit<R>(
         &mut self,
         key: &impl Probe<B::Key>,

@@ -1,8 +1,9 @@
 //! Taking a table apart by slot, and assembling one.
 //!
 //! A *block* is a range of slots that has one entry in the slot directory: either one segment, or the
-//! nested directory of one crowded slot. A split or merge passes whole blocks on, and reads only the items
-//! of the segment at each new boundary. Twelve million keys are about 16,000 blocks.
+//! nested directory of one crowded slot. A partition split or merge passes whole blocks on, and
+//! reads only the items of the segment at each new boundary. Twelve million keys are about 16,000
+//! blocks.
 
 use super::directory::Directory;
 use super::segment::Segment;

@@ -14,8 +14,8 @@ const _: () = assert!(usize::BITS == 64, "a cell packs a tag beside a pointer in
 
 /// An optional owned item together with its tag.
 ///
-/// The tag occupies the top bits of the pointer, and the marks its bottom bits. They are added and
-/// removed with `map_addr`, so the pointer keeps its provenance.
+/// The tag occupies the top bits of the pointer, and the marks of point-in-time copies occupy its
+/// bottom bits. Both are added and removed with `map_addr`, so the pointer keeps its provenance.
 #[derive(Default)]
 pub(super) struct Cell(Option<NonNull<u8>>);
 

@@ -15,11 +15,11 @@
 //! - Each [`CopyPurpose`] has its own epoch bit and mark, so a backup and a snapshot never wait for
 //!   each other.
 //!
-//! - **Large items** are not copied with their segment, so a step exceeds its budget by at most
-//!   a few hundred kilobytes. Their keys are recorded, and each is copied in a later step or
-//!   just before it changes. A string longer than a page is copied page by page, and a write to it
-//!   first copies the remainder. A large collection is cloned, which shares its blocks, and the
-//!   clone is paged out later.
+//! - **Large items** are not copied with their segment, which limits how far a step exceeds its
+//!   budget. Their keys are recorded, and each is copied in a later step or just before it changes.
+//!   A string longer than a page is copied page by page, and a write to it first copies the
+//!   remainder. A large collection is cloned, which shares its blocks, and the clone is paged out
+//!   later.
 //!
 //! - An item's last-access time is read when the item is copied, not when the copy begins. This is
 //!   harmless, because that time may differ between replicas anyway.
@@ -159,7 +159,9 @@ impl Table {
     /// Appends item blocks to `out` until it is at least `full` bytes long. Returns `false` once
     /// the copy is complete.
     ///
-    /// The output exceeds `full` by at most one page, or one segment without its large items.
+    /// The output exceeds `full` by at most one page, or one segment without its large items. A
+    /// copy that was lost to memory pressure appends nothing and never completes, so check
+    /// `is_copy_lost`.
     pub(crate) fn copy_some(
         &mut self,
         purpose: CopyPurpose,

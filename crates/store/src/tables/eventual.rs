@@ -194,8 +194,9 @@ impl EventualReplica {
 
     /// Returns the tombstone to send for a key without a record, which may have been collected.
     ///
-    /// It deletes the writes below the watermark. Writers with a final watermark are left to
-    /// anti-entropy, so that the tombstone does not grow with every past loss of data.
+    /// It deletes the writes below the watermark. Writers whose watermark is final, meaning that it
+    /// covers all their possible writes, are left to anti-entropy, so that the tombstone does not
+    /// grow with every past loss of data.
     fn implied_tombstone(&self) -> Vec<u8> {
         let mut seen = Context::default();
         let dots = self.progress.watermark().dots();

@@ -394,7 +394,8 @@ impl Keyspace {
     /// Appends about `budget` bytes of the copy to `out`, as blocks of [`crate::pages`]. Returns
     /// `false` once the copy is complete.
     ///
-    /// The budget is exceeded by at most one table segment or one large item.
+    /// The budget is exceeded by at most one table segment or one large item. A copy that was lost
+    /// to memory pressure never completes, so check `is_copy_lost`.
     pub fn copy_some(&mut self, purpose: CopyPurpose, out: &mut Vec<u8>, budget: usize) -> bool {
         let hasher = self.hasher;
         let full = out.len().saturating_add(budget.max(1));

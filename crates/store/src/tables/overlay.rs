@@ -162,8 +162,8 @@ impl Overlay {
     /// Prepares copies for a command that uses them together, and returns the latest of their
     /// timestamps, at which it must run. [`Overlay::unalign`] must follow the command.
     ///
-    /// Each expiry is shifted to that timestamp, so a value that moves between partitions keeps its
-    /// remaining TTL.
+    /// Each key's expiry is shifted by as much as its timestamp, so a value that moves between
+    /// partitions keeps its remaining TTL. The expiries of hash fields are not shifted.
     pub fn align(&mut self, copies: &BTreeSet<usize>) -> Option<Millis> {
         let latest = copies.iter().map(|at| self.timestamp(*at)).max()?;
         copies.iter().for_each(|at| self.shift_expiry(*at, self.timestamp(*at), latest));

@@ -3,8 +3,8 @@
 //!
 //! Both are items of the catalog table, so that snapshots and the undo log cover them. Every request
 //! must check them, and two more lookups would be too slow. [`Restrictions`] is their decoded copy,
-//! which is never edited but only read again. For example, if a deposed leader undoes its seal, the
-//! undo log restores the item, and the new copy has no seal.
+//! which is never edited, only rebuilt from the items. For example, if a deposed leader undoes its
+//! seal, the undo log restores the item, and the new copy has no seal.
 
 use super::keyspace::Keyspace;
 use crate::key::KeyRef;
@@ -104,8 +104,8 @@ impl Restrictions {
     }
 }
 
-/// Returns the latest attempt that has sealed the partition or was cancelled, or 0, and the time of
-/// its seal.
+/// Returns the number of the latest split or merge attempt that sealed the partition or was
+/// cancelled, or 0 if there is none. Also returns the time of the seal, if any.
 ///
 /// A seal must use this instead of [`Restrictions`], because its vote comes from a dry run on an
 /// [overlay](super::Overlay), which gets a copy of the item but does not decode it.

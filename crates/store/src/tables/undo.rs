@@ -17,8 +17,8 @@
 //! an edited string saves only the edited bytes, and a large collection saves a clone that shares its
 //! blocks.
 //!
-//! Once a key's whole state is recorded, its further changes in the same entry need no record. An entry
-//! therefore keeps at most the data that existed before it, however often it renames a large value.
+//! Once a key's whole state is recorded, its further changes in the same entry need no record. An
+//! entry therefore keeps only one copy of a large value, however often it renames that value.
 //!
 //! Undoing a record *exchanges* its state with the stored one, so a second exchange redoes the change.
 //! That is how a snapshot starts from the committed state ([`Tables::as_committed`]).

@@ -1,9 +1,10 @@
-//! Checks whether a backup fits in a cluster, before `restore --force` deletes the cluster's keys.
+//! Checks whether a backup fits in a cluster, before `restore` deletes or writes any key.
 //!
-//! Tables with an eviction policy always fit in memory. The others must stay below their own budgets, and
-//! together below the nodes' memory limits. The disks must have room for every durable table, after
-//! eviction. Each node is checked for the partitions that it holds: 30 MiB under one hash tag need 30 MiB on
-//! every replica of that partition, however many nodes the cluster has.
+//! Strong tables with an `allkeys` eviction policy always fit in memory. Other tables must stay
+//! below their own budgets, and together below the nodes' memory limits. The disks must have room
+//! for every durable table, after eviction. Each node is checked for the partitions that it holds:
+//! 30 MiB under one hash tag need 30 MiB on every replica of that partition, however many nodes the
+//! cluster has.
 
 use super::load::KEY_TOO_LONG;
 use super::progress::human_bytes;

@@ -2,7 +2,8 @@
 //!
 //! 1. Scan the source, and compare each key on both sides ([`key`]).
 //! 2. Scan the cluster for keys that the source lacks.
-//! 3. Compare the differing keys again, because a follower may still be applying their last write.
+//! 3. Compare the differing keys again, because `admin follow` may still be applying their last
+//!    write.
 //! 4. Compare the function libraries.
 //!
 //! Values are read with ordinary commands, not with `DUMP`. The result is therefore independent of
@@ -350,7 +351,7 @@ impl Comparison<'_> {
         Ok(outcomes.map(|(check, [a, b])| check.advance([&theirs[a], &ours[b]], now)).collect())
     }
 
-    /// Rechecks the suspects for `--recheck`, and reports those that still differ.
+    /// Rechecks the differing keys for the duration `--recheck`, and reports the remaining ones.
     ///
     /// Keys that become equal must not extend the time: keys that the cluster lacks would otherwise
     /// go unreported for as long as they keep expiring at the source.

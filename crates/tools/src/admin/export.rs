@@ -1,7 +1,8 @@
 //! `admin export`: writes one moment of the whole cluster as an RDB file.
 //!
-//! The tool reads the same snapshots as a backup, and converts them with an [`Export`]. It writes
-//! to a temporary file, which gets its final name only once it is complete and synced.
+//! The tool reads the snapshots of a running cluster or of an archive, and converts them with an
+//! [`Export`]. It writes to a temporary file, which gets its final name only once it is complete
+//! and synced.
 
 use super::archive::{Location, MomentChoice, Rebuilt};
 use super::backup::{Failure, Moment, read_moment};

@@ -1,9 +1,10 @@
 //! The epochs that revoke the abandoned writes of bulk loads; see [`quorate_commands::fence`].
 //!
 //! All loads of a storage class share its current epoch. A load ends that epoch before its first
-//! write to the class and after its last, which revokes every write that any load has sent there so
-//! far. A concurrent load then joins the new epoch and repeats its rejected writes. A load that has
-//! exited cannot, so its writes stay revoked. A load needs no partition of any other class.
+//! write to the class and after its last, which revokes every load's writes that are still in
+//! flight there. A concurrent load then joins the new epoch and repeats its rejected writes. A load
+//! that has exited cannot, so its writes stay revoked. A load needs no partition of any other
+//! class.
 
 use super::follow::first_tables;
 use super::retry::RetryingClient;

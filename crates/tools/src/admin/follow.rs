@@ -10,7 +10,7 @@
 //!        ACK offset disk                              EXEC
 //! ```
 //!
-//! Each write of the source is applied exactly once, because:
+//! Each write to a key of the source is applied exactly once, because:
 //!
 //! 1. A batch commits together with the checkpoint that follows it.
 //! 2. The commit requires the checkpoint that precedes it. A resent or delayed transaction, or that

@@ -9,9 +9,9 @@
 //! | Long string | `SETRANGE` for each part |
 //! | Large collection | `RESTORE-NATIVE` for each part |
 //!
-//! A value in parts is written to an absent key, one part at a time. Its length is then checked,
-//! which reveals an eviction or another client's write. Its expiry is set last, because a part would
-//! otherwise recreate an expired key.
+//! A value in parts is written to an absent key, one part at a time. Unless it has expiring fields,
+//! its length is then checked, which can reveal an eviction or another client's write. Its expiry
+//! is set last, because a part would otherwise recreate an expired key.
 //!
 //! Keys that have expired are written like all others. The cluster's clock decides, not the tool's.
 

@@ -1,6 +1,6 @@
 //! Restores a backup, or one moment of an archive, into a cluster of any size.
 //!
-//! The whole backup is verified before the cluster is modified. The keys are then written with
+//! The data to restore is verified before the cluster is modified. The keys are then written with
 //! ordinary pipelined commands. These are idempotent, so a write that was rejected or whose reply
 //! was lost is retried, on another node if necessary. A failed restore reports its position, and
 //! `--from` resumes it there.

@@ -1,7 +1,7 @@
 //! A client that retries requests, switching to another node after a failure.
 //!
-//! Use it only for idempotent requests. A request whose reply was lost may have been executed, and
-//! is still retried.
+//! Use its retrying methods only for idempotent requests. A request whose reply was lost may have
+//! been executed, and is still retried.
 
 use super::Cluster;
 use crate::client::link::{Link, LinkError};

@@ -1,4 +1,4 @@
-//! The Redis or Valkey server that `admin follow` and `admin compare` read from.
+//! The Redis or Valkey server that `admin follow`, `cutover`, `copy` and `compare` connect to.
 //!
 //! The user names the server with a URL, as for `redis-cli -u`:
 //!

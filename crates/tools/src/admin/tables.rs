@@ -1,7 +1,7 @@
 //! Checks that a cluster's tables are compatible with the contents of a backup.
 //!
-//! Plain strings can be restored into any table. Siblings, CRDT state, and values that only strong
-//! tables support each need a table of the original kind.
+//! Plain strings of up to `VALUES_BYTES_MAX` bytes can be restored into any table. Siblings, CRDT
+//! state, and values that only strong tables support each need a table of the original kind.
 
 use super::{Cluster, call};
 use crate::client::link::Link;

@@ -1,9 +1,10 @@
 //! A writer that pipelines idempotent commands to a cluster, and retries them.
 //!
-//! The writer has one *lane* per partition: a connection and its unacknowledged batches. A lane
-//! starts at the partition's leader, which saves a hop. All writes that a node reads at once then
-//! share one log entry, which halves its CPU time compared with one connection per node. A lane has
-//! up to two batches in flight, so the nodes work while the caller prepares the next.
+//! The writer divides the slots evenly among *lanes*, one per partition up to `LANES_MAX`. A lane
+//! is a connection and its unacknowledged batches. It starts at the leader of its first slot, which
+//! saves a hop. If the lane covers one partition, all writes that a node reads at once share one
+//! log entry, which halves its CPU time compared with one connection per node. A lane has up to two
+//! batches in flight, so the nodes work while the caller prepares the next.
 //!
 //! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
 //! through another node. The first attempt may still be executed, even after later writes. Every

@@ -121,8 +121,9 @@ impl PartitionRoutes {
         self.leader(first_unreachable).map(Refusal::Unreachable)
     }
 
-    /// Returns whether participant `id` is a voter, whose logged prepare is its vote to commit. A
-    /// transaction that its replies can still abort has no voters.
+    /// Returns whether participant `id` is a voter, whose logged prepare is its vote to commit.
+    /// There are no voters if the Coordinator must check the replies, for errors or size, before it
+    /// commits.
     ///
     /// A voter needs a log and as many replicas as the primary. Resolving the outcome may need
     /// every voter, so one with fewer replicas could fail and leave the primary's keys locked.

@@ -9,7 +9,7 @@
 //!
 //! - If no key expires between its grant and the timestamp, the transaction proceeds.
 //! - If a key does, like `a`, or a TTL is read, the keys are read again as of the timestamp. Such a
-//!   round is *pinned*.
+//!   round is *pinned*. `Mode::Write` needs none, because its prepares run at the timestamp.
 //! - If the round was slow, and a TTL is used or about to end, the round is repeated for fresher
 //!   times. All locks are held now, so the repeat is fast.
 //! - If the clocks differ by more than [`SKEW_MAX_MS`], each partition uses the time of its own

@@ -1,8 +1,8 @@
 //! Anti-entropy: the repair of writes that a replica of an eventual table has missed.
 //!
-//! A replica's *watermark* gives, for each writer, the point up to which the replica has seen all
-//! writes. Another replica may adopt it only after receiving these writes, or it would mistake a
-//! missing write for a deleted one.
+//! A replica's *watermark* gives, for each writer (the ID under which a node numbers its writes),
+//! the point up to which the replica has seen all writes. Another replica may adopt it only after
+//! receiving these writes, or it would mistake a missing write for a deleted one.
 //!
 //! Each replica runs rounds against each other replica. A round has four steps:
 //!

@@ -1,8 +1,9 @@
 //! Garbage collection in the replicas of eventual tables.
 //!
 //! A tombstone keeps a deleted write from coming back, but occupies memory. A replica's *watermark*
-//! gives, for each writer, the point up to which the replica has seen all writes. Once the
-//! watermark covers a tombstone, the replica removes the tombstone without waiting for its peers.
+//! gives, for each writer (the ID under which a node numbers its writes), the point up to which the
+//! replica has seen all writes. Once the watermark covers a tombstone, the replica removes the
+//! tombstone without waiting for its peers.
 //!
 //! Suppose that write 7 of node 1 sets `k`, and `k` is deleted while node 3 is offline. Node 3
 //! later sends `k` to node 2, whose watermark for node 1 is 9. Node 2 has seen write 7 and no

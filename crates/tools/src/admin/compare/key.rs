@@ -1,8 +1,8 @@
 //! The comparison of one key, as a state machine without I/O.
 //!
 //! A [`KeyCheck`] produces requests for both sides and consumes their replies, one round at a time,
-//! so the caller can put the rounds of many keys into one pipeline. Each round reads at most one
-//! page of the value:
+//! so the caller can put the rounds of many keys into one pipeline. A round normally reads one page
+//! of the value:
 //!
 //! ```text
 //! Type -> Length -+-> Range ..                                      string, list, sorted set

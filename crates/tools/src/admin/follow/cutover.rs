@@ -10,8 +10,8 @@
 //!
 //! Clients switch only after the report, so no step loses a write. The command can be repeated.
 //!
-//! It never ends a pause. An earlier or concurrent run may have told the clients to switch, and a
-//! source has only one pause, whose end would release their blocked writes.
+//! The command never ends a pause. An earlier or concurrent run may have told the clients to
+//! switch, and a source has only one pause, whose end would release their blocked writes.
 
 use super::checkpoint::{Checkpoint, Phase};
 use super::stream::Commands;

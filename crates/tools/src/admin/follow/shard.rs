@@ -239,7 +239,8 @@ impl<'a> ShardFollower<'a> {
     /// Applies the stream until the spool is exhausted. `buffer` holds its first bytes.
     ///
     /// Each batch is prepared while the previous one commits. A rejected batch is halved, because
-    /// it may only be too large. If it has a bad unit, the halving ends exactly at that unit.
+    /// it may only be too large. If it has a bad unit (a command or `MULTI` block), the halving
+    /// ends exactly at that unit.
     fn stream(&mut self, mut buffer: Vec<u8>, reader: &mut SpoolReader) -> Result<(), Stop> {
         let is_shard = self.topology.is_sharded();
         let (mut units_max, mut prepared) = (BATCH_COMMANDS_MAX, None);

@@ -2,8 +2,9 @@
 //! does no I/O.
 //!
 //! The stream is a sequence of *units*: single commands, or `MULTI` blocks. The source also wraps
-//! the effects of a script in `MULTI`. A batch holds whole units, so each unit stays atomic, and
-//! the position after a batch is a valid place to resume.
+//! the effects of a script in `MULTI`. A batch holds whole units, so a unit's writes stay atomic,
+//! and the position after a batch is a valid place to resume. Function and script commands, pub/sub
+//! messages and the flush of one shard are applied outside the transaction.
 
 use super::checkpoint::Position;
 use super::rewrite::rewrite;
