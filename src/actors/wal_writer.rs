@@ -319,7 +319,9 @@ impl WalWriter {
         if bytes >= LARGE_WRITE_BYTES {
             self.counts.large_write.fetch_max(bytes, Ordering::Relaxed);
         }
-        let written = self.with_reserve(|writer| writer.log.write(&writer.records));
+        let mut batches = 0;
+        let written =
+            self.with_reserve(|writer| writer.log.write_rest(&writer.records, &mut batches));
         if let Err(error) = written.and_then(|()| self.with_reserve(WalWriter::note_segment)) {
             return (self.stop)(&error.to_string());
         }
@@ -341,7 +343,7 @@ impl WalWriter {
 
     /// Runs a write, and repeats it in the reserved space if the disk is full. That space lasts
     /// until the disk alarm rejects further data, and then for the deletions.
-    fn with_reserve(&mut self, write: impl Fn(&mut WalWriter) -> Result<()>) -> Result<()> {
+    fn with_reserve(&mut self, mut write: impl FnMut(&mut WalWriter) -> Result<()>) -> Result<()> {
         match write(self) {
             Err(error @ Error::DiskFull(_)) if self.directory.release_reserve() => {
                 log::warn!(target: "log", "{error}; using the reserved disk space");

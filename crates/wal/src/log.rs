@@ -224,11 +224,20 @@ impl<D: Disk> SegmentLog<D> {
     /// [`SegmentLog::sync`].
     ///
     /// # Errors
-    /// [`Error::DiskFull`] if only a prefix of the records was written. It is safe to retry all of
-    /// them once there is space.
+    /// [`Error::DiskFull`] if only a prefix of the records was written.
     pub fn write(&mut self, records: &Records) -> Result<()> {
+        self.write_rest(records, &mut 0)
+    }
+
+    /// Like [`SegmentLog::write`], but skips the `written` batches of an earlier attempt, and adds
+    /// to their number. A repeated batch could append an entry that its own later record has covered.
+    pub fn write_rest(&mut self, records: &Records, written: &mut usize) -> Result<()> {
         self.usable()?;
-        records.chunks(BATCH_BYTES_TARGET).try_for_each(|(body, count)| self.append(body, count))
+        for (body, count) in records.chunks(BATCH_BYTES_TARGET).skip(*written) {
+            self.append(body, count)?;
+            *written += 1;
+        }
+        Ok(())
     }
 
     /// Makes all previous writes durable.

@@ -361,6 +361,22 @@ fn full_disk_is_reported_and_loses_no_data() {
     }
 }
 
+#[test]
+fn large_write_resumes_at_the_batch_that_did_not_fit() {
+    let (disk, large) = (FaultyDisk::new(1), vec![7; BATCH_BYTES_TARGET]);
+    let (mut log, _) = open(&disk).expect("a log");
+    let (mut records, mut written) = (entry(BUSY, 1, b"covered"), 0);
+    records.covered(BUSY, 1);
+    (2..=3).for_each(|index| records.append(&entry(BUSY, index, &large)));
+    disk.limit(large.len() as u64 * 3 / 2);
+    assert_full(&log.write_rest(&records, &mut written).unwrap_err());
+    assert_eq!(written, 1);
+    disk.limit(u64::MAX);
+    log.write_rest(&records, &mut written).and_then(|()| log.sync()).expect("there is room");
+    disk.cut_power();
+    assert_eq!(group(&open(&disk).expect("a log").1, BUSY), (1, vec![2, 3]));
+}
+
 /// Asserts that `error` names the file that could not grow and the bytes needed.
 fn assert_full(error: &Error) -> Option<SegmentLog<FaultyDisk>> {
     let Error::DiskFull(full) = error else { panic!("{error}") };
