@@ -356,7 +356,11 @@ fn children_bytes<B: TreeBlock>(children: &Vec<Child<B>>) -> usize {
 /// Returns the index of the child whose key range covers `key`.
 #[inline]
 fn child_of<B: TreeBlock>(children: &[Child<B>], key: &impl Probe<B::Key>) -> usize {
-    children.partition_point(|child| key.order(&child.separator).is_ge()).saturating_sub(1)
+    // The first separator is not maintained, so it may be out of order.
+    children
+        .get(1..)
+        .unwrap_or_default()
+        .partition_point(|child| key.order(&child.separator).is_ge())
 }
 
 /// Returns mutable access to a node, copying it first if it is shared. Adjusts `bytes`, because the
