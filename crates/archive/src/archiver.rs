@@ -407,6 +407,8 @@ impl LogWriter<'_> {
         }
         is_cut &= scope == source.scope();
         ends.extend(self.poll(&others).await);
+        // Time without a leader does not count towards `BEHIND_MAX`.
+        self.behind.retain(|id, _| ends.contains_key(id));
 
         let has_snapshot = uploads
             .borrow()

@@ -223,7 +223,7 @@ fn only_follower_with_the_entries_may_be_briefly_unreachable() {
         cluster.connect(1).pipeline(&["SET a 1", "FLUSHALL"]);
         // A node that restarts from a snapshot no longer has the earlier entries.
         for id in [1, 2] {
-            cluster.call(id, "BGSAVE");
+            cluster.call(id, "CLUSTER SNAPSHOT");
             cluster.advance(seconds(2));
             cluster.kill(id);
             cluster.start(id);
