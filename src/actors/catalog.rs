@@ -19,6 +19,8 @@
 
 use crate::actors::messages::execute::Failure;
 use crate::actors::router::Router;
+use crate::actors::thread::Thread;
+use crate::actors::wal_writer::Stop;
 use crate::net::credentials::random;
 use actix::fut::{ActorFutureExt, wrap_future};
 use actix::{Actor, AsyncContext, Context};
@@ -27,9 +29,14 @@ use quorate_base::error::Error;
 use quorate_batch::{OpResult, Replies};
 use quorate_commands::CommandError;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+
+/// How long a node tries to store a record, and how often it checks or repeats the write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+const WRITE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The timeout of a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(6);
@@ -175,6 +182,43 @@ impl CatalogClient {
     }
 }
 
+/// Runs `write` on the `disk` thread until it succeeds. Calls `stop` if it fails or hangs for
+/// [`WRITE_TIMEOUT`], because splits and moves would wait for a live node with an old record.
+pub(super) async fn write_or_stop(
+    disk: Thread,
+    stop: Option<Stop>,
+    write: impl FnOnce() -> Result<(), Error> + Clone + Send + 'static,
+) {
+    // Counting periods leaves out the time for which the whole process was paused.
+    let (mut attempt, mut waited) = (pin!(disk.run(write.clone())), Duration::ZERO);
+    let mut problem = "the disk does not respond".to_owned();
+    let stop = loop {
+        let cpu_ms = disk.cpu_ms();
+        match timeout(WRITE_PERIOD, &mut attempt).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => {
+                log::warn!(target: "node", "{error}; trying again");
+                problem = error.to_string();
+                sleep(WRITE_PERIOD).await;
+                attempt.set(disk.run(write.clone()));
+            }
+            // The thread is working on something else, such as a large snapshot.
+            Err(_) if disk.cpu_ms() > cpu_ms => continue,
+            Err(_) => {}
+        }
+        waited += WRITE_PERIOD;
+        if let Some(stop) = stop.filter(|_| waited >= WRITE_TIMEOUT) {
+            break stop;
+        }
+    };
+    stop(&format!(
+        "a change of the cluster could not be stored for {} s ({problem}): check the disk, then \
+         restart the node",
+        waited.as_secs()
+    ));
+    std::future::pending().await
+}
+
 /// An actor that keeps a record in the node's data directory.
 pub(super) trait DurableCopy: Actor<Context = Context<Self>> {
     /// The parsed record.
@@ -186,24 +230,21 @@ pub(super) trait DurableCopy: Actor<Context = Context<Self>> {
     /// Returns the latest revision, unless it is installed.
     fn uninstalled(&self) -> Option<Arc<Self::Record>>;
 
-    /// Starts writing a revision.
-    fn persist(&self, record: Arc<Self::Record>) -> LocalBoxFuture<'static, Result<(), Error>>;
+    /// Writes a revision with [`write_or_stop`].
+    fn persist(&self, record: Arc<Self::Record>) -> LocalBoxFuture<'static, ()>;
 
     /// Acts on a revision that is now on disk.
     fn on_installed(&mut self, record: &Arc<Self::Record>, ctx: &mut Context<Self>);
 
     /// Writes revisions one at a time, so that an older one never overwrites a newer one. If 6 and
-    /// 7 arrive while 5 is being written, 6 is skipped. The actor's next round retries a failed
-    /// write.
+    /// 7 arrive while 5 is being written, 6 is skipped.
     fn install(&mut self, ctx: &mut Context<Self>) {
         let Some(record) = self.uninstalled().filter(|_| !*self.is_installing()) else { return };
         *self.is_installing() = true;
         ctx.spawn(wrap_future(self.persist(record.clone())).map(
-            move |written, store: &mut Self, ctx| {
+            move |(), store: &mut Self, ctx| {
                 *store.is_installing() = false;
-                if let Err(error) = written {
-                    return log::warn!(target: "node", "{error}; trying again");
-                }
+
                 store.on_installed(&record, ctx);
                 store.install(ctx);
             },

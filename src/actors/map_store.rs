@@ -16,7 +16,7 @@ mod seals;
 
 use self::changes::Changes;
 use self::disk_alarm::DiskMeasured;
-use super::catalog::DurableCopy;
+use super::catalog::{DurableCopy, write_or_stop};
 use super::env::NodeEnv;
 use super::maps;
 use super::thread::Thread;
@@ -317,20 +317,19 @@ impl DurableCopy for MapStore {
         (self.published < self.revision() && self.router.is_some()).then(|| self.known.clone())
     }
 
-    fn persist(&self, map: Arc<ClusterMap>) -> LocalBoxFuture<'static, Result<(), Error>> {
+    fn persist(&self, map: Arc<ClusterMap>) -> LocalBoxFuture<'static, ()> {
         if self.stored == map.revision {
-            return Box::pin(async { Ok(()) });
+            return Box::pin(async {});
         }
         let (dir, stop) = (self.setup.config.data_dir(self.own()), self.setup.env.stop);
-        let written = self.setup.disk.run(move || maps::write(&dir, &map));
-        Box::pin(async move {
-            let written = written.await;
-            // A node that kept its old map would block all further changes of the cluster.
+        Box::pin(write_or_stop(self.setup.disk.clone(), Some(stop), move || {
+            let written = maps::write(&dir, &map);
+            // Even the reserved space is used up, so waiting would not help.
             if let Err(error @ Error::DiskFull(_)) = &written {
                 stop(&error.to_string());
             }
             written
-        })
+        }))
     }
 
     /// Passes the map to the other actors.

@@ -86,7 +86,12 @@ pub fn read(config: &Config, node: NodeId) -> Result<Option<ClusterMap>> {
 /// # Errors
 /// Any I/O error.
 pub fn write(dir: &Path, map: &ClusterMap) -> Result<()> {
-    let write = || private::write_checksummed(&NodeDisk, &dir.join(MAP), map.text().as_bytes());
+    write_record(dir, MAP, map.text().as_bytes())
+}
+
+/// Replaces the file `name` in the data directory `dir`, in the reserved space if the disk is full.
+pub(super) fn write_record(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let write = || private::write_checksummed(&NodeDisk, &dir.join(name), bytes);
     match write() {
         Err(error @ Error::DiskFull(_)) if reserve::release(&NodeDisk, dir) => {
             log::warn!(target: "map", "{error}; using the reserved disk space");

@@ -11,8 +11,9 @@ mod settings;
 pub use self::settings::Reconfigure;
 
 use self::changes::Changes;
-use super::catalog::{CatalogClient, DurableCopy};
+use super::catalog::{CatalogClient, DurableCopy, write_or_stop};
 use super::env::NodeEnv;
+use super::maps;
 use super::thread::Thread;
 use super::wal_writer::Stop;
 use crate::actors::messages::bucket::{SetMap, SetUsers};
@@ -333,17 +334,19 @@ impl DurableCopy for UserStore {
     }
 
     /// Writes the revision, and waits until all worker threads enforce it.
-    fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, Result<()>> {
+    fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, ()> {
         // This message carries no lease, because it may be overtaken while it waits for mailbox
         // space.
         let buckets = self.router.iter().flat_map(|router| &router.buckets);
         let applied = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
         let (dir, is_joining) = (self.config.data_dir(self.node), self.is_joining);
-        let written = self.disk.run(move || {
+        // A cluster without logs would lose the node's keys, and has no moves that could wait.
+        let stop = maps::is_stored(&self.config).then_some(self.stop);
+        let written = write_or_stop(self.disk.clone(), stop, move || {
             if is_joining {
                 private::replace(&NodeDisk, &dir.join(JOINING), b"")?;
             }
-            private::write_checksummed(&NodeDisk, &dir.join(USERS), &users.text().0)
+            maps::write_record(&dir, USERS, &users.text().0)
         });
         Box::pin(async { futures::future::join(applied, written).await.1 })
     }
