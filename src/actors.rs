@@ -43,7 +43,7 @@
 //! Actors batch their output. The Bucket, the Coordinator and the WAL writer drain their mailboxes
 //! before they flush, so requests that arrive together share log writes, syncs and packets.
 //!
-//! # Modules
+//! # Main modules
 //!
 //! | Module | Role |
 //! | --- | --- |
@@ -52,12 +52,12 @@
 //! | [`messages`] | The messages between actors, and their addresses. |
 //! | [`session`] | One task per client connection. |
 //! | [`worker`], [`submission`] | The state and queue shared by a thread's Sessions and Bucket. |
-//! | [`archiver`] | The task that copies the cluster into its archive. |
-//! | [`budgets`] | The node's budgets for large requests and replies. |
+//! | [`archiver`] | Continuous backup to object storage. |
+//! | [`budgets`] | The node's memory budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
-//! | [`coordinator`] | Transactions and the startup barrier. |
+//! | [`coordinator`] | Transactions, and the wait for other nodes at startup. |
 //! | [`replica_manager`] | The node's identity, links and replicas. |
-//! | [`map_store`], [`maps`] | The node's copy of the cluster map, and its file. |
+//! | [`map_store`], [`maps`] | The node's copy of the cluster's membership and placement. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | A worker thread's connections to another node. |
 //! | [`mod@link`] | The handshake with another node, and its liveness. |

@@ -17,11 +17,11 @@
 //!                    +-> Coordinator (several partitions)
 //! ```
 //!
-//! For example, a Session parses `SET a 1` and routes it to the Bucket that leads the partition of
-//! `a`, through a Peer if the leader is on another node. With the default durability, the client
-//! receives `OK` once a majority of the replicas have synced the write to their WAL. If the keys of
-//! `MSET a 1 b 2` are in different partitions, a Coordinator commits the writes in both or in
-//! neither.
+//! A Session serves one client, and a Bucket owns a worker thread's partitions. A Session parses
+//! `SET a 1` and routes it to the Bucket that leads the partition of `a`, through a Peer if the
+//! leader is on another node. With the default durability, the client receives `OK` once a majority
+//! of the replicas have synced the write to their WAL. If the keys of `MSET a 1 b 2` are in
+//! different partitions, a Coordinator commits the writes in both or in neither.
 //!
 //! | Module | Contents |
 //! | --- | --- |

@@ -2,8 +2,8 @@
 //!
 //! A primary cluster writes the archive ([archiver](quorate_archive::archiver)), and a
 //! [standby](quorate_archive::standby) applies it. Two nodes that did so at once would conflict, so
-//! the task works only on the catalog's leader. It starts again whenever the cluster's
-//! [role](ClusterRole) changes.
+//! the task works only on the leader of the catalog (the metadata partition). It starts again
+//! whenever the cluster's [role](ClusterRole) changes.
 //!
 //! The task has its own thread, because compression and encryption would stall a worker.
 

@@ -1,7 +1,8 @@
 //! The Bucket: the actor that owns one worker thread's partitions and client connections.
 //!
-//! Sessions are tasks on the Bucket's thread, so their commands reach this Bucket without crossing
-//! threads. The Bucket also creates the state that its Sessions share ([`WorkerState`]).
+//! Each connection is served by a Session, a task on the same thread, so its commands reach this
+//! Bucket without crossing threads. The Bucket also creates the state that its Sessions share
+//! ([`WorkerState`]).
 
 mod access;
 mod archive;

@@ -1,8 +1,8 @@
 //! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
 //!
-//! A *share* reserves bytes of a budget, so that many large commands cannot exhaust the memory
-//! together. A share expires after 250 ms, or up to 2 s while memory is scarce. A client that stops
-//! halfway through a large `SET` therefore cannot block the other clients.
+//! A *share* reserves bytes of a budget, so that large commands take turns at the memory. A share
+//! expires after 250 ms, or up to 2 s while memory is scarce. A client that stops halfway through a
+//! large `SET` therefore delays the other clients only briefly.
 
 use super::governor::NodeMemory;
 use quorate_batch::admission::{BufferBudgets, ShareSize};

@@ -5,7 +5,7 @@
 //! nodes 1 and 2 both edit revision 4, only one stores revision 5. The other node applies its edit
 //! to revision 5, so neither edit is lost.
 //!
-//! Each node works from its own copies, which differ in their [lease](quorate_base::lease):
+//! Each node works from its own copies, two of which need a [lease](quorate_base::lease):
 //!
 //! - Stale users would honour a revoked permission. A copy counts as current only under a lease,
 //!   and a change is acknowledged once no old copy has one. A majority of the nodes can renew a
@@ -14,8 +14,8 @@
 //!   run while the catalog is unavailable.
 //! - A stale map only costs a request a retry, so a change is acknowledged at once.
 //!
-//! A node needs the users and the map before it can reach the catalog, so it keeps both on disk
-//! ([`DurableCopy`]).
+//! A node needs the users and the map even before it can reach the catalog, so it keeps both on
+//! disk ([`DurableCopy`]).
 
 use crate::actors::messages::execute::Failure;
 use crate::actors::router::Router;

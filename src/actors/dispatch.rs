@@ -1,8 +1,7 @@
-//! Batches outgoing commit protocol messages, so that one turn of an actor sends one message per
-//! recipient.
+//! Batches outgoing two-phase commit messages and wake-ups of blocked clients, by recipient.
 //!
 //! Sending a message between threads costs more than handling a typical one. Messages that arrive
-//! together are also logged together.
+//! together can also share a log write.
 
 use crate::actors::messages::bucket::{ForPartitions, Wake};
 use crate::actors::messages::coordinator::ForCoordinator;

@@ -1,7 +1,6 @@
-//! The Exporter: a thread that converts backup images into an RDB file, for one `SYNC`.
+//! The Exporter: a thread that converts the partitions' backups into an RDB file, for one `SYNC`.
 //!
-//! A large value takes seconds to convert, which would stall a worker thread's clients. A cluster
-//! runs one backup at a time, so at most one Exporter is converting keys.
+//! A large value takes seconds to convert, which would stall a worker thread's clients.
 
 use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
 use quorate_base::error::Damaged;

@@ -1,15 +1,15 @@
 //! Failpoints: named protocol steps at which a scenario of the simulator stops or crashes a node.
 //!
-//! They are compiled only with the `simulation` feature. Without it, a [`Failpoint`] is zero-sized,
+//! They are active only with the `simulation` feature. Without it, a [`Failpoint`] is zero-sized,
 //! its methods are empty and no message is inspected.
 //!
-//! The cores contain no failpoints. Every step enters or leaves a core as a message or an effect,
-//! so the actors recognise the points. The suffix of a name gives the position:
+//! The protocol state machines (*cores*) contain no failpoints: the actors inspect their inputs and
+//! outputs. In two-phase commit, the suffix of most names gives the position:
 //!
 //! - `Pending`: a core has produced the message, which has not been sent;
 //! - `Sent`: the message has been written to another node's socket;
 //! - `Received`: the message has arrived, and the core has not processed it;
-//! - `Logged`, `Applied`: the result is durable on a majority, and no node has been notified.
+//! - `Logged`, `Applied`: the result is durable on a majority, and has not been reported.
 
 use quorate_partition as partition;
 use quorate_txn::coordinator;

@@ -3,10 +3,10 @@
 //!
 //! Each thread enforces the limits itself, because a burst can fill a node between two samples.
 //!
-//! The counters hold the size of the node's tables, and a Bucket updates one counter after another,
-//! without a lock. The bytes that cannot be evicted are therefore counted directly, not as the
-//! total minus the evictable bytes. Otherwise, when a cache grows by 1 MiB, a reader could see the
-//! new total with the old evictable count, and take that MiB for data that fills the node.
+//! The counters hold the size of the node's tables, and a worker thread updates one counter after
+//! another, without a lock. The bytes that cannot be evicted are therefore counted directly, not as
+//! the total minus the evictable bytes. Otherwise, when a cache grows by 1 MiB, a reader could see
+//! the new total with the old evictable count, and take that MiB for data that fills the node.
 
 use super::env::NodeEnv;
 use quorate_base::governor::{Governor, Memory, MemoryUses};

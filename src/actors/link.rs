@@ -1,7 +1,7 @@
 //! The PeerLink: the actor that manages the link to one other node.
 //!
 //! [`quorate_cluster::link`] decides the state of the link; the PeerLink does the I/O. It runs on
-//! the control thread, so pings never wait for a command.
+//! the control thread, which executes no commands, so a slow command does not delay pings.
 //!
 //! | Connection | Packets | Owner |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! The MapStore: a node's copy of the cluster map.
+//! The MapStore: a node's copy of the cluster map, which lists the members and their replicas.
 //!
 //! The MapStore exchanges revisions with the other nodes, and persists each new one before the
 //! node's other actors receive it. Otherwise a node could create a replica for revision 8, crash,
@@ -7,7 +7,7 @@
 //! - [`changes`] creates new revisions.
 //! - [`joins`] admits nodes.
 //! - [`disk_alarm`] decides which tables are short of disk space.
-//! - [`seals`] runs the transactions of splits and merges.
+//! - [`seals`] runs the transactions that split and merge partitions.
 
 mod changes;
 mod disk_alarm;

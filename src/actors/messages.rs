@@ -3,11 +3,11 @@
 //! An actix `Addr<Bucket>` names the actor's type, so its user imports the actor. Most actors send
 //! to each other in both directions, so they would all form one import cycle. An [`Address`]
 //! instead names only the messages that an actor accepts. Sender and receiver both import this
-//! module, and only the code that starts a node sees both actors.
+//! module instead of each other.
 //!
 //! To add a message, define it in the receiver's submodule and list it in that `address!`. The
 //! compiler then requires a `Handler`. Messages that an actor sends only to itself, or receives
-//! only at startup, stay with the actor.
+//! only at startup, stay with the actor. So do all messages for the WalWriter and the Sentinel.
 
 /// Declares the address type of an actor that handles the listed messages, and its conversion from
 /// that actor's `Addr`.

@@ -1,8 +1,8 @@
 //! The Peer: the actor that owns one worker thread's data connections to one other node.
 //!
 //! A data connection carries requests, replies, raft messages and the commit protocol. Connection
-//! `i` ends at worker `i` of each node, modulo its number of workers. A worker sends on the
-//! connection with its own index, so its packets leave without crossing threads. A reply returns on
+//! `i` ends at worker `i` of each node, modulo its number of workers. A worker sends most packets
+//! on the connection with its own index, so they leave without crossing threads. A reply returns on
 //! the connection of its request.
 //!
 //! ```text
@@ -13,8 +13,8 @@
 //! ```
 //!
 //! The [`PeerLink`](super::link::PeerLink) establishes the connections and decides whether the node
-//! is suspected or lost. If one connection breaks, all are closed and their queued packets are
-//! dropped. Nothing is retransmitted on the next link.
+//! is unresponsive or disconnected. If one connection breaks, all are closed and their queued
+//! packets are dropped. The Peer retransmits nothing after a reconnect.
 
 mod inbound;
 mod requests;

@@ -1,13 +1,14 @@
-//! The ReplicaManager: keeps the node's replicas and links in line with the cluster map.
+//! The ReplicaManager: keeps the node's replicas and peer connections in line with the cluster map.
 //!
 //! Peers trust a replica by its id, so an id must never outlive the data behind it. Suppose node 3
-//! acknowledges a write, loses its disk, and returns with its old replica id. It could then elect
-//! a leader that lacks the write. This actor therefore gives each empty replica a new *generation*,
-//! and persists that before the replica sends anything. [`Stage`] shows the steps of a start.
+//! acknowledges a write, loses its disk, and returns with its old replica id. It could then elect a
+//! leader that lacks the write. This actor therefore gives a replacement replica a new *generation*
+//! (a number in its id), and persists that before the replica sends anything. [`Stage`] shows the
+//! steps of a start.
 //!
 //! | Part | State |
 //! | --- | --- |
-//! | [`Identity`] | The node's incarnation and cluster id |
+//! | [`Identity`] | The node's cluster id and incarnation (the number of this run) |
 //! | [`Replicas`] | The replicas and their generations |
 //! | [`Connector`] | The links to the other members |
 

@@ -2,9 +2,9 @@
 //!
 //! Each worker thread has a router, which leads to that worker's own Coordinator, LockManager and
 //! Peers. Actors on other threads use the first worker's. Callers route by partition id and need
-//! not know whether the destination is a local Bucket or the Peer of another node. Replica
-//! placement and current leaders come from the [`Topology`]. It changes at run time, as do the
-//! cluster map and the [other nodes](remotes).
+//! not know whether the destination is a Bucket (the owner of local partitions) or a Peer (the
+//! connection to another node). Replica placement and current leaders come from the [`Topology`].
+//! It changes at run time, as do the cluster map and the [other nodes](remotes).
 
 mod remotes;
 

@@ -1,4 +1,4 @@
-//! The Runners: a fixed pool of threads for scripts that exceed a worker thread's time slice.
+//! The Runners: a fixed pool of threads for scripts that run too long for a worker thread.
 //!
 //! Such a script holds only the locks of its keys. The node keeps serving all other keys, and can
 //! process `SCRIPT KILL`.

@@ -1,7 +1,8 @@
-//! The Sentinel actor: tracks which nodes are available, for the Sessions of the Sentinel port.
+//! The Sentinel actor: tracks which nodes are available, for Redis Sentinel clients.
 //!
-//! [`quorate_cluster::availability`] decides. The actor exchanges reports with the other nodes, and
-//! publishes the result in a watch channel. It runs on all nodes if any node has a Sentinel port.
+//! [`quorate_cluster::availability`] defines availability. The actor exchanges reports with the
+//! other nodes, and publishes the result in a watch channel. It runs on all nodes if any node has a
+//! Sentinel port.
 
 use crate::actors::messages::bucket::{self, BucketAddress, SetMap};
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};

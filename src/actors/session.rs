@@ -1,6 +1,6 @@
-//! A Session: the task that serves one client connection, on a Bucket's thread.
+//! A Session: the task that serves one client connection, on a worker thread.
 //!
-//! Every command takes the same five steps, which [`Session::run`] repeats in *rounds*:
+//! Commands take five steps, which [`Session::run`] repeats in *rounds*:
 //!
 //! | Step | Work | Module |
 //! | --- | --- | --- |
@@ -11,7 +11,8 @@
 //! | Reply | Writes the replies in request order. | [`reply`] |
 //!
 //! A round holds the pipelined commands that run together, in one batch per destination (a local
-//! Bucket or another node). Commands on the same key keep their order, and the rest may overlap.
+//! worker thread or another node). Commands on the same key keep their order, and the rest may
+//! overlap.
 //!
 //! A command that must not overlap with others, such as one that reads a whole table, is a
 //! *barrier*: it ends the round and runs alone. In the pipeline `SET a 1`, `SET b 2`, `DBSIZE`,

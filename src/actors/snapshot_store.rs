@@ -1,13 +1,13 @@
 //! The snapshot store: the actor that writes a node's snapshots, on its own thread.
 //!
 //! It writes one partition's snapshot at a time, and streams snapshots to replicas that are too far
-//! behind ([`transfer`]). No actor blocks on it: a Bucket produces pieces as fast as they are
-//! written and keeps serving in between.
+//! behind ([`transfer`]). No actor blocks on it: a worker thread serialises pieces as fast as they
+//! are written and keeps serving in between.
 //!
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
 //! therefore pauses after each piece, in proportion to the time that the piece took
 //! ([`SnapshotThrottle`]), and so slows down on a busy disk or machine. It does not pause while the
-//! log is too long, or while writes outrun the snapshot.
+//! log exceeds its target size, or while client writes outrun the snapshot.
 //!
 //! A snapshot that a follower is waiting for goes first, unless the log is too long. Instead of
 //! these pauses, it obeys the rate limit of its transfer, if there is one.

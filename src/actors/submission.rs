@@ -1,4 +1,5 @@
-//! The submission queue between a worker thread's Sessions and its Bucket.
+//! The submission queue between a worker thread's Sessions (one per client) and its Bucket, which
+//! executes their commands.
 //!
 //! A client that does not pipeline produces batches of one command. But many Sessions read in the
 //! same turn of the event loop, and their batches can be served together. Each Session submits its

@@ -1,4 +1,4 @@
-//! The UserStore: a node's copy of the cluster's users, and of the settings stored with them.
+//! The UserStore: a node's copy of the cluster's ACL users, and of the settings stored with them.
 //!
 //! It compares revisions with the other nodes, sends new revisions to the worker threads, and saves
 //! them to a file, so that a node that starts without a majority still has users.

@@ -1,15 +1,15 @@
 //! The WAL writer: the actor that writes a node's log, on its own thread.
 //!
-//! Buckets send it the records that their raft groups must persist. Records accumulate in the
-//! mailbox during a sync. When the mailbox is drained, they are persisted with one write and one
-//! sync (group commit), and each Bucket is notified. Ordinary entries of tables with
+//! Worker threads send it the records that their raft groups must persist. Records accumulate in
+//! the mailbox during a sync. When the mailbox is drained, they are persisted with one write and
+//! one sync (group commit), and each sender is notified. Most entries of tables with
 //! `durability: interval` are acknowledged after the write, and synced within a second.
 //!
 //! Between writes, the actor reads back entries for followers that need entries no longer in
 //! memory.
 //!
-//! A failed write or sync stops the node. Neither the affected records nor any later ones are
-//! acknowledged.
+//! On a full disk, a write is retried in reserved space. If a write still fails, or a sync fails,
+//! the node stops and nothing more is acknowledged.
 
 use super::drained::run_when_drained;
 use super::interval::run_interval;

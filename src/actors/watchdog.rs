@@ -1,8 +1,8 @@
-//! Samples a node's threads from the control thread, and reports when the node is *busy*: delayed
-//! by a long command or disk write, but not failed.
+//! Samples a node's worker and WAL threads from another thread, and reports when the node is
+//! *busy*: delayed by a long command or disk write, but not failed.
 //!
-//! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's Buckets and
-//! Coordinators, and to the other nodes through the PeerLinks, which run on this thread too.
+//! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's workers and to
+//! the other nodes, so that they extend their timeouts.
 
 use crate::actors::messages::bucket::DiskBusy;
 use crate::actors::messages::peer::SendPacket;

@@ -1,10 +1,10 @@
-//! The state that a worker thread's Sessions share with its Bucket. It is confined to that thread
-//! and needs no locks.
+//! The state that a worker thread's Sessions (one per client) share with its Bucket (the owner of
+//! its partitions). It is confined to that thread and needs no locks.
 //!
 //! [`WorkerState`] is a set of parts, each of which owns its state. Callers use a part directly, as
 //! in `worker.pauses.poll(context)`. No part refers back to the whole, so dropping the last Session
-//! and the Bucket frees everything. The methods in this file are the events that concern several
-//! parts.
+//! and the Bucket frees everything. The methods in this file mostly handle events that concern
+//! several parts.
 //!
 //! A command about all clients of a node queries every Bucket, and each answers for its own thread
 //! ([`WorkerState::query`]).

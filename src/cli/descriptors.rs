@@ -1,8 +1,8 @@
 //! Divides the process's file descriptor limit among its consumers.
 //!
-//! Only clients can use an unbounded number of descriptors. The WAL, snapshots, peers and HTTP
-//! therefore have reserved budgets, and clients get the remainder. At the limit, a node rejects new
-//! clients and everything else keeps working.
+//! Clients could use up all descriptors. At startup, the WAL, snapshots, peers and HTTP therefore
+//! get reserved budgets, and clients get the remainder. At the limit, a node rejects new clients
+//! and everything else keeps working.
 
 use quorate_base::error::{Error, Result};
 use quorate_config::{Config, Limits};

@@ -1,4 +1,4 @@
-//! The durations that a node measures: commands, commits, WAL syncs, lock waits and round trips.
+//! The durations that a node measures: commands, commits, WAL syncs, lock waits and peer pings.
 //!
 //! Each actor records into its own [`Histogram`], without atomics, and the Metrics actor adds up
 //! the copies. Nothing here is reset while the process runs, and `latency-tracking` has no effect.

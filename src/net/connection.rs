@@ -1,8 +1,8 @@
 //! One connection to another node: its socket, its send queue and its input buffer.
 //!
-//! The actor that owns a connection polls it whenever its mailbox is empty. The packets of one turn
-//! therefore usually share one write, and the receiver wakes once. A large packet is sent in
-//! chunks, which get a fixed share of a saturated connection.
+//! The actor that owns a connection polls it whenever its mailbox is empty. Packets that were
+//! queued together therefore usually share one write, and the receiver wakes once. A large packet
+//! is sent in chunks, which alternate with small packets so that neither kind starves.
 
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,

@@ -1,8 +1,8 @@
 //! Framing of the peer protocol. A frame is a four-byte little-endian length followed by that many
 //! bytes of MessagePack.
 //!
-//! Outgoing frames are appended to a buffer, so that many share one write. Incoming bytes are split
-//! into frames without copying.
+//! Outgoing frames are appended to a buffer, so that many share one write. A large packet can be
+//! split into chunks, one per frame, so that other packets can pass it.
 
 use quorate_base::error::InvalidMessage;
 use quorate_wire::Packet;

@@ -1,8 +1,8 @@
-//! The HTTP API: node status for operators, load balancers and Prometheus, key access without a Redis
-//! client ([`keys`]), and the web [`console`].
+//! The HTTP API: node status for operators, load balancers and Prometheus, key access without a
+//! Redis client ([`keys`]), and the web [`console`].
 //!
 //! Handlers do not depend on any actor. They send a [`NodeRequest`] on a channel and await the
-//! reply. Every path is listed in [`routes`] and in `openapi.json`, which is also served.
+//! reply. [`routes`] returns all paths, and `/openapi.json` describes the API.
 //!
 //! Clients are untrusted. The number of connections is limited, and an idle connection is closed
 //! after a timeout, or earlier if a new connection needs its slot. `axum::serve` has no such

@@ -1,9 +1,10 @@
-//! Leases on each node's copy of the users, and the rule for acknowledging a change.
+//! Leases on each node's copy of the ACL users, and the rule for acknowledging a change.
 //!
-//! The catalog orders all changes, but a node does not query it for each command. Instead, nodes
-//! exchange revisions twice a second, and the node with the newer revision sends its users.
-//! Responses from a majority, or one from a replicated catalog, *confirm* a node's copy for
-//! [`LEASE`] from the time of the request (Gray and Cheriton, 1989).
+//! The *catalog*, the cluster's metadata table, orders all changes and numbers them as *revisions*.
+//! A node does not query it for each command. Instead, nodes compare revisions twice a second, and
+//! the node with the newer revision sends its users. Responses from a majority, or one from the
+//! catalog if it is replicated, *confirm* a node's copy for [`LEASE`] from the time of the request
+//! (Gray and Cheriton, 1989).
 //!
 //! A change is acknowledged once all nodes enforce it and have persisted it. If some nodes do not
 //! respond, a majority is enough, after a wait that outlasts every existing lease. Any later lease
@@ -13,9 +14,9 @@
 //! until it has read a replicated catalog, or has caught up with enough nodes to intersect every
 //! majority.
 //!
-//! Only the cluster map's voters count towards a majority. The voters change one at a time, and a
-//! response counts only if its sender knows of no newer set of voters. Two majorities therefore
-//! always overlap.
+//! Majorities count only *voters*, the members that have finished joining. The voters change one at
+//! a time, and a response counts only if its sender knows of no newer set of voters. The majorities
+//! for a change and for a later lease therefore overlap.
 
 use super::users::{Revision, UsersText};
 use quorate_base::ids::{Millis, NodeId, Now};

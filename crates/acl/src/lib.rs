@@ -17,9 +17,10 @@
 //!
 //! # Distribution
 //!
-//! The cluster has one set of [`users::Users`], versioned by a *revision*. The catalog orders all
-//! changes, but querying it for every command would be too slow. Each node therefore checks
-//! commands against its own copy, which it holds under a [`lease`].
+//! The cluster has one set of [`users::Users`], versioned by a *revision*. The *catalog*, the
+//! cluster's metadata table, orders all changes, but querying it for every command would be too
+//! slow. Each node therefore checks commands against its own copy, which it holds under a
+//! [`lease`].
 //!
 //! ```text
 //! ACL SETUSER -> catalog commits revision 8

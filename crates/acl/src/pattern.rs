@@ -1,7 +1,8 @@
 //! Glob patterns for keys and channels.
 //!
-//! Most patterns are a prefix followed by `*`, and most match attempts fail. A single 8-byte
-//! comparison handles these common cases.
+//! Most patterns are a prefix followed by `*`, and most match attempts fail. Matching therefore
+//! starts by comparing up to 8 bytes of the prefix as one integer. That rejects most names, and
+//! fully decides `prefix*` if the prefix has at most 8 bytes.
 
 use quorate_store::glob;
 

@@ -1,7 +1,8 @@
 //! A user's permissions, and the check of a command against them.
 //!
-//! The keys that are checked and the keys that the command locks both come from the command spec.
-//! Crafted arguments therefore cannot make the check see one key while the command uses another.
+//! The keys that are checked and the keys that the command locks both come from the command's entry
+//! in the command table. Crafted arguments therefore cannot make the check see one key while the
+//! command uses another.
 
 use super::commands::{INDEX, all_specs};
 use super::denials::{Denial, DenialReason};

@@ -1,7 +1,7 @@
 //! Selectors: sets of commands, with the keys and channels on which they are allowed.
 //!
-//! Parsing a selector's description as rules yields the same selector. Storage and transmission of
-//! users rely on this round trip.
+//! Printing a selector as `ACL LIST` does and parsing that text yields the same selector. Storage
+//! and transmission of users rely on this round trip.
 
 use super::commands::{CommandSet, INDEX};
 use super::pattern::{AclPattern, Candidate};

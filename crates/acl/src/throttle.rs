@@ -1,9 +1,9 @@
 //! Slows down password guessing by applying the generic cell rate algorithm (ITU-T I.371) to failed
 //! logins.
 //!
-//! An attempt is delayed *before* its password is checked. If only rejections were delayed, an
-//! attacker would treat a slow reply as a rejection and try the next password on another
-//! connection.
+//! After repeated failures, an attempt is delayed *before* its password is checked. If only
+//! rejections were delayed, an attacker would treat a slow reply as a rejection and try the next
+//! password on another connection.
 
 use super::password::fingerprint;
 use std::collections::BTreeMap;

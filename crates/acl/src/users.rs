@@ -1,21 +1,22 @@
-//! All users of a cluster at one revision, and the settings that `CONFIG SET` has overridden.
+//! One version (*revision*) of a cluster's ACL users, and of the settings that `CONFIG SET` has
+//! overridden.
 //!
 //! Users have two sources: a node's configuration *declares* some, and `ACL SETUSER` changes them
 //! at run time. The most recent change wins. To detect configuration changes, the state records a
-//! fingerprint of each node's declarations. A node that restarts with the same declarations changes
+//! hash of each node's declarations. A node that restarts with the same declarations changes
 //! nothing. If one user's declaration was edited, only that user changes.
 //!
-//! The overrides need the same guarantees as the users, so they share the users' revision, lease
-//! and file. This module treats their names and values as opaque text. The time of the last
-//! backup is stored here too, so that every node knows it and it survives restarts.
+//! The overrides need the same guarantees as the users, so they are distributed and stored
+//! together. This module treats their names and values as opaque text. The time of the last backup
+//! is stored here too, so that every node knows it and it survives restarts.
 //!
 //! The serialised form is:
 //!
 //! ```text
 //! revision 7
 //! user app on #9f86… ~app:* resetchannels -@all +@read
-//! declared 2 app 5c1f…   node 2's declaration of app; node 0 means the latest applied
-//! overtaken 2 77b0…      another node's full declarations, which node 2 has not loaded yet
+//! declared 2 app 5c1f…   hash of node 2's declaration of app; node 0 means the latest applied
+//! overtaken 2 77b0…      hash of declarations applied elsewhere, which node 2 must not reapply
 //! created app 3          the revision that created this user
 //! setting maxmemory 512  an override, whose value is the rest of the line
 //! setting last-backup 17 the Unix second of the last complete backup, which is not an override

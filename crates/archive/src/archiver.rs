@@ -1,15 +1,15 @@
-//! The archiver, which copies a running cluster into its archive.
+//! The archiver, which copies a running cluster into its archive in object storage.
 //!
-//! Five concurrent loops share one task, so that a slow snapshot never delays the log. They:
+//! Five loops run concurrently, so that the log does not wait for a slow snapshot. They:
 //!
 //! - store the new log entries as a *segment*, about once a second;
 //! - store snapshots;
 //! - check for missing objects, and delete expired ones;
-//! - renew the [token](Source::renew_token) that keeps copies of the cluster from writing;
+//! - renew the [token](Source::renew_token) that locks out clusters started from copied disks;
 //! - watch for another writer.
 //!
-//! The newest segment is the archiver's only durable state, so any node can take over. Suppose that
-//! node 2 takes over after segment 7 while node 1 still runs. Both try to create segment 8, and the
+//! The newest segment records the archiver's progress, so any node can take over. Suppose that node
+//! 2 takes over after segment 7 while node 1 still runs. Both try to create segment 8, and the
 //! store accepts only one. Either version is correct, because both have only committed entries. The
 //! loser must start again from the stored segment.
 

@@ -1,4 +1,4 @@
-//! The envelope of every object: compression, a checksum, and optional encryption.
+//! The envelope of an archive's objects: compression, a checksum, and optional encryption.
 //!
 //! ```text
 //! object: | header | blocks | tag, 16 | CRC-32, 4 |
@@ -6,9 +6,9 @@
 //!  block: | compressed length, 4 | length, 4 | LZ4 |
 //! ```
 //!
-//! The numbers are sizes in bytes. Only an encrypted object has a tag, and a salt that is not zero.
-//! Its blocks are encrypted with AES-256-GCM. HKDF (RFC 5869) derives a key for each object from
-//! the operator's key and the random salt, so no nonce repeats under one key.
+//! The numbers are sizes in bytes. Only an encrypted object has an authentication tag and a
+//! non-zero salt. Its blocks are encrypted with AES-256-GCM. HKDF (RFC 5869) derives a key for each
+//! object from the operator's key and the random salt, so no nonce repeats under one key.
 //!
 //! The checksum and the tag also cover the object's name. An object that was copied to another name
 //! is therefore rejected, as is one with another archive's id.

@@ -1,12 +1,12 @@
 //! Landmarks: commands such as `FLUSHALL`, before which an operator may want to restore.
 //!
 //! A restore needs a *cut*: positions in all partitions' logs that belong to one instant. The
-//! archiver takes one per second, so restoring the cut before an accidental flush could lose a
-//! second of writes. But a flush locks all of its partitions, so its place in their logs is itself
-//! a cut, with every write that was acknowledged before the flush.
+//! archiver takes about one per second, so restoring the cut before an accidental flush could lose
+//! a second of writes. But a flush locks all of its partitions, so its place in their logs is
+//! itself a cut, with every write that was acknowledged before the flush.
 //!
-//! - For a command in one partition, that place is inside its entry: just before the command, or
-//!   before the transaction or script that contains it.
+//! - For a command in one partition, that place is inside its log entry: just before the command,
+//!   or before the transaction or script that contains it.
 //! - For a command in several partitions, it is just after each prepare, where the command holds
 //!   the lock and has changed nothing. Only a committed attempt counts, because an aborted one may
 //!   not have held all locks at once.

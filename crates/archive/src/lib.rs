@@ -1,8 +1,8 @@
 //! Backups and the continuous archive: snapshots and the log between them, in object storage.
 //!
-//! About once a second, one node takes a *cut*: the ends of all partitions' logs at one instant. It
-//! stores the new entries in a *segment*, together with a *manifest* that describes how to rebuild
-//! each partition at that cut.
+//! About once a second, one node takes a *cut*: the ends of the archived Raft logs at one instant.
+//! It stores the new entries in a *segment*, together with a *manifest* that describes how to
+//! rebuild each partition at that cut.
 //!
 //! ```text
 //! owner                              the id of the cluster that has created the archive

@@ -1,12 +1,12 @@
-//! The manifest, which describes the archive as of one segment. This module makes the archiver's
-//! decisions, and does no I/O.
+//! The manifest, which describes the archive as of one *segment*, a stored batch of log entries.
+//! This module decides which states are restorable and which snapshots are due, and does no I/O.
 //!
-//! Each partition has a *chain*: a base, and the unbroken log from that base to the chain's end. A
+//! Each partition has a *chain*: a base, usually a snapshot, and the unbroken log after it. A
 //! partition that a split or merge has created needs no snapshot at first, because its parents'
 //! chains are its base:
 //!
 //! ```text
-//! partition 0    snapshot at 90 ── entries 91..130, with the seal ─┬─▶ partition 1    entries 1..7
+//! partition 0    snapshot at 90 ── entries 91..130, then a split ──┬─▶ partition 1    entries 1..7
 //!                                                                  └─▶ partition 2    entries 1..4
 //! ```
 

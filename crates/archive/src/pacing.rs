@@ -1,5 +1,5 @@
-//! Schedules the archiver's cuts. A *cut* locks the archived strong partitions to read their log
-//! positions at one instant. A *round* is one pass of the archiver's loop.
+//! Schedules the archiver's cuts. A *cut* locks the archived, strongly consistent partitions to
+//! read their log positions at one instant. A *round* is one pass of the archiver's loop.
 //!
 //! Writes queue behind a cut that waits for locks, so its timeout is short, and grows only if cuts
 //! are slow or fail. After a failure, the archiver pauses for ten times the timeout. If a script

@@ -1,9 +1,9 @@
-//! Rebuilds the keys of a [`Moment`], without a cluster.
+//! Rebuilds the keys of a [`Moment`], a restore point in the archive, without a cluster.
 //!
-//! The segments mix the entries of all partitions, so the entries are first sorted into a temporary
-//! file. Each partition is then replayed by the code that its replicas run, and saved in that file
-//! as an [image](quorate_store::image). The memory thus holds one partition at a time, or the few
-//! that a recent split or merge connects.
+//! The archive's log segments mix the entries of all partitions, so the entries are first sorted
+//! into a temporary file. Each partition is then replayed by the code that its replicas run, and
+//! saved in that file as an [image](quorate_store::image). Memory thus holds one partition at a
+//! time, plus the keys of split or merged partitions whose successors are not rebuilt yet.
 
 use crate::archive::{Archive, segment_name};
 use crate::error::{ArchiveError, Result};

@@ -1,7 +1,8 @@
-//! The deletion of expired objects, and the check that no object of the newest state is missing.
+//! The deletion of an archive's expired objects, and the check that its newest state lacks none.
 //!
-//! Deletion takes two steps, so that a crash never leaves a manifest that promises deleted data. To
-//! expire everything before segment 500, the archiver first stores a manifest whose
+//! Each segment of the archived log has a *manifest*, which says what can be restored. Deletion
+//! takes two steps, so that a crash never leaves a manifest that promises deleted data. To expire
+//! everything before segment 500, the archiver first stores a manifest whose
 //! [`oldest`](Manifest::oldest) is 500. Only then does it delete the objects that no restore to
 //! segment 500 or later needs.
 

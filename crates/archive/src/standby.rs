@@ -1,4 +1,4 @@
-//! A standby, which follows another cluster's archive and can take its place.
+//! A standby: a cluster that follows the archive of another, the *primary*, and can replace it.
 //!
 //! ```text
 //! segments ──▶ shadows ──▶ changes ──▶ routing ──▶ one transaction, with a checkpoint
@@ -8,7 +8,7 @@
 //! 2. Its `shadows`, which are replicas of the primary's partitions without the keys, turn the log
 //!    into [changes](quorate_commands::standby): the writes that took effect.
 //! 3. `routing` divides the changes among the standby's partitions, whose slots may differ.
-//! 4. The [`Committer`] applies them exactly once.
+//! 4. The [`Committer`] applies them exactly once, with a *checkpoint* of its archive position.
 
 mod committer;
 mod follower;

@@ -2,13 +2,13 @@
 //!
 //! | Type | Example | Response |
 //! | --- | --- | --- |
-//! | [`Error`] | A port is in use. | The process exits, and the operator corrects its environment. |
+//! | [`Error`] | A port is in use. | The process usually exits. The operator fixes the cause. |
 //! | [`Damaged`] | A snapshot ends within a key. | The caller names the file or the partition, and uses none of the data. The operator restores it. |
 //! | [`Declined`] | Removing a node would lose a quorum. | Nothing has changed. The operator corrects the request or the setting. |
 //! | [`OverLimit`] | A client subscribes to too many patterns. | Nothing has changed. The client sends a smaller request. |
 //! | [`InvalidMessage`] | A packet names an unknown partition. | The caller drops the message, and the node continues. |
 //!
-//! A client's error is a `CommandError` of the commands crate, and becomes its reply.
+//! A failed command's error is a `CommandError` of the commands crate, and becomes the reply.
 
 use crate::ids::NodeId;
 use std::path::PathBuf;

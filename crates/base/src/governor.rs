@@ -1,21 +1,21 @@
-//! The memory governor's policy: how a node divides its memory among tables, clients and requests.
+//! The memory governor's policy: how a node divides its memory among tables (the stored data),
+//! clients and requests.
 //!
-//! The memory in use is the heap, which [`meter`](crate::meter) counts as it changes, plus the *overhead*:
-//! code, stacks and fragmentation. Three watermarks apply to that sum.
+//! The memory in use is the heap, which [`meter`](crate::meter) counts as it changes, plus the
+//! *overhead*: code, stacks and fragmentation. Three watermarks apply to that sum.
 //!
 //! | Memory in use | Action |
 //! | --- | --- |
-//! | Any | Most requests may take 1/4 of the room below the high watermark, within fixed bounds. |
-//! | Above the low watermark, 75% | The largest clients are disconnected, and leaders measure every write. |
-//! | Above the high watermark, 85% | Only small requests succeed. |
-//! | Above the critical watermark, 90% | Snapshots and backups that hold old values start again. Stalled peers lose their links. |
+//! | Any | A typical request may take 1/4 of the room below the high watermark, within bounds. |
+//! | Above low, 75% | Large clients may be disconnected. Leaders meter even simple writes. |
+//! | Above high, 85% | Only small requests succeed. |
+//! | Above critical, 90% | Snapshots, backups and stalled links are aborted if they buffer much. |
 //!
-//! The rest is for work that a node cannot refuse, such as applying a committed entry.
+//! The remaining memory is for work that a node cannot refuse, such as applying a committed entry.
 //!
-//! Clients and requests give way to the tables. The tables' *capacity* therefore ignores them: it is the
-//! memory halfway between 75% and 85%, less the overhead. For example, a node of 2,000 MiB with 50
-//! MiB of overhead can hold 1,550 MiB of tables. By default, `maxmemory` stops writes earlier, at
-//! 1,200 MiB.
+//! Tables have priority over clients and requests. The tables' *capacity* is therefore simply 80%
+//! of the memory, less the overhead. For example, a node of 2,000 MiB with 50 MiB of overhead can
+//! hold 1,550 MiB of tables. By default, `maxmemory` stops writes earlier, at 1,200 MiB.
 
 use crate::meter::RequestLimits;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,6 @@
 //! Identifiers of nodes, tables, slots, partitions and transactions, and types for clock readings.
 //!
-//! Each has its own type, so that a partition cannot be passed where a slot is expected. On the
-//! wire they are plain numbers.
+//! Each has its own type, so that a partition cannot be passed where a slot is expected.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

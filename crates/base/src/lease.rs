@@ -1,8 +1,8 @@
 //! Leases on a node's copy of cluster-wide state (Gray and Cheriton, 1989).
 //!
-//! A node cannot query the catalog for every command, but a stale copy would honour a revoked
-//! permission or run a deleted function. A copy is therefore valid only for a fixed term, and a
-//! writer that cannot reach some node waits for that node's lease to expire.
+//! A node cannot query the cluster's metadata table for every command, but a stale copy would
+//! honour a revoked permission or run a deleted function. A copy is therefore valid only for a
+//! fixed term, and a writer that cannot reach some node waits for that node's lease to expire.
 //!
 //! The term counts from the request, because the response may have been delayed for any time:
 //!

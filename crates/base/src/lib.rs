@@ -13,10 +13,10 @@
 //!
 //! # Example
 //!
-//! A client sends `SET foo 1` in table 0. The key hashes to slot 12182. With 12 partitions, that
-//! slot belongs to partition 8. If node 3 leads the partition in term 4, the write goes to node 3.
-//! After a restart, node 3 keeps its id but has a higher incarnation, so other nodes can recognise
-//! messages from its earlier process.
+//! A client sends `SET foo 1` in table 0. The key hashes to slot 12182. With 12 equal partitions,
+//! that slot belongs to partition 8. If node 3 leads the partition in term 4, the write goes to
+//! node 3. After a restart, node 3 keeps its id but has a higher incarnation, so other nodes can
+//! recognise messages from its earlier process.
 //!
 //! # Terms
 //!
@@ -28,9 +28,10 @@
 //! | Term | One period of leadership of a partition |
 //! | Incarnation | One run of a node's process |
 //!
-//! # Other modules
+//! # Selected modules
 //!
-//! - [`class`] defines the storage classes, and [`schema`] assigns them their partitions.
+//! - [`class`] defines the storage classes (consistency and durability settings), and [`schema`]
+//!   assigns them their partitions.
 //! - [`error`] has the shared errors, such as an invalid configuration or a corrupt file.
 //! - [`eviction`] names the eviction policies.
 //! - [`governor`] divides a node's memory, and [`meter`] measures it.

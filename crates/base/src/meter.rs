@@ -1,15 +1,15 @@
-//! The count of the process's heap memory, and the charge of the request that a thread is running.
+//! Counts the process's heap memory, and each running request's net allocations, its *charge*.
 //!
-//! The allocator reports every block here. A thread collects these reports without atomics, and adds
-//! them to the process's total after every 32 KiB.
+//! The allocator reports every block here. A thread collects these reports without atomics, and
+//! adds them to the process's total after every 32 KiB.
 //!
-//! Inside [`run`], the reports are also charged to a request. Once the charge is too high, the request
-//! is *exhausted*. No allocation fails. Instead, the loops that build values and replies end early, and
-//! the caller of `run` discards the result:
+//! Inside [`run`], the reports are also charged to a request. Once the charge is too high, the
+//! request is *exhausted*. No allocation fails. Instead, the loops that build values and replies
+//! end early, and the caller of `run` discards the result:
 //!
 //! ```text
 //! leader   run(ZUNIONSTORE d 1 s)     copies members while has_room()
-//!                                     the charge passes 16 MiB, so the loop ends
+//!                                     the charge passes its limit, so the loop ends
 //!          Err(Exhausted)             undoes the write, logs nothing, and replies -OOM
 //! ```
 //!

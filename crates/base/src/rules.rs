@@ -1,4 +1,4 @@
-//! The rules that keep a cluster correct, and the switch that lets a test break one of them.
+//! Named rules that keep a cluster correct, and the switch that lets a test break one of them.
 //!
 //! Each rule prevents a failure that a simpler design would have. For every rule, a simulator test
 //! breaks it and must find a violation, which shows that the tests cover the rule.

@@ -1,10 +1,12 @@
-//! The schema: the storage class of each table, and the partitions of each class.
+//! The schema: the *class* (consistency and durability settings) of each table, and the partitions
+//! of each class.
 //!
-//! The partitions are grouped into *ranges*, each of which covers all slots. A strong class has one
-//! range, and one more for each named placement. An eventual class has one range per replica, and a
-//! *virtual* range. Clients address the virtual ids, which any replica can serve. For example:
+//! The partitions are grouped into *ranges*, each of which covers all slots. A strongly consistent
+//! class has one range per *placement*, a group of tables that share partitions. In an eventually
+//! consistent class, a placement has one range per replica, and a *virtual* range. Requests use the
+//! virtual partition ids, which any replica can serve. For example:
 //!
-//! | Range | Ids | Content |
+//! | Range | Partition ids | Content |
 //! | --- | --- | --- |
 //! | 0 | 37, 38 | A strong class, whose partition 0 has split |
 //! | 1, 2 | 1-24 | The two replicas of an eventual class with 12 partitions |

@@ -3,7 +3,8 @@
 //! Slots follow the [Redis Cluster
 //! specification](https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/):
 //! CRC16/XMODEM of the key, modulo 16384. If the key has a *hash tag*, only the tag is hashed.
-//! `{user7}.name` and `{user7}.mail` therefore share a slot, and no split can separate them.
+//! `{user7}.name` and `{user7}.mail` therefore share a slot, and no partition split can separate
+//! them.
 
 use crate::ids::{PartitionId, Slot};
 use serde::{Deserialize, Serialize};

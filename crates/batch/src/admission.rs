@@ -1,21 +1,22 @@
 //! Admission control: how much memory a connection may use for its requests and replies.
 //!
 //! A node has one *budget* for requests and one for replies. Each connection may always use its
-//! *allowance*, which is the budget divided by the number of clients. For more, it needs a *share*
-//! of the budget, and waits for it in arrival order. The buffers are thus a small multiple of
-//! the budgets, however many clients send at once.
+//! *allowance*, which is the budget divided by the number of clients, within fixed bounds. For
+//! more, it needs a *share* of the budget, and waits for it in arrival order. Many clients with
+//! large values thus take turns instead of exhausting the memory.
 //!
 //! | | The size is known from | While the connection waits |
 //! | --- | --- | --- |
-//! | Request | The length lines that have arrived | The rest stays in the socket. |
-//! | Reply | The Bucket, which defers a read above the batch's allowance | No reply exists. |
+//! | Request | The RESP length prefixes that have arrived | The rest stays in the socket. |
+//! | Reply | The leader, which rejects (*defers*) a read that is too large | No reply exists. |
 //!
 //! # Example
 //!
-//! A node with 256 MiB has budgets of 2 MiB. With 200 clients, each has an allowance of 10 KiB. If
-//! all of them `GET` a value of 1 MB, the leader defers every read and reports its size. Each
-//! client then waits for a share of that size, and resends the read with the share as its
-//! allowance. The share is held for the round trip, so it covers the copies on both nodes.
+//! In a cluster of three, a node with 256 MiB has budgets of 2 MiB. With 200 clients, each has an
+//! allowance of 10 KiB. If all of them `GET` a value of 1 MB, the leader defers every read and
+//! reports its size. Each client then waits for a share of about that size, and resends the read
+//! with the share as its allowance. The share is held for the round trip, so it covers the copies
+//! on both nodes.
 //!
 //! # Deadlock
 //!

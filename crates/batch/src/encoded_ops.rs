@@ -1,11 +1,12 @@
-//! The encoding of a sequence of operations in a log entry or a prepared transaction part.
+//! The encoding of a sequence of operations in a log entry or a transaction's prepare.
 //!
 //! ```text
 //! | arguments, 4 | operations, 4 | ends | heads | argument bytes |      numbers are little-endian
 //! ```
 //!
-//! This is the layout of a [`Batch`]. Decoding copies the end offsets and heads, and borrows the
-//! argument bytes in place.
+//! This is the layout of a [`Batch`]: two 4-byte counts, each argument's end offset, and each
+//! operation's fixed-size header (*head*). Decoding copies the offsets and heads, and can borrow
+//! the argument bytes in place.
 
 use super::{Batch, BatchRef, END_BYTES, HEAD_BYTES, Layout};
 use quorate_store::pages::DamagedAt;

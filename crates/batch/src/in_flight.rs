@@ -1,17 +1,19 @@
 //! The in-flight commands of one connection. They run as concurrently as possible, and their
 //! replies are returned in command order.
 //!
-//! A *lane* is the queue of operations for one destination, and has at most one batch in flight.
-//! Different lanes share no keys, so without transactions all operations are sent at once. With
-//! transactions, a `Pipeline` decides which commands may start. Operations that become ready while
-//! their lane has a batch in flight go into its next batch.
+//! A *lane* is the queue of operations for one destination (a worker thread or a peer), and has at
+//! most one batch in flight. Different lanes share no keys, so without transactions all operations
+//! are sent at once. With transactions, a `Pipeline` decides which commands may start. Operations
+//! that become ready while their lane has a batch in flight go into its next batch.
 //!
-//! Operations that a destination deferred are sent again. When too many reply bytes are buffered
-//! behind a missing reply, only the commands at the head of the order make progress.
+//! A destination may *defer* operations to limit the size of its replies. These are sent again.
+//! When too many reply bytes are buffered behind a missing reply, only the commands at the head of
+//! the order make progress.
 //!
-//! A lane whose batch has stopped at its [allowance](super::admission) is *suspended*. The caller
-//! resumes it with a larger allowance once its reply is due next, so that a large reply never waits
-//! in memory for an earlier one. A transaction that only reads is suspended in the same way.
+//! A lane whose batch has stopped at its [allowance](super::admission) of reply bytes is
+//! *suspended*. The caller resumes it with a larger allowance once its reply is due next, so that a
+//! large read's reply does not wait in memory for an earlier one. A transaction that only reads is
+//! suspended in the same way.
 //!
 //! ```text
 //!  commands ──▶ in flight ──▶ transactions to begin ──▶ their replies ──▶ in flight

@@ -5,7 +5,7 @@
 //! command would cost more than executing it, so the operations for one destination travel together
 //! as a [`Batch`] and return as [`Replies`]. Both use contiguous buffers that are recycled between
 //! requests. A transaction's work on one partition is also a batch, and log entries use the same
-//! layout, so an operation has one representation in memory, on the wire and in the log.
+//! layout, so an operation has nearly the same form in memory, on the wire and in the log.
 //!
 //! # Example
 //!
@@ -27,8 +27,8 @@
 //!
 //! - *Answered*: the operation was executed or permanently rejected. It is never sent again.
 //! - *Not leader*: another node leads the partition, and the operation is redirected there.
-//! - *Deferred*: the operation was not started, because the earlier replies were already large, or
-//!   it is a read whose own reply is too large. It is sent again.
+//! - *Deferred*: the operation had no effect, because the earlier replies were already large, or it
+//!   is a read whose own reply is too large. It is sent again.
 //!
 //! Commands from one connection that share a key take effect in the order sent, and the client
 //! receives all replies in that order.

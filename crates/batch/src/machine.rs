@@ -1,9 +1,10 @@
 //! The state machine that a partition runs, and the cost limits of a transaction.
 //!
-//! The cores order, lock, log and commit operations without interpreting them. A [`StateMachine`]
-//! defines their meaning. The Redis commands are one implementation, and the registers used in
-//! tests are another. An implementation must be deterministic: replicas that run the same
-//! operations at the same timestamps must end up with the same tables.
+//! The replication and transaction layers order, lock, log and commit operations without
+//! interpreting them. A [`StateMachine`] defines their meaning. The Redis commands are one
+//! implementation, and the registers used in tests are another. An implementation must be
+//! deterministic: replicas that run the same operations at the same timestamps must end up with the
+//! same data.
 
 use crate::refusal::Refusal;
 use crate::{Batch, Op, OpCode, OpHead, Replies};

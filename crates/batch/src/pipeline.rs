@@ -1,14 +1,13 @@
 //! Dependency tracking for a connection's pipelined commands.
 //!
-//! Commands must appear to take effect in the order sent. Two commands that name the same key
-//! therefore run in order, even if both are reads: otherwise the first could see another client's
-//! write that the second misses. Commands with no key in common may run concurrently, regardless of
-//! the commands between them. An *exclusive* command may access keys that it does not name, so it
-//! overlaps with every other command.
+//! Two commands that name the same key run in the order sent, even if both are reads: otherwise the
+//! first could see another client's write that the second misses. Commands with no key in common
+//! may run concurrently, unless a command between them orders them. An *exclusive* command may
+//! access keys that it does not name, so it overlaps with every other command.
 //!
-//! A *lane* is the queue of operations for one destination. The destination executes them in
-//! arrival order, so within a lane the earlier operation only needs to have started. A transaction
-//! has no lane, so overlapping commands wait until it finishes.
+//! A *lane* is the queue of operations for one destination, a worker thread or a peer. The
+//! destination executes them in arrival order, so within a lane the earlier operation only needs to
+//! have started. A transaction has no lane, so overlapping commands wait until it finishes.
 //!
 //! Keys are identified by hash. A collision only causes an unnecessary wait.
 

@@ -1,12 +1,12 @@
 //! The retry policy: how long a command waits for a leader, and when it is sent again.
 //!
 //! A command can be refused several times before its client gets a reply. A script, for example,
-//! may look up its source in the catalog, run in a batch with other calls, run alone with predicted
-//! keys, and run again without them. All of these attempts draw on one [`RetryBudget`], so the
+//! may run in a batch with other calls, then alone with locks on the keys that it is predicted to
+//! use, then without that prediction. All of these attempts draw on one [`RetryBudget`], so the
 //! command has one deadline.
 //!
-//! The deadline is not a point in time, because only refused attempts count. A command that has
-//! spent a minute running, or queued at a busy leader, can still wait for an election.
+//! The deadline is not a point in time, because only timed-out waits and resends count. A command
+//! that has spent a minute running, or queued at a busy leader, can still wait for an election.
 //!
 //! For example, with a limit of 5 s, a command that was refused after waiting 2 s for a lock can
 //! wait another 3 s for a leader.

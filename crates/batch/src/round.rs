@@ -1,12 +1,14 @@
-//! Execution of one batch in parts, by several Buckets, by several leaders or in several attempts.
+//! Execution of one batch in parts, by several leaders, in several attempts or by several Buckets.
+//! A *Bucket* is the actor that runs one worker thread's partitions.
 //!
-//! An executed operation always returns its reply and is never sent again. Replies are merged in
-//! three places:
+//! An operation that has a reply is never sent again, even if an earlier one must be. Replies are
+//! merged in three places:
 //!
 //! - A node that receives a batch from a peer splits it across its Buckets and merges their
 //!   replies: [`split`], [`gather`].
-//! - A Session redirects operations that reached a non-leader: [`Redirect`].
-//! - A Session resends deferred operations: [`InFlight`](super::in_flight::InFlight).
+//! - A client's session redirects operations that reached a non-leader: [`Redirect`].
+//! - The session resends operations that were *deferred* to limit the size of the replies:
+//!   [`InFlight`](super::in_flight::InFlight).
 
 use crate::machine::{StateMachine, too_long};
 use crate::{Batch, Op, OpHead, OpResult, Replies};

@@ -1,8 +1,8 @@
-//! The interface through which a Lua script reads keys, either from a Bucket's partitions or from
-//! the keys that a transaction has locked.
+//! The interface through which a Lua script reads keys, either from one worker thread's partitions
+//! or from the keys that a transaction has locked.
 //!
-//! A run can be abandoned at any point. It therefore writes to copies, unless the source can undo its
-//! writes.
+//! A script's run can be abandoned at any point. It therefore writes to copies, unless the source
+//! can undo its writes.
 
 use crate::Op;
 use crate::refusal::Refusal;

@@ -1,9 +1,10 @@
 //! The nodes that clients may be sent to, as one node sees them.
 //!
-//! A node *serves* if its cluster has formed, it reaches a quorum, and it is not shutting down. It
-//! is *available* if it serves, is not drained, and has not withdrawn. Only the node itself knows
-//! all this, so it sends an [`AvailabilityReport`] to its peers after each change and on each new
-//! link. A report counts while its link is up and not suspected.
+//! A node *serves* if its cluster has completed its first start, it reaches a quorum, and it is not
+//! shutting down. It is *available* if it serves, is not drained by an operator, and has not
+//! withdrawn. Only the node itself knows all this, so it sends an [`AvailabilityReport`] to its
+//! peers after each change and on each new link. A report counts while its link is up and the peer
+//! answers pings.
 //!
 //! A node cannot serve the partitions whose leaders it does not reach. It is *outranked* while an
 //! available peer with room for clients reaches more serving nodes. If it stays outranked, it

@@ -12,7 +12,7 @@
 //! dials receives only random bytes and cannot guess the secret offline. The nonces prevent replay,
 //! the first byte prevents reflection, and the id prevents forwarding a proof to another node.
 //!
-//! A joining node does not know the listener's id, and uses [`ANY_NODE`] instead.
+//! A joining node does not know the listener's id, and uses [`ANY_NODE`], which every node accepts.
 //!
 //! Later traffic is not protected against an attacker on the network path. That requires TLS.
 

@@ -7,15 +7,16 @@
 //! or not the nodes then link. A node decides from these *probes*, and persists an id before it
 //! announces it.
 //!
-//! **Choosing.** An id is *proposed* until the node's cluster forms, and *settled* afterwards. A
-//! node without a settled id holds no data. It takes the id from the first rule that applies:
+//! **Choosing.** An id is *proposed* until the node first serves in its cluster, and *settled*
+//! afterwards. A node without a settled id holds no data. It takes the id from the first rule that
+//! applies:
 //!
 //! | Probes | Id |
 //! | --- | --- |
 //! | A majority of the nodes has settled on one id. | That id |
 //! | The first dial of some peer has not ended. | None yet |
-//! | The settled ids differ. | None, until an operator intervenes |
-//! | The settled ids are equal. | That id |
+//! | Peers have settled on different ids. | None, until an operator intervenes |
+//! | Some peers have settled, all on one id. | That id |
 //! | Another node has the lowest node id, and is thus the *proposer*. | The proposer's id |
 //! | This node already has a proposal. | That id |
 //! | Some peer has not responded. | None yet |

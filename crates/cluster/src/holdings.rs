@@ -1,4 +1,5 @@
-//! The step by which a node makes its replica of one partition match the cluster map.
+//! The step by which a node makes its replica of one partition match the *cluster map*, the
+//! versioned assignment of replicas to nodes.
 //!
 //! A node takes such steps until none is left. It may have missed any number of the map's
 //! revisions, so each replica records the revision that assigned it

@@ -11,9 +11,9 @@
 //!  key ── CRC16 ──▶ slot ── SlotMap ──▶ partition ── Topology ──▶ leader ── Link ──▶ node
 //! ```
 //!
-//! For example, the key `foo` hashes to slot 12182 of 16384. With 12 partitions, that slot belongs
-//! to partition 8. If the placement lists nodes 3, 1 and 2 for partition 8, requests go to node 3
-//! until another leader is announced with a later term.
+//! For example, the key `foo` hashes to slot 12182 of 16384. With 12 equal partitions, that slot
+//! belongs to partition 8. If the placement lists nodes 3, 1 and 2 for partition 8, requests go to
+//! node 3 until another leader is announced with a later term.
 //!
 //! # Failure detection
 //!
@@ -23,8 +23,9 @@
 //!   └──────────────── stalled, silent for 2.8 s, or closed ───────────┘
 //! ```
 //!
-//! A node cannot distinguish a dead peer from a slow one. The link therefore guarantees that a
-//! request which its sender has abandoned is never executed later, however long it was delayed.
+//! A closed or silent connection also takes an unsuspected link down. A node cannot distinguish a
+//! dead peer from a slow one. The link therefore guarantees that a request which its sender has
+//! abandoned never starts later, however long it was delayed.
 //!
 //! # Terms
 //!
@@ -48,7 +49,7 @@
 //! | [`version`] | Lets nodes of adjacent releases work together. |
 //! | [`topology`] | Tracks the replicas and the leader of each partition. |
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
-//! | [`link`] | Connects to one peer: handshake, failure detection and the serving lease. |
+//! | [`link`] | Connects to one peer: handshake, failure detection and request expiry. |
 //! | [`node_health`] | Decides whether a node is ready for clients. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
 //! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |

@@ -1,8 +1,8 @@
 //! The state of the link to one peer: connected, suspected or lost.
 //!
-//! A link has two streams, one dialled by each node. An inbound connection is unverified until the
-//! handshake proves that it comes from the peer. Packets on an unverified connection never affect
-//! an established link.
+//! A link starts with two connections (*streams*), one dialled by each node. An inbound connection
+//! is unverified until the handshake proves that it comes from the peer. Packets on an unverified
+//! connection never affect an established link.
 //!
 //! ```text
 //!   this node                                      the peer
@@ -10,7 +10,7 @@
 //!                                ◀─ Hello ────────── replies
 //!   holds the connection         ◀─ Hello(nonce b) ─ dials the configured address
 //!                                ── Hello ─────────▶
-//!   echoes b on its outbound stream ─ VerifyNonce(b) ▶ recognises b: a is verified
+//!   echoes b on its outbound stream ─ VerifyNonce(b) ▶ recognises b: stream a is verified
 //!   recognises a: b is verified  ◀─ VerifyNonce(a) ── echoes a on its outbound stream
 //! ```
 //!
@@ -30,9 +30,9 @@
 //!
 //! **Dialling.** The node dials the peer at startup and whenever the outbound stream closes. An
 //! attempt times out after [`DIAL_MS_MAX`]. The backoff doubles after each failure, from
-//! [`BACKOFF_MS_MIN`] to [`BACKOFF_MS_MAX`], and a hello from the peer resets it. There is no
-//! jitter, because a node has only one dialler per peer and attempts are cheap. An inbound
-//! connection triggers an immediate dial, regardless of the remaining backoff.
+//! [`BACKOFF_MS_MIN`] to [`BACKOFF_MS_MAX`], and a successful dial resets it. There is no jitter,
+//! because a node has only one dialler per peer and attempts are cheap. A valid inbound hello ends
+//! the current wait.
 //!
 //! **Connections.** The stream that the node with the smaller id dialled is the *snapshot
 //! connection*. The other stream is the *control connection*, which carries pings and pongs. A

@@ -1,17 +1,17 @@
 //! The cluster map: one versioned record of the members and of the placement of all partitions.
 //!
-//! `cluster.yaml` creates the first map. Later revisions are written to the catalog with a
-//! compare-and-swap, and spread from node to node. Each node persists a revision before it acts on
-//! it. Requests are routed with the node's own copy, so routing continues while the catalog is
-//! unavailable.
+//! `cluster.yaml` creates the first map. Later revisions are written with a compare-and-swap to the
+//! *catalog*, the partition for cluster metadata. They then spread from node to node. Each node
+//! persists a revision before it acts on it. Requests are routed with the node's own copy, so
+//! routing continues while the catalog is unavailable.
 //!
 //! | Module | Decides |
 //! | --- | --- |
 //! | [`edit`] | Whether a request of an operator or of a joining node is safe |
 //! | [`planner`] | Where the replicas and leaders should be |
-//! | [`sizing`] | When partitions split and merge, and which leaders follow their clients |
+//! | [`sizing`] | When partitions split and merge, and which leaders move to their clients' node |
 //! | [`repartition`] | The steps of a split or merge |
-//! | [`tables`] | The steps by which the tables change |
+//! | [`tables`] | The steps that reconfigure the tables (Redis databases) |
 //! | [`controller`] | The next revision, from the plan and the nodes' [`reports`] |
 //!
 //! # Example: a fourth node
@@ -20,7 +20,7 @@
 //! | --- | --- | --- |
 //! | 2 | Node 4 is `joining`. | The node that received its request |
 //! | 3 | Node 4 is `active`. | The controller, once node 4 has reported |
-//! | 4 | Partition 0 is copied from node 1 to node 4. | The controller, from the plan |
+//! | 4 | Partition 0 starts to move from node 1 to node 4. | The controller, from the plan |
 //! | 5 | Partition 0 switches its voters. | The controller, once the learner has caught up |
 //! | 6 | Partition 0 is on nodes 4, 2 and 3. Node 1 deletes its replica. | The controller |
 

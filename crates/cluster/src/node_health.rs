@@ -1,9 +1,10 @@
-//! The rules that judge one node's health, for `/readyz`, Sentinel, the metrics and the status.
+//! The rules that judge one node's health, for `/readyz`, the built-in Redis Sentinel service, the
+//! metrics and status reports.
 //!
 //! `/readyz` and Sentinel both use the table of [`CHECKS`], so that their rules do not drift apart.
 //! They differ in how severe a failure must be. Take a node that has restarted with an empty disk.
-//! It forwards commands, so Sentinel may offer it. But it fails `/readyz`, because a rolling
-//! restart must not stop the next node yet.
+//! It forwards commands to the leaders, so Sentinel may send clients to it. But it fails `/readyz`,
+//! because a rolling restart must not stop the next node yet.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,8 +9,9 @@
 //!               └─ cancelled ─▶ no move                    └─ timed out ─▶ Abort ─▶ no move
 //! ```
 //!
-//! No leader changes the voters during `Copy`, so that phase can be cancelled at once. Afterwards,
-//! only the group knows its voters, so its leader must report the outcome.
+//! No leader changes the voters during `Copy`, when the new replicas are learners, so that phase
+//! can be cancelled at once. Afterwards, only the group knows its voters, so its leader must report
+//! the outcome.
 //!
 //! The switch is one joint configuration, however many replicas change. Growing from one voter to
 //! three therefore never passes through two, where the loss of either would stop the partition.

@@ -13,9 +13,9 @@
 //!                                    views: the Coordinator, a worker thread's partitions
 //! ```
 //!
-//! All actors of a node share one topology. A core that makes decisions from it has a private
-//! *view*, which receives the same announcements as messages. The view therefore never changes
-//! while the core handles a message.
+//! All actors of a node share one topology. A *core* (a state machine without I/O, such as the
+//! transaction Coordinator) has a private copy, its *view*, which receives the same announcements
+//! as messages. The view therefore never changes while the core handles a message.
 
 use crate::placement::Placement;
 use arc_swap::{ArcSwap, Guard};

@@ -3,7 +3,8 @@
 //!
 //! If writes are acknowledged before they are synced, a process crash loses nothing, because the
 //! kernel has the data. A machine crash loses the tail of the log, although other replicas rely on
-//! this one to hold it. Such a replica stays silent until it knows how many others are affected:
+//! this one to hold it. Such a replica takes no part in Raft until it knows how many others are
+//! affected:
 //!
 //! - If enough **verified** replicas remain to elect a leader, this replica is *replaced*. It
 //!   rejoins as a new member and catches up from them.

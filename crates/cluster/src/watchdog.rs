@@ -11,7 +11,7 @@
 //! | Stalled thread | Busy | Hung |
 //! | --- | --- | --- |
 //! | Worker | while it uses CPU time | after an election timeout without CPU time |
-//! | Log | for 1 s of waiting per 8 MiB of a large write | otherwise |
+//! | Log | during a large write, for 1 s of waiting per 8 MiB | while it waits beyond that |
 //!
 //! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. That
 //! worker's clients would wait forever, so the node exits if the worker stays blocked.

@@ -1,9 +1,10 @@
-//! The Session's state machine for blocking commands such as `BLPOP`.
+//! The state machine for blocking commands such as `BLPOP`. The Session, which serves one client
+//! connection, drives it.
 //!
 //! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are
 //! empty. Outside, the Session joins the queue of each key at the key's leader
-//! ([`waits`](super::waits)) and runs the command when it has the turn. `docs/concepts/blocking.md`
-//! lists the guarantees.
+//! ([`waits`](super::waits)) and runs the command when it has the *turn*: the leader's permission
+//! to go next. `docs/concepts/blocking.md` lists the guarantees.
 //!
 //! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`] or read, so a
 //! stale or lost notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
@@ -19,8 +20,8 @@
 //!
 //! A client can hold the turn on `b` while it is behind on `a`. That cannot deadlock, because a
 //! client joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so
-//! each link in a chain of waiting clients leads back in time. Only the first 64 keys are joined in
-//! order. A deadlock on later keys ends when a leader revokes an unused turn.
+//! each link in a chain of waiting clients leads back in time. The order is guaranteed only for the
+//! first 64 keys. A deadlock on later keys ends when a leader revokes an unused turn.
 //!
 //! A client must not keep a turn that it cannot use. If one of its keys is unavailable, it leaves
 //! other queues, and rejoins them when the key is available again:
@@ -29,7 +30,7 @@
 //! | --- | --- | --- |
 //! | A pop | Any of its keys | The queues of the later keys |
 //! | `XREADGROUP` | Any of its streams | The queues of all other streams |
-//! | A move | The destination | The queue of the source |
+//! | `BLMOVE`, `BRPOPLPUSH` | The destination | The queue of the source |
 //!
 //! This module has no clock or socket: the Session reports timeouts.
 

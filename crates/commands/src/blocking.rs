@@ -1,8 +1,7 @@
 //! The blocking list and sorted set commands.
 //!
-//! The handlers never block. If the keys are empty, they reply as if the timeout had passed, which
-//! is also the behaviour inside `MULTI` and scripts. The Session does the waiting
-//! ([`blocked`](super::blocked)).
+//! The handlers never block. If the keys are empty, they reply nil, which is also the behaviour
+//! inside `MULTI` and scripts. The client's session does the waiting ([`blocked`](super::blocked)).
 
 use super::call::Call;
 use super::command::{

@@ -1,13 +1,14 @@
-//! The catalog, which stores the cluster's scripts, function libraries, users and map.
+//! The catalog, which stores the scripts, function libraries, ACL users and cluster map.
 //!
-//! The catalog is a table that clients cannot select. Its scripts and records live in one partition
-//! (`Config::catalog`), where they are logged, replicated and snapshotted like any other table.
+//! The catalog is a table (a Redis database) that clients cannot select. Its scripts and records
+//! live in one partition (`Config::catalog`), where they are logged, replicated and snapshotted
+//! like any other table.
 //!
 //! Scripts never change, so each is stored under its digest. The libraries, the users and the map
 //! are each a [`CatalogRecord`], which changes by compare-and-swap. Suppose two nodes read revision
 //! 4 of the users, and each adds a user. Both send revision 5, and the catalog keeps the first. The
-//! reply's [`RecordStamp`] shows the second node that it has lost, so it adds its user to revision
-//! 5 instead.
+//! reply's [`RecordStamp`] shows the second node that it has lost, so it retries on top of the
+//! stored revision 5.
 
 use super::call::Call;
 use super::command::{PLAIN, SCRIPTING, Spec, Split, WRITE, data};

@@ -1,9 +1,9 @@
 //! `CLUSTER CHECKPOINT`: a client's position in an external log, committed together with the writes
-//! that it covers. `admin follow` keeps its replication offsets here.
+//! that it covers. `admin follow`, which replicates from a Redis server, keeps its offsets here.
 //!
 //! ```text
 //! MULTI
-//! CLUSTER CHECKPOINT 0 "offset 100" "offset 142"     compare-and-set
+//! CLUSTER CHECKPOINT 0 "offset 100" "offset 142"     compare-and-set of checkpoint 0
 //! INCR visits
 //! EXEC
 //! ```
@@ -12,8 +12,8 @@
 //! command fails, nothing is written. A client can therefore resend the transaction after an
 //! unknown outcome, and the writes are still applied once.
 //!
-//! A checkpoint is a key of the catalog table, so `FLUSHALL`, `SWAPDB`, `SCAN` and backups ignore
-//! it. It is stored in the partitions of table 0, and is as durable as that table.
+//! A checkpoint is a key of the hidden metadata table, so `FLUSHALL`, `SWAPDB`, `SCAN` and backups
+//! ignore it. It is stored in the partitions of database 0, and is as durable as that database.
 
 use super::call::Call;
 use super::error::{CommandResult, SYNTAX};

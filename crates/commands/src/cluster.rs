@@ -1,9 +1,9 @@
 //! The `CLUSTER` command: the slot map for cluster-aware clients, and backup and maintenance
 //! subcommands.
 //!
-//! Only the cluster port ([`super::cluster_mode`]) serves the subcommands of Redis Cluster. The slot
-//! map names the leaders of table 0. It is built from fresh statistics, because a client that follows
-//! `MOVED` expects the map to agree at once.
+//! Only the port for cluster-aware clients ([`super::cluster_mode`]) serves the subcommands of
+//! Redis Cluster. The slot map names the leaders of database 0's partitions. It is rebuilt for each
+//! request, because a client that follows `MOVED` expects the map to agree at once.
 
 use super::argv::{Argv, ArgvBuf, integer, table_index};
 use super::call::Call;

@@ -1,4 +1,5 @@
-//! The rules of the cluster port, on which a node behaves as one master of a Redis Cluster.
+//! The rules of the *cluster port*, a separate client port on which a node behaves as one master of
+//! a Redis Cluster.
 //!
 //! A cluster-mode client sends a key's commands to the master of its slot. It sends `DBSIZE`,
 //! `KEYS` and `SCAN` to every master, and combines the replies. Two rules serve such a client:
@@ -6,7 +7,7 @@
 //! - A command on a slot that another node leads is usually answered with `MOVED` ([`Redirects`]).
 //! - Each partition is counted and scanned by exactly one master ([`NodeShare`]).
 //!
-//! A **master** is a node that leads at least one partition of table 0, and therefore appears in
+//! A **master** is a node that leads at least one partition of database 0, and therefore appears in
 //! `CLUSTER SLOTS`.
 
 use super::argv::Argv;

@@ -1,4 +1,4 @@
-//! The opcodes, which identify operations in batches and logs.
+//! The opcodes, which identify commands in requests to partitions and in their logs.
 //!
 //! An opcode must never change or be reused, because old logs must replay identically. A test
 //! compares the command table with the record in `codes.txt`.

@@ -1,8 +1,9 @@
 //! The definition of a command: its [`Spec`], and the signatures of its handlers.
 //!
 //! A spec holds the command's arity, key positions, flags and handler, its strategy for keys in
-//! several partitions, and its `COMMAND DOCS` entry. The submodules define the types that a spec
-//! refers to. They belong here because a [`Client`] in turn remembers the spec of its last command.
+//! several partitions, and its `COMMAND DOCS` entry. Some types that handlers use are in
+//! submodules, to avoid a dependency cycle. For example, a handler can take a [`Client`], which
+//! remembers the spec of its last command.
 
 pub mod client;
 mod delegated;

@@ -1,10 +1,9 @@
 //! Command metadata for `COMMAND INFO`, `COMMAND GETKEYS` and `COMMAND GETKEYSANDFLAGS`, including
 //! Redis 7's key specifications.
 //!
-//! Proxies and clients use the key specifications for routing and authorisation, so they match
-//! Redis's exactly. The command tips also match, except for tips that make a proxy query every
-//! shard and aggregate the replies. These are omitted because any Quorate node replies for the
-//! whole cluster.
+//! Proxies and clients use the key specifications for routing and authorisation, so they follow
+//! Redis's. So do the command tips, but no tip makes a proxy spread a command over the shards. On
+//! its ordinary client port, any node serves all keys.
 
 use super::argv::Argv;
 use super::command::{READONLY, SessionCall, Spec};

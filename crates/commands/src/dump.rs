@@ -1,9 +1,8 @@
 //! `DUMP` and `RESTORE`, which serialise a value to a self-describing payload and back.
 //!
-//! Payloads use Redis's layout ([`payload`](mod@payload)), so each server can restore the other's
-//! dumps. `DUMP` usually writes the formats of Redis 7.0 ([`mod@write`]), byte for byte where the
-//! order of elements is defined. `RESTORE` also reads the formats of older and newer versions
-//! ([`dumped`]).
+//! Payloads use Redis's layout ([`payload`](mod@payload)), so Quorate and Redis can exchange dumps.
+//! `DUMP` usually writes the formats of Redis 7.0 ([`mod@write`]), byte for byte where the order of
+//! elements is defined. `RESTORE` also reads the formats of older and newer versions ([`dumped`]).
 //!
 //! ```text
 //! DUMP      a value --write--> payload
@@ -11,11 +10,12 @@
 //! ```
 //!
 //! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use
-//! *native* formats, which preserve encodings and have no size limit ([`backup`]). Only
-//! `RESTORE-NATIVE` accepts the native formats, and only administrators may call it.
+//! Quorate's *native* formats, which preserve encodings and can carry a large value in pieces
+//! ([`backup`]). Only `RESTORE-NATIVE` accepts the native formats, and only administrators may call
+//! it.
 //!
-//! An import reads the same formats from an RDB file ([`read_file`]). It decodes each value in the
-//! admin tool, in parts if the value is large, and sends it in the native formats ([`part`]).
+//! An import reads Redis's formats from an RDB file ([`read_file`]). It decodes each value in the
+//! admin tool, in parts if the value is large, and turns it into commands ([`part`]).
 
 pub mod backup;
 mod build;

@@ -1,9 +1,9 @@
 //! Records Redis's keyspace events (`notify-keyspace-events`).
 //!
 //! A write usually emits one event for each key that it changes. The event has the command's name,
-//! unless the command's spec has an `event` or `events`. A `new` event precedes it if the key was
-//! created, and a `del` event follows it if the key became empty. For example, popping a list's
-//! last element emits `lpop` and then `del`.
+//! unless its entry in the command table sets `event` or `events`. A `new` event precedes it if the
+//! key was created, and a `del` event follows it if the key became empty. For example, popping a
+//! list's last element emits `lpop` and then `del`.
 
 use super::call::Call;
 use super::codes;

@@ -1,8 +1,10 @@
-//! Commands on eventual tables, and the operations that their replicas exchange.
+//! Commands on eventually consistent tables, whose replicas all accept writes, and the operations
+//! that these replicas exchange.
 //!
 //! Each key holds a [`Record`] of *siblings*: the values that no later write has replaced. An
-//! ordinary command runs on one sibling as if it were a plain string. If the command writes, its
-//! result replaces all siblings that this replica has seen.
+//! ordinary command runs on the sibling that the table's conflict rule picks, and may fail with
+//! `CONFLICT` if the rule picks none. A write replaces all siblings that this replica has seen.
+//! Tables with `conflict: merge` hold CRDTs instead: see `merging`.
 //!
 //! `V.GET` returns all siblings with a *context*, which identifies the writes that the client has
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.

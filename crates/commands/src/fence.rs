@@ -3,15 +3,15 @@
 //!
 //! ```text
 //! CLUSTER FENCE 7
-//! FENCED 7 SET a old       is delayed by a paused node, and repeated through another
+//! FENCED 7 SET a old       is delayed by a paused node, and resent through another node
 //! CLUSTER FENCE 8          from here on, the delayed write fails
 //! ```
 //!
 //! A load tags each write with a number, its *epoch*. Each partition stores a *fence*: the lowest
 //! epoch whose writes it accepts. The fence only rises, so a delayed `CLUSTER FENCE` cannot revive
-//! a write. It is an item of the catalog table, and is checked when a write is applied, so all
-//! replicas decide alike. A partition without a fence accepts no epoch, because it may have lost
-//! its fence in a restart.
+//! a write. It is stored as a hidden key, and is checked when a write is applied, so all replicas
+//! decide alike. A partition without a fence accepts no epoch, because it may have lost its fence
+//! in a restart.
 
 use super::argv::Argv;
 use super::call::Call;

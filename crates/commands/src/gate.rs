@@ -1,15 +1,15 @@
 //! Decides whether the state of a connection and of its node lets a command run.
 //!
-//! The check follows the ACL check and precedes planning. The first matching row applies:
+//! The check follows the ACL check and precedes routing. The first matching row applies:
 //!
 //! | State | Commands | Result |
 //! | --- | --- | --- |
-//! | The cluster is not the primary | Writes, and on a standby also changes of users and reads of eventual tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
+//! | The cluster is not the primary of a primary/standby pair | Writes, and on a standby also changes of users and reads of eventually consistent tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
 //! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
-//! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
-//! | The client is not on the cluster port | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
-//! | The node has not joined its cluster | Commands that access keys, need the subscribers of other nodes, or lack the `LOADING` flag | [`Rejection::Loading`] |
-//! | The setting `quorate-read-only` is on | Writes, except those of a client that has sent `CLUSTER WRITABLE` | [`Rejection::ReadOnly`] |
+//! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and commands that change subscriptions | [`Rejection::Subscribed`] |
+//! | The client is not on the port for Redis Cluster clients | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
+//! | The node is still starting | Commands that access keys, need the subscribers of other nodes, or lack the `LOADING` flag | [`Rejection::Loading`] |
+//! | The setting `quorate-read-only` is on | Writes, except from a client that has sent `CLUSTER WRITABLE` | [`Rejection::ReadOnly`] |
 
 use super::argv::{Argv, table_index};
 use super::command::client::Client;

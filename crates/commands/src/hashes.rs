@@ -1,7 +1,7 @@
 //! Hash commands.
 //!
-//! The field expiry commands follow Redis 7.4 and 8. Like a key, a field ceases to exist at its
-//! expiry time.
+//! The field expiry commands follow Redis 7.4 and 8. Reads skip an expired field even before it is
+//! deleted.
 
 use super::argv::integer;
 use super::call::Call;

@@ -1,8 +1,10 @@
 //! `CLUSTER HOLD`, `CLUSTER UNHOLD` and `CLUSTER HOLDS`, with which a migration suspends expiry and
-//! eviction. See [`Tables::add_hold`](quorate_store::tables::Tables::add_hold).
+//! eviction. A *hold* is one named suspension. See
+//! [`Tables::add_hold`](quorate_store::tables::Tables::add_hold).
 //!
-//! Adding or removing a hold locks all partitions of the storage class, like `FLUSHDB`. Every
-//! transaction therefore runs entirely with a hold or entirely without it.
+//! Adding or removing a hold locks all partitions of the selected database, like `FLUSHDB`. A
+//! transaction therefore sees the hold in all of these partitions or in none. Other databases that
+//! share the partitions are held too.
 
 use super::call::Call;
 use super::error::{CommandError, CommandResult, SYNTAX};

@@ -1,7 +1,8 @@
 //! The positions of a command's keys, and its kind of access to each.
 //!
-//! ACL checks and proxies read these. For example, `COPY` has `[at(READ, 1, 1), at(REPLACE, 2, 2)]`,
-//! so its user needs the right to read the first key and to write the second. The values match
+//! ACL checks and proxies read these. For example, `COPY` has
+//! `[at(READ, 1, 1), at(REPLACE, 2, 2)]`, so its user needs the right to read the first key and to
+//! write the second. The numbers are the first and last argument positions. The values match
 //! [Redis's key specifications](https://redis.io/docs/latest/develop/reference/key-specs/).
 
 /// The positions of a command's keys, in Redis's convention: the command name is at position 0, and

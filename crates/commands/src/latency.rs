@@ -1,8 +1,8 @@
 //! The slow log and the latency monitor.
 //!
-//! A command is timed from the moment it is dispatched. For keys on the session's own worker
-//! thread, this covers execution, as in Redis, plus any wait for a lock. For other keys, it runs
-//! from sending the request until all replies have arrived.
+//! A command is timed from the moment it is dispatched. For keys on the worker thread that serves
+//! the connection, this covers execution, as in Redis, plus any wait for a lock. For other keys, it
+//! runs from sending the request until all replies have arrived.
 //!
 //! Pipelined commands travel in one batch per destination, and the batch is timed as a whole. A
 //! slow batch is logged under its first command, with the number of other commands in it. Each

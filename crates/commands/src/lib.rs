@@ -21,7 +21,7 @@
 //!    decides whether the state of the connection and the node lets the command run.
 //! 2. [`plan`] turns the command into operations for the partitions that hold its keys.
 //! 3. Each partition runs its operations through [`Redis`], which implements `StateMachine`.
-//! 4. The plan's layout merges the partitions' replies into one.
+//! 4. The partitions' replies are merged into one, as the plan's *layout* describes.
 //!
 //! For example, take `MGET a b c`, with `a` and `c` in partition 1 and `b` in partition 4. The plan
 //! is a read transaction with two operations for partition 1 and one for partition 4. Its layout
@@ -40,8 +40,8 @@
 //!
 //! # Modules
 //!
-//! The modules form layers, listed here from the top. A module uses only its own layer and those
-//! below, without cycles, so no handler can depend on planning.
+//! The modules form layers, listed here from the top. A module uses only its own layer and lower
+//! ones, without cycles, so no handler can depend on planning.
 //!
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |

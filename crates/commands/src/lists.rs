@@ -1,7 +1,7 @@
 //! List commands.
 //!
 //! The pop logic is in separate functions ([`pop_some`], [`move_one`], [`pop_first`]), which the
-//! blocking commands also call once elements are available.
+//! blocking commands also call.
 
 pub(super) mod steps;
 

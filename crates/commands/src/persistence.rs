@@ -2,7 +2,7 @@
 //!
 //! A node logs writes continuously and keeps no RDB file. `SAVE` and `BGSAVE` therefore give the
 //! guarantee of a save without the file: every write that the node has logged is on its disk. They
-//! fail if any table has durability `none`.
+//! fail if any database is not logged (durability `none`).
 //!
 //! `SYNC` serves only clients that want a file and no command stream, as `redis-cli --rdb` does. A
 //! replica would load the file and then silently fall behind, so it is refused.

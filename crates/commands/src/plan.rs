@@ -1,8 +1,8 @@
 //! Routes a command to the partitions that run it, and merges their replies.
 //!
-//! Most commands have one key and go unchanged to its partition ([`route_one`]). So do commands
-//! whose keys all happen to be in one partition. Other commands are divided according to their
-//! [`Split`].
+//! Most commands have one key and go unchanged to its partition ([`route_one`]). So do most
+//! commands whose keys all happen to be in one partition. Other commands are divided according to
+//! their [`Split`].
 //!
 //! A per-key split creates one operation per key, and each partition runs its operations in
 //! argument order. `MSET a 1 a 2` therefore leaves 2, and `DEL a a` counts 1. A [`ReplyLayout`]

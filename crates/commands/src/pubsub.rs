@@ -1,7 +1,7 @@
 //! The specs and replies of `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and related commands.
 //!
-//! The session runs these commands against its worker thread's subscription table, which covers the
-//! subscribers of the whole cluster.
+//! A client's session runs these commands against its worker thread's subscription table, which
+//! covers the subscribers of the whole cluster.
 
 use super::argv::Argv;
 use super::command::{

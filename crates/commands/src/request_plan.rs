@@ -1,6 +1,6 @@
-//! Plans a client's request, so that its Session needs only one call to the planner.
+//! Decides how a client's session must run a request, and on which partitions.
 //!
-//! [`plan`] serves every source of commands, including scripts and `EXEC`. A request that comes
+//! [`plan`] routes commands from any source, including scripts and `EXEC`. A request that comes
 //! directly from a client can also block, control a transaction, or exceed a limit of its node. For
 //! example, `BLPOP q 5` waits for up to 5 s as a request, but returns at once inside a script.
 

@@ -1,8 +1,10 @@
-//! Commands that iterate over the keys of a table: `SCAN`, `KEYS` and `RANDOMKEY`.
+//! Commands that iterate over the keys of a table (a Redis database): `SCAN`, `KEYS` and
+//! `RANDOMKEY`.
 //!
-//! These commands take no locks. The session drives a [`ClusterScan`] through the partitions in
-//! slot order, and each step visits at most 16,384 cells of one partition. `SCAN` stops when
-//! it has visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
+//! Outside scripts, they take no locks. A [`ClusterScan`] queries one partition per step. `SCAN`
+//! and `KEYS` go in slot order, with limited work per step. `SCAN` returns after visiting about
+//! `COUNT` keys, or earlier at a work limit. `RANDOMKEY` starts at a random partition and stops at
+//! the first that has a key.
 //!
 //! A `SCAN` cursor has 53 bits, so clients that store it in a double keep it exact:
 //!
@@ -10,12 +12,12 @@
 //!   | digest: 9 bits | position: 44 bits |
 //! ```
 //!
-//! The position is a [`TableCursor`]. It names no partition or node, so it stays valid if a partition
-//! moves, splits or merges. The scan may then repeat some keys.
+//! The position is a [`TableCursor`]. It names no partition or node, so it stays valid if a
+//! partition moves, splits or merges. The scan may then repeat some keys.
 //!
-//! On the cluster port, a scan covers only the node's [`NodeShare`], and the cursor has that
-//! share's digest. If the digest is outdated, slot ranges may have moved between shares, so the
-//! scan starts again and covers all ranges.
+//! On the port for Redis Cluster clients, `SCAN` and `KEYS` cover only the node's slot ranges
+//! ([`NodeShare`]). The digest is a hash of that assignment. If it is outdated, ranges may have
+//! moved between nodes, so `SCAN` starts again and covers all ranges.
 
 use super::argv::{Argv, ArgvBuf};
 use super::cluster_mode::NodeShare;

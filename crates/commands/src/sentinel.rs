@@ -10,11 +10,11 @@
 //! Some clients close their connections whenever an answer differs from the previous one, even from
 //! another Sentinel. All Sentinels therefore choose among the available nodes by the same rules:
 //!
-//! 1. Nodes at their connection limit come last.
+//! 1. Nodes at or near their connection limit come last.
 //! 2. A node to which the client's host is connected comes first, so a healthy cluster moves no
 //!    client.
-//! 3. If one partition receives most requests, its preferred leader comes next, and then its other
-//!    replicas. This avoids forwarding, which doubles the cost of a request.
+//! 3. If one partition receives most requests, the node assigned to lead it comes next, and then
+//!    its other replicas. This avoids forwarding, which adds a hop to each request.
 //! 4. Otherwise each IP address ranks the nodes by a hash (rendezvous hashing; Thaler and
 //!    Ravishankar, 1998):
 //!
@@ -30,7 +30,7 @@
 //! counted, but `SENTINEL REPLICAS` lists none. Listing the other nodes would fail clients such as
 //! Predis, which check that a replica's `ROLE` is not `master`.
 //!
-//! # A Sentinel without a quorum
+//! # When no node is available
 //!
 //! A Sentinel that knows no available node closes the connection when it is asked for an address.
 //! Every client then tries the next Sentinel. No reply achieves that: Predis takes a null for an
@@ -44,8 +44,8 @@
 //!
 //! A Sentinel must infer which node a subscriber uses. In the example above, 10.0.0.5 stays on node
 //! 3 after node 2 has returned, and a Sentinel that has restarted since has no record of that. So
-//! each of a subscriber's first two choices counts as used if that node reports a connection from
-//! the subscriber's host.
+//! each of the top two nodes under rules 3 and 4 also counts as used if it reports a connection
+//! from the subscriber's host.
 //!
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.

@@ -1,14 +1,15 @@
 //! The settings that `CONFIG GET` and `CONFIG SET` access.
 //!
-//! A setting takes the first of these values that exists:
+//! A setting normally takes the first of these values that exists:
 //!
 //! 1. Its *override*, which `CONFIG SET` stores for the whole cluster and `CONFIG RESET` removes.
-//!    The overrides are replicated and persisted together with the users (`quorate_acl::users`).
+//!    The overrides are replicated and persisted together with the ACL users
+//!    (`quorate_acl::users`).
 //! 2. Its *configured* value, which a node derives from its own configuration ([`Settings::init`]).
 //! 3. Its default in the table `SETTINGS`.
 //!
-//! No setting is accepted and ignored. A Redis setting that has no effect in Quorate is `Fixed`: it
-//! accepts only the value that describes Quorate's behaviour, and that value is never stored.
+//! No setting is accepted and ignored. A Redis setting that has no effect in Quorate is either
+//! rejected or `Fixed`. A `Fixed` setting accepts only its current value, which is never stored.
 
 use super::error::{CommandError, CommandResult, clip};
 use super::unsupported::{self, DURABILITY, NO_RDB, NO_REPLICAS};

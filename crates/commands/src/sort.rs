@@ -2,9 +2,9 @@
 //! values in other keys.
 //!
 //! The keys that `BY` and `GET` patterns refer to depend on the elements, and may be in any
-//! partition. If the table has several partitions, such a command therefore runs on a transaction's
-//! coordinator, on a locked copy of its key. If it looks up keys that have not been fetched, the
-//! coordinator fetches them and runs it again.
+//! partition. If the database has several partitions, such a command therefore runs on a
+//! transaction's coordinator, on a locked copy of its key. If it looks up keys that have not been
+//! fetched, the coordinator fetches them and runs it again.
 
 use super::argv::{Argv, integer};
 use super::call::{Call, reserve};

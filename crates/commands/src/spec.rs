@@ -1,10 +1,11 @@
 //! The command table, with one [`Spec`] per command, and the state machine that dispatches on it.
 //!
-//! Each command group defines its specs in the module that holds its handlers. This module joins
-//! the groups and looks up specs by name or by opcode. A script's [`effects`] are operations that
-//! run other operations, so they are part of this module.
+//! Each command group, such as lists, defines its own specs. This module joins the groups and looks
+//! up specs by name or by opcode, a command's number in the log. Operations that wrap other
+//! commands, such as a script's logged writes ([`effects`]), need that lookup and are submodules.
 //!
-//! Both indexes are built at compile time, so a duplicate name or opcode is a compile error.
+//! Both indexes are built at compile time, so a duplicate top-level name or opcode is a compile
+//! error.
 
 pub mod effects;
 pub(crate) mod guarded;

@@ -1,10 +1,10 @@
-//! Stream commands. This module handles entries and the argument parsing that all stream commands
+//! Stream commands. This module handles entries and the argument parsing that stream commands
 //! share. Multi-stream reads are in [`read`], consumer groups in [`groups`], deletions that
 //! consider the groups in [`references`], and `XINFO` in [`info`].
 //!
 //! An auto-generated entry ID is derived from the operation's timestamp, so it is the same on every
-//! replica. The block size is also the same, because the operation carries it
-//! ([`with_block_size`]).
+//! replica. Approximate trimming removes whole blocks of entries, so replicas also need the same
+//! block size. The operation carries any non-default size ([`with_block_size`]).
 
 mod groups;
 mod info;

@@ -1,31 +1,29 @@
 //! Redis transactions: `MULTI`, `EXEC` and `WATCH`.
 //!
 //! Between `MULTI` and `EXEC`, the session adds commands to a [`Queue`]. As in Redis, a command's
-//! arguments are not parsed before `EXEC`. [`Queue::plan`] then turns the queue into one
-//! transaction over all partitions involved:
+//! arguments are not parsed before `EXEC`. Unless the queue calls a script, [`Queue::plan`] then
+//! turns it into one transaction over all partitions involved:
 //!
 //! - A command that can run in its keys' partitions becomes operations for those partitions, in
 //!   queue order.
 //!
-//! - If any command's result depends on several partitions, as `RENAME`'s can, the whole
-//!   transaction runs as a read-modify-write. All keys are locked and read, and the coordinator
-//!   evaluates the commands in order. Whole-table commands such as `FLUSHALL` and `SWAPDB` then run
-//!   on the coordinator for the transaction's keys, and in the partitions for all other keys.
+//! - If a command cannot be split by partition, such as a `RENAME` across two, the whole
+//!   transaction runs as a read-modify-write. Its keys are locked and read, and the coordinator
+//!   evaluates the commands in order. Whole-database commands such as `FLUSHALL` and `SWAPDB` then
+//!   run on the coordinator for the transaction's keys, and in the partitions for all other keys.
 //!
 //! - `DBSIZE` returns the partitions' key counts, corrected for the keys that earlier commands of
-//!   the transaction created or removed ([`KeyCount`]). The partitions count once, and each later
-//!   `DBSIZE` checks only the keys written since the previous one. Counting thus adds at most two
-//!   operations per key named in the transaction. In a read-modify-write or after a `SWAPDB`,
+//!   the transaction created or removed ([`KeyCount`]). In a read-modify-write or after a `SWAPDB`,
 //!   `DBSIZE` instead runs after the commit.
 //!
-//! - Connection, node and scan commands run in order after the commit. Their replies keep their
-//!   positions in the `EXEC` reply.
+//! - Commands such as `PING`, `INFO`, `PUBLISH` and `SCAN` run in order after the commit. Their
+//!   replies keep their positions in the `EXEC` reply.
 //!
-//! - A command that fails puts an error at its position. The other commands still commit,
-//!   unless the transaction contains a checkpoint.
+//! - A command that fails puts an error at its position. The other commands still commit, unless a
+//!   queued `CLUSTER CHECKPOINT` makes the transaction all-or-nothing.
 //!
-//! The transaction also includes the watched keys. Their partitions compare versions once all locks
-//! are held.
+//! The transaction also includes the watched keys. Their partitions check them for changes once all
+//! locks are held.
 
 use super::argv::{Argv, ArgvBuf, table_index};
 use super::command::client::Client;

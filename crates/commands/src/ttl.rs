@@ -1,8 +1,8 @@
 //! Adjusts the TTLs set by long scripts.
 //!
 //! A script runs at a fixed timestamp, so every TTL that it sets counts from its start. Just before
-//! the commit, [`ScriptTtls`] postpones those expiries by the script's running time. They then
-//! count from the commit, and keys that were given the same TTL still expire together.
+//! the commit, [`ScriptTtls`] postpones these expiries by the script's running time. They then
+//! count roughly from the commit, and keys that were given the same TTL still expire together.
 
 use super::command::CommandGroup;
 use super::spec::{self, effects};

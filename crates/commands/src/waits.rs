@@ -2,12 +2,12 @@
 //!
 //! A blocked client waits on a key for a condition ([`WaitCondition`]), such as a list element or a
 //! stream entry after a given ID. The wait operation adds the client to the key's queue
-//! ([`quorate_store::waiters`]), claims its turn, or removes it. The operation counts as a read, so
-//! followers never run it.
+//! ([`quorate_store::waiters`]), removes it, or claims its turn to pop after a wake-up. The
+//! operation counts as a read, so followers never run it.
 //!
-//! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's
-//! value, so it can be part of a transaction. For example, `BLPOP a b` guards `a` when it pops from
-//! `b`.
+//! A second operation, the *guard*, fails if a key has data for the client. It depends only on the
+//! key's value, so it can be part of a transaction. For example, `BLPOP a b` guards `a` when it
+//! pops from `b`.
 
 use super::call::Call;
 use super::codes;

@@ -1,11 +1,11 @@
 //! The workspace in which a script's commands run, on private copies of keys from any partition.
 //!
-//! A key is copied into the [`Overlay`] no later than its first write. Writes are recorded as
-//! [`effects`], each addressed to one partition. Nothing outside the workspace changes, so an
-//! aborted run has no side effects.
+//! A key is copied into a private store ([`Overlay`]) no later than its first write. Writes are
+//! recorded as [`effects`], operations that their partitions apply at commit. Nothing outside the
+//! workspace changes, so an aborted run has no side effects.
 //!
-//! The leader of a replicated partition can undo writes, so a script can run there without copies:
-//! see `direct`.
+//! The leader of a replicated partition can undo writes, so a script that uses only that partition
+//! can run there without copies: see `direct`.
 
 mod direct;
 mod replay;

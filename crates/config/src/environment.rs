@@ -9,8 +9,8 @@
 //! | `QUORATE_NODES_0_HOST=a` | `nodes[0].host` |
 //! | `QUORATE_TLS={ dir: certs }` | The whole `tls` mapping |
 //!
-//! There is no list of variables. [`crate::yaml`] matches the names against each mapping's known
-//! fields while the file is read, so a new setting needs no code here.
+//! The file's settings need no list of variables. [`crate::yaml`] matches the names against each
+//! mapping's known fields while the file is read, so a new setting needs no code here.
 
 use crate::machine;
 use crate::yaml::{Override, Tree, below};

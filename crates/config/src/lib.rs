@@ -17,23 +17,24 @@
 //! ```
 //!
 //! A *table* is a keyspace chosen with `SELECT`. Its *storage class* ([`Class`]) is its consistency
-//! mode, replica count and durability. This file has two classes: table 1 is unreplicated and in
-//! memory, and the other 15 tables default to three synced replicas. Each class gets its own
-//! partitions.
+//! mode (such as *strong* or *eventual*), replica count and durability. This file has two classes:
+//! table 1 is unreplicated and in memory, and the other 15 tables default to three Raft replicas
+//! that fsync writes. Each class gets its own partitions.
 //!
 //! # Which settings must match
 //!
 //! | Settings | Rule | Checked with |
 //! | --- | --- | --- |
-//! | Partitions, table classes, election timeout | Equal on all nodes | [`Config::shared_settings`] |
-//! | Nodes, replica counts of strong tables, eviction policies, budgets | Equal until the cluster is formed | [`Config::founding_settings`] |
+//! | Partitions, table modes and durability, election timeout | Equal on all nodes | [`Config::shared_settings`] |
+//! | Nodes, replica counts of strong tables, eviction policies, memory budgets | Equal until the cluster is formed | [`Config::founding_settings`] |
 //! | Partitions, grouping of tables | Fixed while data exists | [`Config::layout`] |
 //! | Data directory, limits, logging, worker threads, bind address | May differ per node | |
 //!
-//! Nodes that disagreed on the first group would place keys differently or violate each other's
-//! leases, so they compare digests when they connect. The second group creates the first cluster map.
-//! From then on, the map overrides the file ([`Config::with_map`]). Once `admin apply` has changed a
-//! table, the map also defines all tables, and the file's tables are no longer compared.
+//! Nodes that disagreed on the first row would place keys differently or violate each other's
+//! leases, so they compare digests when they connect. The second row initialises the *cluster map*,
+//! the replicated record of nodes and partitions. From then on, the map overrides the file
+//! ([`Config::with_map`]). Once `admin apply` has changed a table, the map also defines all tables,
+//! and the file's tables are no longer compared.
 //!
 //! # Modules
 //!

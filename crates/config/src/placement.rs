@@ -1,11 +1,12 @@
 //! The assignment of partitions to the nodes of a new cluster.
 //!
-//! Each storage class and each named placement has its own partitions, which the [`Schema`] numbers.
+//! Tables (Redis databases) of one *class* have the same consistency mode, replica count and
+//! durability. They share partitions unless their `placement` settings differ.
 //!
-//! Within a class, consecutive partitions share a preferred leader. With 12 partitions on three
+//! Within a class, consecutive partitions are assigned the same leader. With 12 partitions on three
 //! nodes, node 1 leads the first four. Round-robin assignment would be equally balanced, but keys
 //! evenly spaced over the slots could then all land on one node. The followers are the next nodes
-//! in ID order, wrapping around.
+//! in ID order, wrapping around. Balancing may then adjust this assignment.
 
 use super::{Class, Config, Durability, Table, TableMode};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};

@@ -1,8 +1,8 @@
 //! Security settings: users, certificates and secrets.
 //!
-//! A `Config` stores only the location of a secret that is given as a file or an environment
-//! variable. A node reads the secret when needed, so tools can use the same file on a machine that
-//! has none of the secrets.
+//! A `Config` stores only the location of a secret that is given as `{ file: PATH }` or
+//! `{ env: NAME }`. A node reads the secret when needed, so tools can use the same configuration on
+//! a machine that has none of the secrets.
 
 mod read;
 

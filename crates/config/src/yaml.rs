@@ -1,12 +1,12 @@
 //! A YAML tree in which every value has its source location, with typed accessors for settings.
 //!
-//! The tree sits between the YAML crate and the settings so that this crate controls every error
-//! message. Each message gives the location, the field's full path and the valid values. Deriving
+//! The tree sits between the YAML crate and the settings so that this crate words the errors for
+//! invalid settings. Each gives the location, the field's full path and the problem. Deriving
 //! `Deserialize` for the settings would produce the YAML crate's wording, and locations only where
 //! that crate preserves them.
 //!
-//! An [`Override`] is passed down from the root to the field that it names, and replaces that
-//! field's value. The readers of the settings cannot tell the difference.
+//! An [`Override`], from an environment variable or a command-line option, replaces the value of
+//! the field that it names. The same accessors read both kinds of value.
 
 use crate::Size;
 use crate::duration::{EXPECTED, parse_duration};

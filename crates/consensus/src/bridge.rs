@@ -1,6 +1,6 @@
 //! Forwards the raft crate's slog output to our log, under the target `raft`.
 //!
-//! The crate is verbose: one election logs five `info` lines. Each level is therefore lowered by
+//! The crate is verbose: one election logs several `info` lines. Each level is therefore lowered by
 //! one. Events that matter to operators, such as a new leader, are logged by the code that handles
 //! them.
 

@@ -2,9 +2,9 @@
 //! the entry from the on-disk log, and falls back to a snapshot if the entry is gone.
 //!
 //! The raft crate sees only the in-memory log, and would send a whole snapshot for one evicted
-//! entry. We therefore refuse its snapshot requests. Instead, each response from the follower
-//! triggers a [`Fetch`], whose result is sent as an ordinary append. The crate tracks that append
-//! like its own, and so handles loss and rejection.
+//! entry. We therefore refuse its snapshot requests while the disk may have the entry. Instead, the
+//! follower's responses trigger one disk read ([`Fetch`]) at a time, whose result is sent as an
+//! ordinary append. The crate tracks that append like its own, and so handles loss and rejection.
 //!
 //! For example, the leader's memory starts at entry 500, and node 3 needs entry 420. The leader
 //! fetches entries 420 to 499 from disk, and the crate continues from entry 500.

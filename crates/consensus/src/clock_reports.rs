@@ -11,8 +11,8 @@
 //! The request travels in appends, and the reply in acknowledgements. Both use the `context` field,
 //! which raft leaves unused in these messages.
 //!
-//! One reading is enough. The leader concludes that no reading exists once every voter has replied
-//! without one, or after an election timeout.
+//! One reading is enough. The leader concludes that no reading exists once every other voter has
+//! replied without one, or after an election timeout.
 
 use super::ReplicaId;
 use bytes::Bytes;

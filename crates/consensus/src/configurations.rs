@@ -1,4 +1,4 @@
-//! A replica's committed configurations, from the applied one to the latest.
+//! A replica's committed membership configurations, from the applied one to the latest.
 //!
 //! Quorums use the latest configuration, but a snapshot must record the one at its own index. For
 //! example, entry 9 adds a learner, and is committed but not applied. A snapshot at entry 8 must

@@ -1,7 +1,8 @@
 //! The state that only a leader has.
 //!
 //! It is created when the replica wins an election, and dropped when it steps down. A follower
-//! therefore cannot hold a lease, and no fetch or timer of term 4 can act in term 6.
+//! therefore cannot hold a leader's read lease, and a leader of term 6 inherits no pending work
+//! from term 4.
 
 use crate::catch_up::Fetches;
 use crate::lease::Lease;

@@ -20,10 +20,11 @@
 //! - **Restart.** A restarted voter has forgotten its follower lease, so it starts a new one.
 //! - **Leadership transfer.** The transferee is elected despite follower leases. The leader drops
 //!   its lease first, and takes no new one in that term after sending `MsgTimeoutNow`.
-//! - **Membership change.** New voters have no follower lease, so the change ends the leader lease.
+//! - **Membership change.** The voters that confirmed the leader lease may no longer be a quorum,
+//!   so the change ends it.
 //! - **Late responses.** A ReadIndex request is valid only in the term that sent it.
-//! - **Suspend.** The monotonic clock must count suspended time, or the lease would outlast its
-//!   period.
+//! - **System suspend.** The monotonic clock must count suspended time, or the lease would outlast
+//!   its period.
 //! - **Paused virtual machine.** No guest clock counts the pause, but the wall clock jumps when it
 //!   is corrected. A lease is therefore valid only while the two clocks have drifted apart by at
 //!   most half the margin since its request. The pause is undetectable until the correction, so the

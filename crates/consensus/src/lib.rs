@@ -1,9 +1,9 @@
 //! Raft replication for one partition, as a state machine without I/O.
 //!
-//! Each partition is replicated by its own raft group. The replicas agree on one log, and a
-//! committed entry survives the failure of any minority. [`Group`] is one replica. It wraps the
-//! `raft` crate, which no other part of the workspace uses, and has no socket, file or clock. The
-//! caller passes in events, then calls [`Group::drive`] to collect the resulting work.
+//! Each strongly consistent, replicated partition has its own raft group. The replicas agree on one
+//! log, and a committed entry survives the failure of any minority. [`Group`] is one replica. It
+//! wraps the `raft` crate, which no other part of the workspace uses, and has no socket, file or
+//! clock. The caller passes in events, then calls [`Group::drive`] to collect the resulting work.
 //!
 //! ```text
 //!              step  propose  tick  request_read_index
@@ -36,14 +36,15 @@
 //!
 //! # Persistent state
 //!
-//! The term, the vote and the entries are persisted. The commit index is only checkpointed
-//! occasionally (see `replay`), so a restarted replica may not know that an entry is committed.
+//! The term, the vote and the entries are persisted. The commit index is saved only occasionally
+//! (see `replay`), so a restarted replica may not know that an entry is committed.
 //!
 //! Membership needs extra care, since a configuration takes effect on commit. A replica that forgot
 //! two committed changes could form a quorum disjoint from the current one. Recovery therefore
 //! treats every membership change except the last as committed. This is safe because a leader
 //! proposes a change only after applying the previous one. A no-op change follows each change of
-//! voters, so restarted replicas do not depend on removed voters ([`Group::finish_member_change`]).
+//! voters, so that recovery counts the voter change as committed too
+//! ([`Group::finish_member_change`]).
 //!
 //! # Reads
 //!

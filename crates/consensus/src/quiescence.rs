@@ -16,8 +16,8 @@
 //! election timeout. Node 2 stays quiescent and does not grant it, so the healthy leader is not
 //! deposed. The pre-vote wakes node 1, whose heartbeats end the campaign.
 //!
-//! Safety does not depend on this module. The leader's lease expires by the clock even without
-//! ticks, so the next read needs a quorum. A replica that fails to wake can only delay an election.
+//! Safety does not depend on this module. The leader's read lease expires by the clock even without
+//! ticks, and reads then need a quorum. A replica that fails to wake can only delay progress.
 
 use super::{Group, ReplicaId, wire};
 use crate::timers::Activity;

@@ -1,9 +1,9 @@
 //! Replacement of a replica that has lost durable state.
 //!
-//! A replica that has forgotten an acknowledgement or a vote must not rejoin under the same id. Its
-//! node returns with an id of a higher generation, and the leader swaps that id in step by step.
-//! The intact voters can commit every step, even if the new replica fails meanwhile. Here, node 3's
-//! generation 5 replaces its generation 1:
+//! A replica that has forgotten an acknowledgement or a vote must not rejoin under the same id. An
+//! id is a pair `node.generation`. The node returns with a higher generation, and the leader swaps
+//! that id in step by step. While the intact voters are a majority, they can commit every step,
+//! even if the new replica fails meanwhile. Here, node 3's generation 5 replaces its generation 1:
 //!
 //! ```text
 //! step                 voters               learners   quorum
@@ -19,7 +19,7 @@
 //!
 //! Adding the new replica as a fourth voter would raise the quorum to three. If its disk were lost
 //! again, the two healthy replicas could not make progress. In a joint configuration (Ongaro 2014,
-//! 4.3) they are a majority of both the old and the new voters, so the change always completes. The
+//! 4.3) they are a majority of both the old and the new voters, so the change still completes. The
 //! node's next id then replaces the failed one.
 //!
 //! Learners do not count towards a quorum. A learner that loses its disk is removed once its

@@ -1,7 +1,7 @@
-//! The safety rules that a group needs in addition to raft's own.
+//! Safety and liveness rules that the `raft` crate leaves to its caller, with switches for tests.
 //!
-//! Each rule is disabled once in a test, either the simulation or a staged scenario, and the test
-//! must detect a violation. This shows that the tests cover the rule.
+//! Each rule is disabled in a randomised simulation or a scripted test, and the test must detect a
+//! violation. This shows that the tests cover the rule.
 
 #[cfg(test)]
 pub(crate) use quorate_base::rules::broken;

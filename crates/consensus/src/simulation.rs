@@ -4,16 +4,16 @@
 //! crashes and pauses, leadership transfers and membership changes. Clocks drift, jump, and stop
 //! during a virtual machine pause.
 //!
-//! An external checker verifies these invariants throughout:
+//! The simulation checks these invariants throughout:
 //!
 //! - Each term has at most one leader.
 //! - The entry committed at an index, and the state after applying it, are identical on all
 //!   replicas and never change.
-//! - A replica that holds a lease by its own clock has applied every acknowledged write. A read
-//!   served after a ReadIndex request sees every write acknowledged before the read.
+//! - A replica that holds a leader's read lease by its own clock has applied every acknowledged
+//!   write. A read served after a ReadIndex request sees every write acknowledged before the read.
 //! - At most one replica holds a lease, and no entry of a later term commits while it does.
 //!
-//! After the faults stop, the group must serve again and all replicas must catch up.
+//! After the faults stop, the group must serve again and all voters must catch up.
 
 use super::rules::{GroupRule, broken};
 use super::tests::{payload, read_back};

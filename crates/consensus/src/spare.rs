@@ -1,20 +1,20 @@
 //! Chooses the follower that a leader of three voters does not need for its quorum.
 //!
 //! An entry commits once the leader and one follower have synced it. The other follower is *spare*:
-//! it must get the entry too, but no client waits for it. The leader marks its appends to that
-//! follower ([`Envelope::is_spare`](super::Envelope)). The caller may delay them briefly, so that
-//! the follower syncs once for several entries. Moraru and others (SOSP 2013) call this "thrifty"
-//! replication.
+//! it must get the entry too, but no client waits for it. The leader normally marks appends of
+//! uncommitted entries to that follower ([`Envelope::is_spare`](super::Envelope)). The caller may
+//! delay them briefly, so that the follower syncs once for several entries. Moraru and others (SOSP
+//! 2013) describe the related "thrifty" replication.
 //!
 //! The follower that is behind is spare, so a stalled follower cannot keep commits slow. For
 //! example, node 1 leads, node 3 is spare, and node 2 stalls. Node 3 acknowledges the next entry
 //! first despite the delay, so node 2 becomes spare. A tie changes nothing, so the roles persist
 //! while the group is idle.
 //!
-//! When the leader fails, the spare follower usually lacks the last entries, and cannot be elected.
-//! If it starts a pre-vote, the other follower therefore campaigns at once instead of waiting for
-//! its own timeout. Larger groups have no spare followers, because several replicas would campaign
-//! together and split the vote.
+//! When the leader fails, the spare follower may lack the last entries, and then cannot be elected.
+//! Its pre-vote then makes the other follower campaign at once instead of waiting for its own
+//! timeout. Larger groups have no spare followers, because several replicas would campaign together
+//! and split the vote.
 
 use super::log::Log;
 use super::{Members, ReplicaId};

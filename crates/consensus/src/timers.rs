@@ -3,7 +3,7 @@
 //!
 //! The raft crate measures time in ticks. After a process pause (a stopped virtual machine,
 //! SIGSTOP, a long stall), a plain timer would deliver all missed ticks at once and trigger a
-//! needless election. Ticks are therefore spaced one interval apart, and a pause counts as a single
+//! needless election. Missed ticks are therefore dropped: a pause of any length counts as a single
 //! tick.
 
 use quorate_base::random::Random;

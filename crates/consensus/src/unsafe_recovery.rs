@@ -14,7 +14,7 @@
 //!
 //! - Acknowledged writes that the survivor lacks are lost.
 //! - Uncommitted entries on the survivor become committed.
-//! - If the lost replicas return with their disks, there are two independent groups.
+//! - If the lost replicas return with their disks, they can form a second, independent group.
 
 use super::log::{forced_head, head};
 use super::recover::write_state;

@@ -5,9 +5,9 @@
 //! have lost its disk or be mistaken for another node. Such messages are rejected with an error
 //! before they reach the crate.
 //!
-//! Groups can exchange thousands of heartbeats and responses per second. Plain ones use a fixed
-//! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a
-//! protobuf message.
+//! Groups can exchange thousands of heartbeats and responses per second. Most that carry no
+//! ReadIndex request use a fixed format, [`CompactHeartbeat`], which is much cheaper than protobuf.
+//! Its first byte cannot start a protobuf message.
 
 use super::{Arena, Members, ReplicaId};
 use bytes::Bytes;

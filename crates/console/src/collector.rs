@@ -1,8 +1,9 @@
-//! The collection of all nodes' reports, in rounds that the open consoles share.
+//! Collects all nodes' status reports, in rounds shared by the browsers on this node's web console.
 //!
-//! A round starts only when a browser waits for a view. It ends when the nodes have responded, or
-//! after [`TIMEOUT_MS`]. Its result serves at most [`VIEWS_PER_ROUND`] views during the following
-//! [`REUSE_MS`]. These limits bound the work of the cluster, however many consoles are open.
+//! A round starts only when a browser requests a view, such as the overview. It ends when the nodes
+//! have responded, or after [`TIMEOUT_MS`]. Its result serves at most [`VIEWS_PER_ROUND`] views
+//! during the following [`REUSE_MS`]. These limits bound the work of the cluster, however many
+//! consoles are open.
 
 use crate::events::{self, EVENTS_MAX, NodeEvent, TimelineEntry};
 use crate::journal::Journal;

@@ -1,13 +1,15 @@
 //! The events that each node observes, and their merging into one timeline.
 //!
 //! Several nodes may record the same occurrence, which then survives the failure of any of them.
-//! The timeline shows it once:
+//! The web console's timeline merges the duplicates:
 //!
 //! | Events | Merged by |
 //! | --- | --- |
 //! | Elections | Partition and term. Elections within [`ELECTIONS_MS`] then share one entry. |
-//! | Lost and regained nodes, alarms | Subject, within [`OBSERVERS_MS`] |
-//! | Settings, users, backups, splits | The revision or the time that identifies the change |
+//! | Lost nodes, alarms | The node or the kind of alarm, within [`OBSERVERS_MS`] |
+//! | Regained nodes | The node, until it is lost again |
+//! | Settings | The name and the new value |
+//! | Users, backups, partition splits | The number that identifies the change |
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

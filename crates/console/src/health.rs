@@ -6,16 +6,16 @@
 //! Degraded: node 3 is down; no data is at risk; no more nodes may fail.
 //! ```
 //!
-//! Each range of keys is judged separately, and the worst range decides for its tables:
+//! Each range of keys is judged separately, and the worst range decides for its tables (Redis
+//! databases). For replicated ranges:
 //!
 //! | Tables | A range is available if | Nodes that may fail |
 //! | --- | --- | --- |
-//! | Strong, or a cache with `failover` | its leader serves, and reaches a majority | up-to-date replicas, less a majority |
-//! | Eventual | a replica reaches its read and write quorums | replicas that are up, less the larger quorum |
+//! | With a leader | its leader serves, and reaches a majority | up-to-date replicas minus the majority size |
+//! | Eventually consistent | a replica reaches its read and write quorums | healthy replicas minus the larger quorum |
 //!
-//! If links are broken, only the replicas that the worst connected replica can reach are counted.
-//!
-//! Doubt counts against the cluster: a node that sends no report contributes no replica.
+//! The last column is cautious. It omits nodes that send no report. If links are broken, it counts
+//! only the replicas that the worst connected one can reach.
 
 mod findings;
 pub mod local;

@@ -11,8 +11,8 @@
 //!              overview, series, partitions, events
 //! ```
 //!
-//! A request names the history that the collector already has, so a report usually contains one
-//! sample. Nodes exchange reports only when a view is requested.
+//! A request names the history that the collector already has, so a report contains only newer
+//! samples and events. Nodes exchange reports only when a view is requested.
 //!
 //! The nodes' clocks may differ, so a report gives the *age* of each sample and event. For example,
 //! a sample with an age of 300 ms in a report that arrives at 12:00:05.000 is charted at

@@ -1,8 +1,8 @@
-//! The charts: each node's load samples, merged into one point per second.
+//! The load samples behind the web console's charts, about one per node and second.
 //!
-//! Nodes do not sample at the same instant. The point for a second therefore takes from each node
-//! the sample whose interval contains that instant. Rates are added. Percentiles cannot be added,
-//! so they are computed from the merged distributions.
+//! The `charts` module merges the nodes' samples. Rates can be added, but percentiles cannot, so a
+//! sample has a histogram of command latencies. Other durations have only the node's 99th
+//! percentile.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! The display of keys and values, which are arbitrary bytes from untrusted clients.
 //!
-//! The browser inserts all text as text, so HTML needs no escaping here. This module escapes some
-//! characters that could make one key look like another: invalid UTF-8, control characters, and
-//! invisible characters such as those that reverse the direction of writing.
+//! The web console never interprets them as HTML, so markup needs no escaping here. This module
+//! escapes some characters that could make one key look like another: invalid UTF-8, control
+//! characters, and invisible characters such as the marks that reverse the direction of writing.
 
 use serde::Serialize;
 use std::fmt::Write;

@@ -1,7 +1,9 @@
-//! The Workload view: commands, hot keys, large keys, lock contention, the slow log and clients.
+//! The web console's Workload page: commands, hot keys, large keys, lock contention, the slow log
+//! and clients.
 //!
 //! Each worker thread reports a [`NodeWorkload`]. [`NodeWorkload::add`] combines the reports of a
-//! node's threads, and then the totals of all nodes. [`view`] removes what the user may not see.
+//! node's threads, and then the totals of all nodes. [`view`] removes the data that the user's ACL
+//! forbids.
 //!
 //! Rates are integers, in events per 1,000 seconds.
 

@@ -7,8 +7,9 @@
 //! | Read-modify-write | `GET` | `SET` |
 //! | Transfer | `UNWATCH`, `WATCH`, `MGET` | `MULTI`, `SET`, `SET`, `EXEC` |
 //!
-//! `UNWATCH` removes the watches that a failed transfer left on the connection. A transfer whose
-//! `EXEC` returns nil starts again, and fails after 100 such conflicts.
+//! A transfer moves money between two accounts. `UNWATCH` removes the watches that a failed
+//! transfer left on the connection. A transfer whose `EXEC` returns nil starts again, and fails
+//! after 100 such conflicts.
 
 use quorate_resp::encode_request;
 

@@ -6,32 +6,33 @@
 //! ```text
 //! requests --batch--> worker --write--> server
 //!                       ^                 |
-//! tally <--per second-- +-- replies <-read+
+//! stats <--per second-- +-- replies <-read+
 //! ```
 //!
 //! A benchmark should measure the server, not the generator, especially when the two share cores.
 //! Requests are therefore pre-encoded ([`requests`]), and replies are counted without being parsed
-//! ([`replies`]). Both cost a few dozen nanoseconds per request.
+//! ([`replies`]).
 //!
 //! A standard workload, such as YCSB's, is a stream of [`operations`] instead. An operation may
 //! depend on its own replies and take several round trips ([`exchange`]).
 //!
 //! # Usage
 //!
-//! Build a [`Load`], then call [`Load::probe`] to check the targets, [`Load::fill`] to write every
+//! Build a [`Load`], then call [`Load::probe`] to check the servers, [`Load::fill`] to write every
 //! key, and [`Load::run`] to measure. For example, 50 clients with a pipeline of 16 keep up to 800
 //! requests in flight. Each completed batch adds 16 operations and one latency sample to the
 //! statistics ([`stats`]).
 //!
 //! # Interpreting the results
 //!
-//! A closed loop understates stalls, which is known as coordinated omission. While the server
-//! stalls, no connection sends new requests. A one-second stall is therefore recorded as one slow
-//! batch per connection, not as the thousands of requests that it would have delayed. Read the
-//! latencies together with the per-second throughput, or set a fixed [`Rate`]: requests then become
-//! due on a [`schedule`], and their latency includes the wait for a free connection.
+//! Waiting for replies before sending more understates stalls, which is known as coordinated
+//! omission. While the server stalls, no connection sends new requests. A one-second stall is
+//! therefore recorded as one slow batch per connection, not as the thousands of requests that it
+//! would have delayed. Read the latencies together with the per-second throughput, or set a fixed
+//! [`Rate`]: requests then become due on a [`schedule`], and their latency includes the wait for a
+//! free connection.
 //!
-//! A connection that breaks or times out is replaced, on another target if there is one
+//! A connection that breaks or times out is replaced, on another server if there is one
 //! ([`reconnect`]). Its requests are not repeated: reads count as errors, and writes as unknown
 //! outcomes.
 //!

@@ -5,7 +5,7 @@
 //! | `ycsb-a` | 50% read, 50% update | Zipfian |
 //! | `ycsb-b` | 95% read, 5% update | Zipfian |
 //! | `ycsb-c` | 100% read | Zipfian |
-//! | `ycsb-d` | 95% read, 5% insert | Latest |
+//! | `ycsb-d` | 95% read, 5% insert | Zipfian, favouring the newest |
 //! | `ycsb-f` | 50% read, 50% read-modify-write | Zipfian |
 //! | `bank` | 100% transfer between two accounts | Uniform |
 //!

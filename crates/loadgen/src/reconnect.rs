@@ -1,11 +1,11 @@
 //! The replacement of lost connections.
 //!
-//! Connecting and logging in block, so each worker has a helper thread for them. A server that has
-//! stopped may still accept connections, so a new connection is used only after it has answered
-//! `ROLE`. That reply also excludes a Redis replica until it is promoted.
+//! Connection setup blocks, so each worker leaves it to a helper thread. A hung server may still
+//! accept connections, so a new connection is used only after it has answered `ROLE`. That reply
+//! also excludes a Redis replica until it is promoted.
 //!
-//! The helper takes the targets in turn, but avoids one that failed recently. If it avoids them
-//! all, it takes the one whose penalty ends first. While another target works, a silent one
+//! The helper tries the servers in turn, but skips a server for a while after a failure. If all are
+//! being skipped, it tries the one that is due first. While another server works, a hung one
 //! therefore does not cost a timeout for each connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,10 +1,10 @@
 //! Requests that are encoded once and then patched in place.
 //!
-//! Consecutive requests of one kind differ only in the digits of their keys. Each kind is therefore
-//! encoded once, as a template with the offsets of those digits, and each batch overwrites the
-//! digits of the previous one. A mix of kinds also copies templates into the batch, at a few
-//! nanoseconds per request. Encoding every request from scratch would cost as much as a fast server
-//! spends on serving it.
+//! Consecutive requests of one kind, such as `GET`, differ only in fixed-width numbers, as in
+//! `key:000000000042`. Each kind is therefore encoded once, as a template with the offsets of the
+//! digits, and each batch overwrites the digits of the previous one. A mix of kinds also copies
+//! templates into the batch, at a few nanoseconds per request. Encoding every request from scratch
+//! could cost as much as a fast server spends on serving it.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,11 +1,11 @@
 //! The event loop of one load generator thread.
 //!
 //! Sockets are registered once, for edge-triggered read and write events. An event fires when data
-//! arrives or send buffer space becomes free, so a batch costs one read and one write and no
-//! re-registration. Without TLS, a read that does not fill the buffer has drained the socket, and
-//! later data triggers a new event.
+//! arrives or send buffer space becomes free, so a small batch of pipelined requests usually costs
+//! one read and one write and no re-registration. Without TLS, a read that does not fill the buffer
+//! has drained the socket, and later data triggers a new event.
 //!
-//! A connection is idle, has one batch or operation in flight, or is being replaced.
+//! A connection is idle, has one batch or workload operation in flight, or is being replaced.
 
 use crate::connection::{Connection, Flight, flush, write};
 use std::collections::VecDeque;

@@ -1,6 +1,6 @@
 //! Non-blocking logging to standard error.
 //!
-//! Each line has a timestamp, level, node, component and message:
+//! Each line has a timestamp, level, node (if any), component and message:
 //!
 //! ```text
 //! 2024-12-31T23:59:59.999Z WARN  node 2 peer: peer 3 lost, retrying

@@ -1,7 +1,7 @@
 //! The functions of Lua's base library that the sandbox replaces or wraps.
 //!
-//! Functions that catch errors still propagate an interruption of the run. Functions with raw table
-//! access respect read-only proxies.
+//! Functions such as `pcall` must not catch the error that aborts a killed or out-of-memory script.
+//! Functions such as `rawset` bypass metatables, so they need their own check for read-only tables.
 
 use super::buffer::Metered;
 use super::number;

@@ -1,9 +1,9 @@
-//! Memory and work accounting for a run. An interrupted run stays interrupted.
+//! Memory and work accounting for a *run*, one execution of a script or function.
 //!
 //! Work is counted in units of about a nanosecond. A Lua instruction has no fixed cost: one
 //! comparison or one call to `next` may read a whole string or table. The estimated cost therefore
 //! scales with the largest allocation that the script can reach, so after a large allocation the
-//! run polls its host for an interruption more often.
+//! run checks more often whether it must abort.
 
 use std::cell::Cell;
 

@@ -1,7 +1,8 @@
 //! The per-thread interpreter: a Lua state and a bounded cache of compiled sources.
 //!
-//! The memory limit applies to growth during a run, so the cache does not count against it. A state
-//! that runs out of memory is dropped together with its cache, and the next load creates a new one.
+//! The memory limit applies to growth while a script runs, so the cache does not count against it.
+//! A state that runs out of memory is dropped together with its cache, and the next load creates a
+//! new one.
 
 use super::buffer::Metered;
 use super::conversion::{ResultWriter, error_line};

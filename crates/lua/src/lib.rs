@@ -18,8 +18,8 @@
 //! * **A run can always be interrupted.** The interpreter polls the host at short intervals and
 //!   tracks memory use. A script cannot catch a [`Stop`] or an out-of-memory condition.
 //! * **Runs are isolated and repeatable.** Shared tables are read-only, and settings are reset for
-//!   each run. A run repeated with the same replies and the same seed behaves identically,
-//!   unless it observes the interpreter itself, as through `os.clock` or `gcinfo`.
+//!   each run. A run repeated with the same replies and the same random and hash seeds behaves
+//!   identically, unless it observes the interpreter itself, as through `os.clock` or `gcinfo`.
 //! * **A script cannot crash the process.** Bytecode is rejected, and all recursion is bounded.
 //!
 //! # Example
@@ -44,7 +44,7 @@
 //! | `budget`, `buffer` | Account for memory and work. |
 //! | `sandbox`, `settings` | Read-only globals and per-run state. |
 //! | `redis`, `conversion`, `number` | The `redis` library and value conversion. |
-//! | `base`, `strings`, `pattern`, `tables`, `random` | Interruptible versions of Lua's standard libraries. |
+//! | `base`, `strings`, `pattern`, `tables`, `random` | Replace some standard Lua functions. |
 //! | `json`, `json_reader`, `msgpack`, `structs`, `bit` | The extra libraries that Redis ships. |
 //!
 //! `build.rs` patches and compiles the C interpreter.

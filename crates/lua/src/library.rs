@@ -1,7 +1,7 @@
-//! Runs a library's top-level code, and implements `redis.register_function`.
+//! Runs the top-level code of a `FUNCTION LOAD` library, and implements `redis.register_function`.
 //!
 //! A function can modify its library's local variables. Redis preserves such changes, but here they
-//! would differ between threads and between retries of a run. The top-level code therefore runs
+//! would differ between threads and between retries of a call. The top-level code therefore runs
 //! again before each call, so every call sees the variables as `FUNCTION LOAD` left them.
 
 use super::stack::{Fallible, LuaType, Stack};

@@ -1,9 +1,10 @@
 //! The read-only globals that are visible to a script.
 //!
 //! Redis patches Lua to support read-only tables. This module *seals* a table instead: the script
-//! gets an empty proxy whose metatable forwards reads to the table and rejects writes. The registry
-//! maps each proxy to its table. Raw readers such as `next` resolve the proxy, and raw writers such
-//! as `rawset` reject it. A script never holds a reference to the underlying table.
+//! gets an empty proxy whose metatable forwards reads to the table and rejects writes. Lua's
+//! registry, which scripts cannot access, maps each proxy to its table. Raw readers such as `next`
+//! resolve the proxy, and raw writers such as `rawset` reject it. A script never holds a reference
+//! to the underlying table.
 
 use super::stack::{Fallible, GLOBALS, LuaType, REGISTRY, Stack, before_nul};
 use super::{base, bit, json, library, msgpack, random, redis, strings, structs, tables};

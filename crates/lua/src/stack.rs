@@ -4,12 +4,12 @@
 //! rules ensure this:
 //!
 //! 1. Rust calls into Lua only in protected mode: [`Stack::call`] and [`Stack::compile`].
-//! 2. Every other operation is raw, so it runs no metamethod. A script cannot create userdata, so
-//!    the collector runs no finalisers.
-//! 3. No allocation fails while Rust code runs. An allocation that exceeds the limit succeeds, and
-//!    marks the run as interrupted.
-//! 4. A [`Native`] returns its error. The `extern` functions at the end of this file then raise it,
-//!    and they own nothing that needs dropping.
+//! 2. No metamethod runs outside such a call. A script cannot create userdata, so the collector
+//!    runs no finalisers.
+//! 3. No allocation fails while Rust code runs. An allocation that exceeds the memory limit
+//!    succeeds, and the script aborts at its next check.
+//! 4. A [`Native`], a Lua function written in Rust, returns its error. The `extern` functions at
+//!    the end of this file then raise it, and they own nothing that needs dropping.
 //!
 //! A borrowed string stays on the stack, because removing a value requires `&mut self`. Strings
 //! among a function's arguments and upvalues are *pinned*: they are never removed, except by

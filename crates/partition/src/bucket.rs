@@ -1,4 +1,4 @@
-//! The partitions of one worker thread, and the batches that wait on them.
+//! The partitions of one worker thread, and the batches of commands that wait on them.
 //!
 //! A [`Bucket`] routes each event to its parts. Each part owns its state, and takes the partitions
 //! as an argument.
@@ -9,16 +9,16 @@
 //! | [`Parking`] | The batches that wait for the log or a lock | `parking` |
 //! | [`Evictor`] | Memory usage, the budget for writes, and eviction | `eviction`, [`memory`] |
 //! | [`Maintenance`] | Expiry, snapshots and backups | `maintenance` |
-//! | [`TailBudget`] | The memory of the entries that wait for the archive | `tails` |
-//! | [`LeaderBalancer`] | Transfers and early elections | `leadership`, `failback` |
+//! | [`TailBudget`] | The memory of log entries that are not archived yet | `tails` |
+//! | [`LeaderBalancer`] | Leadership transfers, early elections | `leadership`, `failback` |
 //! | [`Participation`] | The replicas that are held back from raft | `participation` |
 //! | [`Succession`] | The transfer of keys in a split or merge | `succession` |
-//! | [`EventualReplicas`] | Eventual tables | [`replication`], [`quorum`] |
+//! | [`EventualReplicas`] | Eventually consistent tables | [`replication`], [`quorum`] |
 //!
 //! Requests enter through `batches` and `in_place`, and changes of the cluster through `nodes` and
-//! `membership`. Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition
-//! with pending work. Requests that arrived together are therefore proposed, logged and sent
-//! together.
+//! `membership`. After a burst of messages, [`Bucket::flush`] proposes writes and handles raft's
+//! output for each partition with pending work. Requests that arrived together are therefore
+//! proposed, logged and sent together.
 
 mod admission;
 mod batches;

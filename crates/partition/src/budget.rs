@@ -7,9 +7,9 @@
 //! | The capacity plus an overdraft | The governor | Every write that enlarges the tables |
 //!
 //! The *capacity* is the size that the [governor](quorate_base::governor) lets a node's tables
-//! reach. The *overdraft* is a margin above it, because a client may have to write before it can
-//! delete. BullMQ, for example, stores a lock when it takes a job, so a full queue could otherwise
-//! never drain.
+//! reach, given the node's available memory. The *overdraft* is a margin above it, because a client
+//! may have to write before it can delete. The job queue BullMQ, for example, stores a lock when it
+//! takes a job, so a full queue could otherwise never drain.
 
 use quorate_base::ids::{STORED_TABLES, TableIndex, TableSet};
 use quorate_base::meter;

@@ -1,14 +1,14 @@
 //! The partition clock, whose timestamps drive key expiry.
 //!
-//! The leader assigns a timestamp to every log entry and every read. The clock is a hybrid logical
+//! The leader assigns a timestamp to every write and every read. The clock is a hybrid logical
 //! clock (Kulkarni et al. 2014) with an added bound. Wall clocks can be wrong by an hour or a year,
 //! yet a key with `PX 500` must still expire after about half a second. Timestamps therefore
 //! advance by measured durations, and the wall clock only steers them:
 //!
-//! - Timestamps never decrease, even across leader changes.
+//! - A leader's timestamps never decrease, and are never below the last one applied from the log.
 //! - They advance at the rate of the leader's monotonic clock.
 //! - They converge on the leader's wall clock by at most one part in [`SLEW_PART`] of real time.
-//!   Setting the wall clock thus changes a time to live by at most a tenth.
+//!   Setting the wall clock thus changes a time to live by about a tenth at most.
 //! - A follower extrapolates from the timestamps that it receives, using its own monotonic clock.
 //!   It continues from that estimate if it becomes leader. The estimate lags by the message delay,
 //!   so the new leader advances it by up to [`TAKEOVER_STEP_MS`] towards its wall clock.

@@ -1,4 +1,4 @@
-//! A partition's side of the commit protocol: locking keys, voting, and resolving outcomes.
+//! A partition's side of two-phase commit: locking keys, voting, and resolving outcomes.
 //!
 //! A vote must survive a change of leader, so a prepare is logged as an *intent* before the vote is
 //! sent. Locks, vote counts and timers are not logged. They live in a [`Leader`], which exists for

@@ -10,10 +10,10 @@
 //! # Terms
 //!
 //! - An *intent* is a logged, prepared write. Its keys stay locked until the outcome is known.
-//! - *Unlogged locks* exist only in the leader's memory. They are released when the term ends or
-//!   the Coordinator is lost.
-//! - A *voter* is a participant whose logged prepare counts as its vote. The transaction is
-//!   committed once all voters have logged their prepares.
+//! - *Unlogged locks* exist only in the leader's memory. They do not outlast the term or the
+//!   transaction's Coordinator.
+//! - A *voter* is a participant whose logged prepare counts as its vote. A transaction with voters
+//!   is committed once they have all logged their prepares.
 //! - The *primary* is the participant that resolves the outcome if the Coordinator fails.
 //! - An *outcome marker* records a known commit or abort in the log.
 //!
@@ -25,14 +25,14 @@
 //! ```text
 //!  Lock    -- take unlogged locks, read ------> Granted
 //!  Prepare -- lock, log the intent -----------> Voted
-//!  Votes   -- all received: same as Decide      (small transactions only)
+//!  Votes   -- all received: same as Decide      (at most four voters)
 //!  Decide  -- apply, unlock, log the marker --> Applied
 //!  Poll    -- reject unless already prepared -> the missing vote
 //! ```
 //!
-//! Each mutation is *proposed* with a *completion*, the action to run once it is committed. An
-//! in-memory partition applies the mutation immediately. A replicated partition passes it to its
-//! proposal pipeline and continues when raft commits the entry. Its leader executes most
+//! Each mutation is *proposed* with a *completion*, the action to run once it is committed. A
+//! partition without a log applies the mutation immediately. A replicated partition passes it to
+//! its proposal pipeline and continues when raft commits the entry. Its leader executes most
 //! single-partition writes before the commit, and only their replies wait: see the module `local`.
 //!
 //! # Example
@@ -49,8 +49,8 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | [`bucket`] | The partitions of one worker thread, batches, leader balancing, eventual tables |
-//! | `partition` | [`Partition`], which composes the parts below and runs the ready cycle |
+//! | [`bucket`] | The partitions of one worker thread, batches, leader balancing |
+//! | `partition` | [`Partition`], which composes the parts below and drives raft |
 //! | `commit` | The leader's side of two-phase commit, and recovery of in-doubt transactions |
 //! | [`snapshots`], `sweep`, `backups` | Snapshots, expiry and backup timeouts |
 //! | `local` | Executing, measuring and proposing mutations |

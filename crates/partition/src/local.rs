@@ -2,10 +2,10 @@
 //! mutations.
 //!
 //! An in-memory partition normally has no log, and applies each mutation at once. The leader of a
-//! replicated partition also executes each write at once, on its current state. It then adds the
-//! write to the open entry, and *holds* the reply until that entry commits. If the entry is lost
-//! instead, the tables undo the write. This is the order of a database with a write-ahead log, and
-//! of MemoryDB (SIGMOD 2024).
+//! replicated partition also executes most writes at once, on its current state. It then adds the
+//! write to the *open* entry, the next to be proposed, and *holds* the reply until that entry
+//! commits. If the entry is lost instead, the tables undo the write. This is the order of a
+//! database with a write-ahead log, and of MemoryDB (SIGMOD 2024).
 //!
 //! A reply that logs nothing is held too, if it could reveal an uncommitted write or a stale state:
 //!
@@ -25,8 +25,8 @@
 //!
 //! - A transaction that spans partitions may still abort. Its locks keep other requests off its
 //!   keys until the outcome is known.
-//! - A write to an eventual table is sent to other replicas once it has run, so it cannot be
-//!   undone.
+//! - A write to an eventually consistent table is sent to other replicas once it has run, so it
+//!   cannot be undone.
 
 mod kind;
 mod leader_only;

@@ -1,18 +1,18 @@
 //! The proposal pipeline of a replicated partition. It batches mutations into raft entries and runs
-//! each mutation's completion when its entry is committed.
+//! each mutation's *completion*, such as sending a reply, when its entry is committed.
 //!
-//! New mutations collect in the *open entry*. When its mailbox is empty, the Bucket runs a *ready
-//! cycle* for each partition with pending work. The cycle proposes the open entry, drives the raft
-//! group and applies committed entries. An entry proposed at index 7 in term 3 has three possible
-//! results:
+//! New mutations collect in the *open entry*. After a burst of messages, the worker thread runs a
+//! *ready cycle* for each partition with pending work. The cycle proposes the open entry, drives
+//! the raft group and applies committed entries. An entry proposed at index 7 in term 3 has three
+//! possible results:
 //!
 //! - Index 7 commits with term 3: the mutations take effect.
 //! - Index 7 commits with another term: the mutations have definitely had no effect.
 //! - The leader is deposed, and observes neither before a timeout: the outcome is unknown.
 //!
-//! Transaction outcomes are logged as *markers*. No client waits for markers, so they are prepended
-//! to the next entry. They get their own entry when the partition is idle, or before a leadership
-//! transfer.
+//! Transaction outcomes that the leader has already acted on are logged as *markers*. No client
+//! waits for markers, so they are prepended to the next entry. They get their own entry when the
+//! partition is idle, or before a leadership transfer.
 
 use crate::op::{OpOutcome, OpWaiter, Parked};
 use crate::record::{EntryWriter, OutcomeMarker};

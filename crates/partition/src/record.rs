@@ -1,8 +1,8 @@
 //! The binary format of a partition's log entries.
 //!
 //! An entry contains a timestamp and the ordered mutations that the leader batched into one
-//! proposal. It is applied as a whole. Each mutation runs at the time at which the leader proposed
-//! it, so a *time* section advances the timestamp for the mutations after it. Numbers are
+//! proposal. It is applied as a whole. Replicas must run a write at the same timestamp as the
+//! leader, so a *time* section advances the timestamp for the mutations after it. Numbers are
 //! little-endian.
 //!
 //! ```text
@@ -16,15 +16,15 @@
 //!   markers: | transaction, 22 | committed, 1 | ..
 //! ```
 //!
-//! Most mutations are single operations, so consecutive operations share one section with the
-//! layout of a [`quorate_batch::Batch`]. Decoding copies only the argument end offsets and the
-//! operation heads; the arguments are used in place. Every other mutation has its own section. The
-//! first section holds the outcome markers, if the leader has learnt any transaction outcomes since
-//! its previous entry.
+//! Most mutations are single operations, so consecutive operations share one *runs* section with
+//! the layout of a [`quorate_batch::Batch`]. Decoding copies only the *ends* (argument offsets) and
+//! the *heads* (each operation's code, table and other metadata); the arguments are used in place.
+//! Every other mutation has its own section. The first section holds the *markers*, if any:
+//! transaction outcomes that the leader has already acted on.
 //!
-//! Decoding validates its input. An entry that is corrupt, or was written by a newer version,
-//! causes an error and never a panic. The error does not indicate where the log may be truncated;
-//! the WAL decides that from its checksums.
+//! Decoding validates its input. An entry that is malformed, or has an unknown version or section
+//! kind, causes an error and never a panic. The error does not indicate where the log may be
+//! truncated; the WAL decides that from its checksums.
 
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};

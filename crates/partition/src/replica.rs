@@ -1,16 +1,17 @@
-//! The replicated state machine of a partition: its tables, intents and transaction outcomes.
+//! The replicated state machine of a partition: its tables, prepared transactions and outcomes.
 //!
-//! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`] applies
-//! the log to both.
+//! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`]
+//! applies the log to both.
 //!
 //! The replicated state changes by applying log entries ([`Replica::apply_entry`], or
 //! [`Replica::apply`] for a single mutation). Entries are applied in order and at their logged
 //! timestamps, so the same log always produces the same state. Most leader-only state, such as
-//! locks, queues and parked requests, is outside the replica.
+//! locks, queues and waiting requests, is outside the replica.
 //!
 //! A leader's tables are ahead of the log in two ways. First, it executes writes before it proposes
 //! them, records how to undo them, and skips them when their entry commits
-//! ([`Replica::apply_executed_entry`]). The entry's other mutations wait for the commit.
+//! ([`Replica::apply_executed_entry`]). Other mutations, such as the prepares of two-phase commit,
+//! wait for the commit.
 //!
 //! Second, a leader applies a prepared transaction's writes, its *intent*, as soon as it learns of
 //! the commit ([`Replica::apply_early`]). Suppose that entry 7 prepares `INCR a`, and entry 9 logs
@@ -19,9 +20,9 @@
 //! the timestamp of the prepare, and entry 8 cannot write `a`, so they reach the same state.
 //!
 //! Three kinds of leader-only state live here for convenience: watched keys, blocked clients, and
-//! the low watermarks received from Coordinators ([`TxnTable::done_below`]). They affect no
-//! mutation's result and are not in snapshots. The watermarks can only make the leader reject a
-//! request that it would otherwise propose.
+//! the *watermarks* below which each Coordinator has finished its transactions
+//! ([`TxnTable::done_below`]). They affect no mutation's result and are not in snapshots. The
+//! watermarks can only make the leader reject a request that it would otherwise propose.
 
 mod engine;
 mod finished;

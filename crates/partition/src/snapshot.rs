@@ -2,18 +2,19 @@
 //!
 //! A snapshot replaces a prefix of the log with the replica's state after that prefix. It is
 //! written while the replica keeps running (see [`quorate_store::table`]) and is read back in
-//! chunks of any size ([`Restorer`]). Besides the items, it contains the transaction state: intents
-//! with their locked keys, votes, unconfirmed commits and finished transactions.
+//! chunks of any size ([`Restorer`]). Besides the *items* (keys with their values), it contains the
+//! prepared transactions (*intents*), the commits that other participants may still query
+//! (*outcomes*) and the finished transactions.
 //!
 //! ```text
 //! | "QRSN" | version | head | intents | outcomes | finished | watermark | items, pages | end |
 //! ```
 //!
-//! Each part after the version consists of blocks (see [`pages`]). Only eventual partitions have a
-//! watermark. The head gives each table's item count, so that the tables can be allocated up front.
-//! The end block repeats the total, so that a truncated stream is detected. Every block has a
-//! checksum over its kind and content, because snapshots cross disks and networks and are stored
-//! for a long time. A corruption error gives the byte offset of the affected block.
+//! Each part after the version consists of blocks (see [`pages`]). Large values continue in
+//! *pages*. The *watermark* is the replication progress of an eventually consistent partition. The
+//! head gives each table's item count, so that the tables can be allocated up front. The end block
+//! repeats the total, so that a truncated stream is detected. Every block has a checksum because
+//! snapshots cross disks and networks.
 
 use crate::replica::{MAGIC, Replica, SnapshotHead, VERSION};
 use quorate_base::error::Damaged;

@@ -10,9 +10,8 @@
 //! ```
 //!
 //! Copying all keys at once would stall clients and double the memory. The partition instead copies
-//! a chunk (`Piece`) whenever the store has written one, with at most three unwritten, and serves
-//! requests in between. Once the snapshot is durable, the log that it covers can be discarded from
-//! memory and disk.
+//! chunks (`Piece`), at most three ahead of the store's writes, and serves requests in between.
+//! Once the snapshot is durable, the log that it covers can be discarded from memory and disk.
 
 use crate::local::LocalReplica;
 use crate::replica::Replica;

@@ -1,11 +1,13 @@
-//! The committed entries that a replica keeps in memory until the archive has them.
+//! The committed entries that a replica keeps in memory until they are *archived*: uploaded to an
+//! object store as a continuous backup.
 //!
 //! A snapshot lets the WAL discard entries at any time, so the archiver reads this *tail* instead.
 //! Followers keep one too, because they may lead next, and a restart refills it while it replays
 //! the WAL. Large entries stay in the buffers in which they arrived, which saves a copy.
 //!
 //! A tail never delays a write. If the object store is unreachable until the tails reach their
-//! memory limit, the Bucket drops the oldest entries, and the archive starts again from a snapshot.
+//! memory limit, the longest tail drops its oldest entries, and its archive starts again from a
+//! snapshot.
 
 use bytes::Bytes;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TxnId};

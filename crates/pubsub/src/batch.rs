@@ -1,9 +1,9 @@
-//! The encoding of a batch of published messages for one node. A batch is forwarded without copying
-//! or parsing.
+//! The encoding of a batch of published messages for one node. The receiving worker threads decode
+//! it in place.
 //!
 //! Each message consists of:
 //!
-//! 1. The topic kind, in one byte.
+//! 1. Its kind, in one byte: 0 for a channel, 1 for a shard channel, 2 for a key invalidation.
 //! 2. A bitmask of the destination worker threads, in eight bytes, little-endian. Threads whose
 //!    indexes are equal modulo 64 share a bit.
 //! 3. The channel and the payload, each as a varint length followed by the bytes.

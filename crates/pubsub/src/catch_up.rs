@@ -1,21 +1,22 @@
 //! Decides when a worker thread's subscription table is complete enough to publish.
 //!
-//! `SUBSCRIBE` waits only for the nodes that are linked and responsive. A thread can therefore miss a
-//! confirmed subscription in two ways:
+//! `SUBSCRIBE` waits only for the nodes that are connected and responsive. A thread can therefore
+//! miss a confirmed subscription in two ways:
 //!
 //! - It has stalled. For example, node 2 is paused for a second, and node 1 confirms a subscription
-//!   without it. When node 2 resumes, it may read a client's `PUBLISH` before node 1's update.
-//! - Its node has just started. Node 2 serves as soon as it has reached node 1, which can be before it has
-//!   a link to node 3, or even knows that node 4 has joined.
+//!   without it. When node 2 resumes, it may read a client's `PUBLISH` before node 1's subscription
+//!   update.
+//! - Its node has just started. Node 2 serves as soon as it has reached node 1, which can be before
+//!   it has a link to node 3, or even knows that node 4 has joined.
 //!
-//! In both cases the thread runs a *catch-up*, and holds its messages until that ends or times out.
-//! It sends a probe to every peer, including a peer whose link comes up during the catch-up. Each
-//! thread of the peer replies on its own connection, behind the updates that it has sent there. One
-//! reply for the whole node could overtake them. A reply also has the revision of the peer's
-//! cluster map, from which node 2 learns that its own list of members is out of date.
+//! In both cases the thread runs a *catch-up*, and delays publishing until the catch-up ends or
+//! times out. It sends a probe to every peer, including a peer whose link comes up during the
+//! catch-up. Each thread of the peer replies on its own connection, behind the updates that it has
+//! sent there. One reply for the whole node could overtake them. A reply also has the revision of
+//! the peer's cluster map, from which node 2 learns that its own list of members is out of date.
 //!
-//! Catch-ups are numbered. A message waits only for the stalls that preceded it, so a thread that stalls
-//! all the time still publishes.
+//! Catch-ups are numbered. A message waits only for the stalls that preceded it, so a thread that
+//! stalls all the time still publishes.
 
 use quorate_base::ids::NodeId;
 use quorate_base::rules::{Rule, enabled};

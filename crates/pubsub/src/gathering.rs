@@ -1,9 +1,10 @@
-//! Gathers the keys that a transaction changes in several partitions, so that a tracking client in
-//! broadcast mode receives them in one message per prefix.
+//! Gathers the keys that a transaction changes in several partitions, so that a client with
+//! `CLIENT TRACKING ... BCAST` receives them in one invalidation per prefix.
 //!
-//! Each leader reports its own keys, either when it applies them or earlier, in answer to any
-//! client's sync (see [`super::tracking`]). Other partitions may not have prepared by then. Once
-//! one leader reports the commit, all have, so one further sync fetches the remaining keys:
+//! Each leader reports its own keys, either when it applies them or earlier, in answer to a *sync*:
+//! a cluster-wide request for pending invalidations (see [`super::tracking`]). Other partitions may
+//! not have prepared by then. Once one leader reports the commit, all have prepared, so one further
+//! sync fetches the remaining keys:
 //!
 //! ```text
 //!  MSET a 1 b 2     a: prepared ── b: committed ── sync 7 ── sync 7 acknowledged ──▶ [a, b]

@@ -7,8 +7,8 @@
 //!
 //! # Guarantees
 //!
-//! - Delivery is at most once. Messages are never retransmitted, so a lost link loses the messages
-//!   in flight.
+//! - Delivery is at most once. Messages are never retransmitted, so a broken link between nodes
+//!   loses the messages in flight.
 //! - `SUBSCRIBE` is confirmed only after all responsive nodes have acknowledged it. A message
 //!   published on any of them after the confirmation is routed to the client.
 //!
@@ -26,8 +26,8 @@
 //!
 //! A **topic** is a channel, a pattern, a shard channel or the stream of key invalidations. A
 //! **subscription update** carries a worker thread's new subscriber counts for some topics. The
-//! counts are absolute and links preserve order, so a later update for a topic repairs a lost one.
-//! A new link starts with a full sync of all counts.
+//! counts are absolute and links preserve order, so the latest count wins. A new link starts with
+//! all counts, which repairs any lost updates.
 //!
 //! # Modules
 //!

@@ -1,8 +1,8 @@
 //! An index of channel patterns by literal prefix.
 //!
 //! A pattern's prefix is the text before its first special character. A message is matched only
-//! against the patterns whose prefix starts its channel name. A million patterns like `user:17:*`
-//! thus cost one lookup per distinct prefix length.
+//! against the patterns whose prefix starts its channel name. Finding them takes one lookup per
+//! distinct prefix length, even among a million patterns like `user:17:*`.
 
 use crate::subscribers::{NameHasher, Subscribers};
 use hashbrown::HashMap;

@@ -3,11 +3,13 @@
 //!
 //! A client receives a key's invalidation before the reply to any command that it sent after the
 //! write was acknowledged, whichever nodes it and the writer use. Writers never wait for that.
-//! Instead, the session of a tracking client takes these steps for each round of requests:
+//! Instead, the session of a tracking client takes these steps for each batch of pipelined
+//! requests:
 //!
 //! 1. It requests the pending invalidations from all worker threads in the cluster (a *sync*). Each
 //!    thread sends them ahead of its acknowledgement, on the same ordered link.
-//! 2. It sends the invalidations to its client. If a node did not answer, it invalidates all keys.
+//! 2. It sends the invalidations to its client. If a node did not answer, it invalidates the
+//!    client's whole cache.
 //! 3. It records the keys that its client is about to read.
 //! 4. It executes the requests. Invalidations that arrive during reads follow the replies.
 //!

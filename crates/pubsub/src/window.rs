@@ -1,8 +1,9 @@
-//! Flow control for the publish batches sent to one node.
+//! Flow control for the batches of published messages that one worker thread sends to one node.
 //!
 //! The *window* limits the unacknowledged bytes. While it is full, publishers wait. If the node is
 //! suspected to have failed, the batches that do not fit are dropped instead. That leaves a *gap*,
-//! which must be reported because the node may have missed key invalidations.
+//! which must be reported to the node, because its clients may have missed `CLIENT TRACKING`
+//! invalidations.
 
 use quorate_base::ids::Incarnation;
 use std::collections::BTreeMap;

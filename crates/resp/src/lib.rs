@@ -1,8 +1,8 @@
 //! Parsers for RESP, the wire protocol between Redis clients and servers.
 //!
-//! In RESP, the first byte of a value gives its type, and strings and arrays are prefixed with
-//! their length. A request is an array of *bulk strings*, called its arguments. For example,
-//! `GET a` and its reply are:
+//! In RESP, the first byte of a value gives its type, and bulk strings and arrays are prefixed with
+//! their length. A request is normally an array of *bulk strings*, called its arguments. For
+//! example, `GET a` and its reply are:
 //!
 //! ```text
 //! client:  *2\r\n $3\r\nGET\r\n $1\r\na\r\n     an array of two bulk strings
@@ -19,8 +19,8 @@
 //! of the buffer, without copying.
 //!
 //! - [`request`] is the server side. It parses requests and enforces size [`Limits`].
-//! - [`value`] is the client side. It parses RESP2 and RESP3 replies for the client role, the
-//!   benchmark tool and the tests.
+//! - [`value`] is the client side. It parses RESP2 and RESP3 replies, for example in the benchmark
+//!   tool and the tests.
 //!
 //! Replies are encoded by [`quorate_commands::reply`]. The protocol is specified at
 //! <https://redis.io/docs/reference/protocol-spec/>.

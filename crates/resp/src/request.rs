@@ -3,8 +3,7 @@
 //! A request is either an array of bulk strings (`*2\r\n$3\r\nGET\r\n$1\r\na\r\n`) or an *inline*
 //! request: a line of space-separated arguments, as typed in telnet. Arrays are parsed in place, so
 //! their arguments are slices of the connection's buffer. Parsing of an incomplete request resumes
-//! where it stopped, so neither a deep pipeline nor a huge `MSET` that arrives in small reads is
-//! scanned twice.
+//! where it stopped, so a huge `MSET` that arrives in small reads is not rescanned from its start.
 
 use quorate_commands::argv::{Argv, ArgvBuf, Span};
 use quorate_store::number::parse_int;

@@ -1,14 +1,15 @@
 //! Group commit for the script calls of a worker thread, and prediction of the keys to lock first.
 //!
-//! All scripts of a job queue use the same few keys. Run one at a time, each would hold the locks
-//! for a round trip and a disk sync. Instead, calls that need a key of an in-flight transaction
-//! queue here, before requesting any lock, and then run together as one transaction: a *batch*.
+//! The scripts of an application such as a job queue often use the same few keys. Run one at a
+//! time, each would hold the locks for a round trip and a disk sync. Instead, calls that need a key
+//! of an in-flight transaction queue here, before requesting any lock, and then run together as one
+//! transaction: a *batch*.
 //!
 //! For example, while a call on `queue:id` commits, 50 clients send calls on that key. These form
 //! the next batch, which takes one commit instead of 50.
 //!
-//! One call must not fail or delay the rest of its batch, so a batch that is rejected or waits too
-//! long for a lock is [`split`].
+//! A batch that is rejected or waits too long for a lock is [`split`], so that one call does not
+//! fail or block unrelated calls.
 
 use super::call::{CallList, ScriptCall};
 use super::job::Job;

@@ -3,12 +3,12 @@
 //! The catalog is the partition that stores all scripts and functions. A query for each `EVALSHA`
 //! would cost a round trip, but a plain cache would keep running a removed script.
 //!
-//! A catalog response is valid for [`LEASE`] from the time of the request. After `SCRIPT FLUSH`
-//! or a library change has committed, its node sends all nodes a request to *revoke* their leases.
-//! The change is acknowledged when all nodes have done so, or else when every lease has expired.
-//! Either way, no node then uses a removed function. Only a node that cannot reach the catalog may
-//! still run a flushed script, whose digest always identifies the same source. Adding a script
-//! needs no wait, because a cache miss queries the catalog.
+//! A catalog response is valid for [`LEASE`] from the time of the request. After `SCRIPT FLUSH` or
+//! a change to a function library has committed, its node sends all nodes a request to *revoke*
+//! their leases. The change is acknowledged when all nodes have done so, or else when every lease
+//! has expired. Either way, no node then uses a removed function. Only a node that cannot reach the
+//! catalog may still run a flushed script, whose digest always identifies the same source. Adding a
+//! script needs no wait, because a cache miss queries the catalog.
 //!
 //! A request that was sent before a revocation grants no lease. For example, node 2 queries the
 //! catalog just before node 1 commits `SCRIPT FLUSH`, and the revocation overtakes the response. A

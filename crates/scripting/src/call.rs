@@ -1,12 +1,14 @@
-//! The encoding of a script call as a batch operation, and of its result.
+//! The encoding of a script call as an operation (an opcode with arguments), and of its result.
 //!
 //! ```text
 //! arguments: | header | function | source, or empty | ACL rules | keys .. | arguments .. |
 //!    header: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 | port, 2 |
 //! ```
 //!
-//! The numbers are sizes in bytes. `keys` in the header counts the declared keys. `port` is not a
-//! TCP port number: it encodes whether the call came through the cluster port, and for which slot.
+//! The numbers are sizes in bytes. `kind` is script, function or plain command. `time` and the
+//! random `seed` stay the same if the call is rerun. `keys` in the header counts the declared keys.
+//! `port` is not a TCP port number: it encodes whether the call came through the port for Redis
+//! Cluster clients, and for which slot.
 
 use crate::program::Program;
 use quorate_acl::denials::DenialReason;

@@ -1,4 +1,4 @@
-//! Runs calls directly in the Bucket that leads their keys, without locks.
+//! Runs script calls directly in the Bucket that leads their keys, without locks.
 //!
 //! A Bucket is the actor that owns one worker thread's partitions. It executes nothing else during
 //! a call, so the call is atomic.

@@ -1,14 +1,15 @@
-//! Runs a list of calls, in order, under the locks of one transaction.
+//! Runs a list of script calls, in order, under the locks of one transaction.
 //!
-//! A script may use a key that is not locked yet. Its run is then discarded, and repeated once the
-//! key is locked. A call is *done* after a run in which no key was missing. It runs again only if
-//! the transaction loses its locks or has to reread its keys.
+//! A script may use a key that is not locked yet. Its run is then normally discarded, and repeated
+//! once the key is locked. A call is *done* after a run in which no key was missing. It runs again
+//! only if the transaction loses its locks or rereads its keys to get a consistent snapshot.
 //!
 //! For example, call 1 uses the locked key `a`, and call 2 also uses the undeclared key `b`. The
 //! job keeps the result of call 1, locks `b`, and repeats only call 2. Both then commit together.
 //!
-//! A call that is *stopped* for exceeding a limit gets an error reply and has no effect. The
-//! remaining calls continue.
+//! A call that is *stopped* for exceeding its own limit, such as on run time, gets an error reply
+//! and has no effect. The remaining calls continue. Exceeding a limit of the whole transaction
+//! aborts the job.
 
 use super::call::{CallList, ScriptCall};
 use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};

@@ -20,11 +20,11 @@
 //!                       +----------+ missing keys
 //! ```
 //!
-//! - **In place** (`in_place`): one Bucket leads all keys that the script uses, and runs it
-//!   without locks.
-//! - **Under locks** ([`job`]): an interactive transaction locks the declared keys. If the script
-//!   uses other keys, they are locked too and the script runs again. Calls that share keys commit
-//!   as one batch ([`batching`]).
+//! - **In place** (`in_place`): one Bucket (the actor that owns a worker thread's partitions) leads
+//!   all keys that the script uses, and runs it without locks.
+//! - **Under locks** ([`job`]): a transaction locks the declared keys, and any that earlier calls
+//!   predict. If the script uses other keys, they are locked too and the script runs again. Calls
+//!   that share keys can commit as one batch ([`batching`]).
 //!
 //! A worker thread gives a run a few milliseconds. A longer run is retried under locks on a
 //! dedicated thread.
@@ -35,8 +35,8 @@
 //! node.
 //!
 //! 1. The transaction locks and reads `queue:id`.
-//! 2. The first run finds `job:18` missing. It continues speculatively, as if the key were empty,
-//!    to discover any other missing keys. Its writes are discarded.
+//! 2. The first run finds `job:18` *missing*: not locked yet. It continues speculatively, as if the
+//!    key did not exist, to discover any other missing keys. Its writes are discarded.
 //! 3. The transaction locks and reads `job:18`, while still holding the first lock.
 //! 4. The second run has all its keys, and its effects are committed.
 //!

@@ -2,9 +2,9 @@
 //! and the keys that it still needs.
 //!
 //! A key that is not locked yet is *missing*. Aborting the run at each one would cost a round of
-//! locking per key. Instead, the run becomes *speculative*: it assumes that the key is empty, and
-//! continues. A script that reads the undeclared keys `job:1` to `job:100` thus discovers all of
-//! them in one round.
+//! locking per key. Instead, the run normally becomes *speculative*: it assumes that the key does
+//! not exist, and continues. A script that reads the undeclared keys `job:1` to `job:100` thus
+//! discovers all of them in one round.
 //!
 //! The assumption may be wrong, so all results of a speculative run are discarded.
 

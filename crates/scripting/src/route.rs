@@ -4,13 +4,13 @@
 //! declared keys differ. To keep their order, only one *group* of a connection's consecutive calls
 //! is in flight at a time. A group runs in one of two ways:
 //!
-//! - In place: without locks, in the Bucket that leads its keys. Such a group may include ordinary
-//!   operations.
+//! - In place: without locks, on the worker thread that leads its keys. Such a group may include
+//!   ordinary commands that were pipelined between the calls.
 //! - Under locks, as one transaction.
 //!
 //! For example, three calls on partition 1 run in place at its leader. Calls on partitions 1, 2 and
-//! 1 would take three commits in turn, so they run as one transaction if this node has a replica of
-//! both logs.
+//! 1 would take three commits in turn, so they run as one transaction if this node has a Raft
+//! replica of both partitions.
 
 use super::batching::{PredictedKeys, TXN_BATCH_CALLS_MAX};
 use super::call::{CallList, ScriptCall, is_call};

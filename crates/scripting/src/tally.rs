@@ -1,7 +1,8 @@
 //! The counts of the commands that scripts call, for `INFO commandstats`.
 //!
-//! A call may run several times, and only the run that takes effect must count. Each run therefore
-//! fills a tally, which is either discarded or added to the thread's statistics.
+//! A script may be rerun, for example after locking more keys, and only the run that takes effect
+//! must count. Each run therefore fills a tally, which is either discarded or added to the thread's
+//! statistics.
 
 use quorate_commands::spec::Spec;
 

@@ -1,9 +1,11 @@
-//! A `MULTI` that calls scripts, as one operation for the leader of its keys.
+//! A `MULTI` that calls scripts, as one operation for a leader that has all its keys.
 //!
-//! The leader runs all calls of the `MULTI` as if they were one script. They therefore commit or
-//! are undone together, and need no locks.
+//! The leader runs all *calls* (scripts and plain commands) of the `MULTI` as if they were one
+//! script. They therefore commit or are undone together, and need no locks. If the leader cannot
+//! complete them, the `MULTI` is retried under locks.
 //!
-//! The operation is encoded as a call with an empty header. Each watched key adds two arguments:
+//! The operation has the opcode of a script call, but its first argument is empty. Each watched key
+//! adds two arguments:
 //!
 //! ```text
 //! arguments: | empty | the encoded calls | table (1 byte), version (8 bytes) | watched key | ..

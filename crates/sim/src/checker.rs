@@ -1,10 +1,11 @@
 //! Checks a finished run from outside: the cluster is quiescent, the replicas agree, and the
 //! transactions are atomic and serialisable.
 //!
-//! The checker builds a dependency graph from three sources. Each key's list orders the requests
-//! that appended to it. Each reply places its request between two appends. A request that finished
-//! before another began precedes it. A cycle in this graph violates strict serialisability, as in
-//! Elle (Kingsbury and Alvaro 2020).
+//! Each key holds a list, to which writes append unique tags. The checker builds a dependency graph
+//! from three sources. A final list orders its writers. A list in a reply places that request
+//! between two appends. A request that finished before another began precedes it. A cycle in this
+//! graph violates strict serialisability, as in Elle (Kingsbury and Alvaro 2020). Runs in which
+//! every partition may lose its data skip the graph.
 
 use super::clients::{Outcome, Request};
 use super::disk::Disk;

@@ -1,8 +1,9 @@
-//! The cost of each commit path without faults, as cited in `docs/internals/commit.md`.
+//! The messages, log entries and time that the variants of the commit protocol take without faults,
+//! as cited in `docs/internals/commit.md`.
 //!
-//! Three partitions have three replicas each, and the Coordinator is on a fourth node. A link
-//! delivers one message per millisecond, and a disk sync takes as long. All figures cover the time
-//! until the last client has its reply.
+//! Three partitions have three replicas each, and the Coordinator is on a fourth node. Each actor
+//! can deliver one message per millisecond to each other actor, and a disk sync takes as long. All
+//! figures cover the time until the last client has its reply.
 
 use super::clients::Outcome;
 use super::network::Message;

@@ -1,7 +1,7 @@
 //! Simulated disks, with unsynced writes and slow syncs.
 //!
-//! A sync covers all writes made before it began, as in the real write-ahead log. Each Bucket is
-//! notified by a message, which can be delayed like any other.
+//! A sync covers all writes made before it began, as in the real write-ahead log. In random runs,
+//! the writers learn of its completion by a message, which can be delayed like any other.
 
 use super::network::{Actor, Message};
 use super::world::{DATA, World};

@@ -1,7 +1,8 @@
-//! Schedules of an eventual table in which a replication message arrives minutes late.
+//! Hand-written tests of an eventually consistent table, with replication messages that are lost or
+//! arrive minutes late.
 //!
-//! Real links discard their packets when they close, so a scenario cannot delay a message for that
-//! long. Every request is also delivered a second time by [`EventualWorld::release`].
+//! The whole-cluster simulator cannot delay a message for that long, because its links time out.
+//! [`EventualWorld::release`] delivers the delayed requests, and repeats the delivered ones.
 
 use quorate_base::class::Conflict;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex};

@@ -1,5 +1,5 @@
-//! A deterministic simulator of the commit protocol. It runs the cores of a small cluster, injects
-//! faults, and checks the results from outside.
+//! A deterministic simulator of the commit protocol. It runs the *cores* (state machines without
+//! I/O) of a small cluster, injects faults, and checks the results from outside.
 //!
 //! Write a new test as a scenario of the whole-cluster simulator (`tests/simulation`) if you can.
 //! This crate remains for the tests that need control over single messages. A scenario can only
@@ -28,7 +28,8 @@
 //! | `manual` | Hand-written schedules for cases that a seed rarely produces |
 //!
 //! Each node has its own `clocks`, and `faults` crashes or pauses it. A data node has one to three
-//! Buckets, and a `disk` that loses unsynced writes. The `clients` send the requests.
+//! Buckets, which own its partitions, and a `disk` that loses unsynced writes. The `clients` send
+//! the requests.
 //!
 //! Every transaction appends its unique tag to a list in each key that it writes. The lists
 //! therefore record the order of transactions, and `checker` searches that order for cycles. For
@@ -37,10 +38,10 @@
 //!
 //! A world has one of four configurations: unreplicated without data loss, unreplicated with data
 //! loss, replicated, or mixed. A replicated partition must keep every acknowledged write through
-//! any crash. `eventual` has separate schedules for eventual tables.
+//! any crash. `eventual` has separate schedules for eventually consistent tables.
 //!
-//! To show that the checks can fail, `mutants` breaks each rule that no scenario detects, and
-//! expects a violation. Run all of the tests with `cargo test -p quorate-sim`.
+//! To show that the checks can fail, `mutants` disables protocol rules whose absence no scenario
+//! detects, and expects a violation. Run all of the tests with `cargo test -p quorate-sim`.
 
 #![forbid(unsafe_code)]
 #![cfg(test)]

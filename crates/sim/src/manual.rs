@@ -1,8 +1,8 @@
-//! Hand-written schedules. Each exposes the absence of one rule, in a way that random schedules
-//! rarely do.
+//! Hand-written *schedules*: orders of messages and faults. Each tests a case of the commit
+//! protocol that random schedules rarely produce.
 //!
-//! They run round by round, like [`steps`](super::steps). A schedule can *hold* the messages from
-//! one actor to another, which delays them until it releases them.
+//! They deliver messages in rounds of one millisecond, like [`steps`](super::steps). A schedule can
+//! *hold* the messages from one actor to another, and release them later.
 
 pub(super) mod interactive;
 pub(super) mod voting;

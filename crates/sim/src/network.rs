@@ -1,9 +1,9 @@
 //! The simulated network: actors, messages, and links that slow down, break and recover.
 //!
 //! Messages from one actor to another arrive in order, or are lost when the link breaks. There is
-//! no order between different pairs of actors. If a sender considers the receiver lost or
-//! suspected, each of the other nodes also forwards the relayable messages, in any order relative
-//! to other traffic.
+//! no order between different pairs of actors. If a sender has lost its link to the receiver or
+//! suspects a failure, it also sends some commit messages, such as votes, through every reachable
+//! third node. These copies can arrive out of order.
 
 use super::world::{NODES, PARTITIONS, World, node_id};
 use bytes::Bytes;

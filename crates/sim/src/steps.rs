@@ -1,16 +1,19 @@
 //! Exhaustive fault injection: one transaction, with a node fault at every step.
 //!
 //! A step is one delivered message or one disk sync. There is no randomness. Messages are delivered
-//! in rounds of one millisecond, and each round ends by syncing every disk with unsynced writes.
+//! in rounds of one millisecond, and each round ends by syncing the disks that had unsynced writes
+//! at its start.
 //!
 //! A run without faults counts the steps. The run is then repeated for every involved node, fault
-//! and position: before the first step, between any two, and after the last.
+//! (crash, isolation or pause) and position: before the first step, between any two, and after the
+//! last.
 //!
 //! After any fault of one node, these properties must hold:
 //!
 //! - The transaction is atomic, and its outcome matches the client's reply.
 //! - The replicas agree.
-//! - No lock, intent or outcome record remains, and the next transaction on the same keys succeeds.
+//! - No lock, prepared write or unconfirmed commit remains, and the next transaction on the same
+//!   keys succeeds.
 //! - If a Coordinator crashes, its locks are released within [`RESOLVE_AFTER_MS`] plus the time for
 //!   an election.
 

@@ -1,12 +1,14 @@
-//! The four bytes in which an item records when and how often it was accessed.
+//! The four bytes in which an item (a key with its value) records when and how often it was
+//! accessed.
 //!
 //! ```text
 //! | 31     | 30..24 | 23..0                                         |
 //! | is new | hits   | time of the last access, in seconds, mod 2^24 |
 //! ```
 //!
-//! Reads update these bytes, so they differ between replicas and must not affect the result of a
-//! logged write. Only tables with an eviction policy count hits.
+//! `is new` makes the eviction scan skip the item once. Reads update these bytes, so they differ
+//! between replicas and must not affect the result of a logged write. Only tables with an eviction
+//! policy count hits.
 
 const SECONDS: u32 = (1 << 24) - 1;
 const HITS_SHIFT: u32 = 24;

@@ -1,9 +1,10 @@
-//! Mutable access to a collection, whether it is packed or large.
+//! Mutable access to a collection, whether it is *packed* (one byte string, stored with its key in
+//! an item) or *large* (a separate structure).
 //!
 //! An operation that changes a collection receives a [`Draft`] from
 //! [`Tables::edit`](super::tables::Tables::edit). A packed collection is copied out of its item,
 //! and copied back if it changed. A large collection is edited in place. A packed collection that
-//! outgrows its size limit (for most types, the [`Thresholds`]) is converted during the edit. The
+//! outgrows its size limit (for most types, the [`Thresholds`]) becomes large during the edit. The
 //! per-type modules, such as [`hash`](super::hash), operate on drafts.
 
 use crate::key::KeyHasher;

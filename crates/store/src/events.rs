@@ -1,7 +1,7 @@
 //! Key events, which drive Redis keyspace notifications and the invalidation of client-side caches.
 //!
-//! A partition records events only while some client in the cluster is subscribed, and only its
-//! leader publishes them.
+//! A partition records events only while some client in the cluster subscribes to notifications or
+//! uses `CLIENT TRACKING`, and only its leader publishes them.
 
 use quorate_base::ids::{TableIndex, TxnId};
 use std::fmt::{self, Write};

@@ -1,8 +1,9 @@
 //! Storage for eventually consistent tables, in which every replica accepts writes.
 //!
 //! Two clients may write the same key on different sides of a network partition. After the
-//! partition heals, the key's [`Record`](record::Record) holds both values as siblings, unless one
-//! client had seen the other's write. The table's conflict rule decides what a read returns.
+//! partition heals, the key's [`Record`](record::Record) holds both values as *siblings*
+//! (concurrent versions), unless one client had seen the other's write. The table's conflict rule
+//! decides what a read returns.
 //!
 //! Causality is tracked with dotted version vectors (Preguiça, Baquero, Almeida, Fonte and
 //! Gonçalves, "Brief Announcement: Efficient Causality Tracking in Distributed Storage Systems With

@@ -11,7 +11,7 @@
 //!      └─ unknown ── ghosts: hashes of evicted keys ─┘ a returning key skips probation
 //! ```
 //!
-//! There are two differences from the paper:
+//! There are two main differences from the paper:
 //!
 //! - **The main set has no queue.** It is the hash table itself, swept in hash order like CLOCK. A
 //!   new leader therefore has nothing to rebuild, and deleted keys leave nothing behind.
@@ -19,8 +19,8 @@
 //!   when a key returns soon after failing probation, and shrinks when a key returns soon after
 //!   leaving the main set. Workloads that favour recent keys otherwise do worse than with LRU.
 //!
-//! The random, TTL and LRM policies use the sweep to draw samples, and evict the best key of each
-//! sample.
+//! The random, TTL and LRM (least recently modified) policies use the sweep to draw samples, and
+//! evict the best key of each sample.
 //!
 //! The choice depends on reads, so it is not deterministic. The leader chooses, and logs each
 //! victim's removal.

@@ -12,18 +12,17 @@
 //! ```
 //!
 //! - **Lookup time**: hashes are uniformly distributed, so a lookup estimates the index of the
-//!   region or block by interpolation and checks its neighbours in one cache line. It then incurs
-//!   cache misses for the block's headers and for the element, which share one allocation.
-//! - **Memory**: the overhead is two bytes per set member and three per hash field, plus a share of
-//!   the block's free space (see `bytes`).
+//!   region or block by interpolation and checks the 16 nearest boundaries. It then incurs cache
+//!   misses for the block's *tags* (one hash byte per element) and for the element's bytes (its
+//!   *body*), which normally share one allocation.
+//! - **Memory**: for short elements without expiry, the overhead is two bytes per set member and
+//!   three per hash field, plus a share of the block's free space (see `bytes`).
 //! - **No long pauses**: growth splits one block or region at a time, and never rehashes the whole
 //!   collection.
 //! - **Clones** share regions and blocks. A write copies only the shared ones that it modifies.
 //!
-//! Elements are ordered by hash only. A scan makes one ascending pass over the hash space, so it
-//! terminates despite concurrent changes and returns every element that is present throughout.
-//! Inserting elements into another collection in scan order does not create oversized blocks,
-//! because a block splits when it is full, not in round-robin order.
+//! A scan makes one ascending pass over the hash space, so it terminates despite concurrent changes
+//! and returns every element that is present throughout.
 
 mod block;
 mod region;

@@ -3,8 +3,9 @@
 //!
 //! Matching never backtracks. The parts before the first star and after the last star are compared
 //! with the ends of the text. The part in between is searched for in one pass: with `memmem` if it
-//! contains only text and stars, and otherwise with the Shift-And algorithm (Baeza-Yates and
-//! Gonnet, CACM 1992). That takes one step per byte of text for every 64 tokens of the pattern.
+//! has only literals and stars and case matters, and otherwise with the Shift-And algorithm
+//! (Baeza-Yates and Gonnet, CACM 1992). Shift-And takes one step per byte of text for every 64
+//! literals, `?` or classes of the pattern.
 
 use memchr::memmem;
 

@@ -1,4 +1,5 @@
-//! The hash type: a map from fields to values, in packed or large form.
+//! The hash type: a map from fields to values, either *packed* into one byte string or, in its
+//! *large* form, stored in a tree of blocks.
 //!
 //! Fields can expire. Only the large form stores expiries, so setting the first one converts a
 //! packed hash. Reads never see expired fields, and [`Tables`](super::tables::Tables) removes them

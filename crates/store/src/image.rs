@@ -1,11 +1,12 @@
-//! The backup image format: the items of one partition as a byte stream.
+//! The backup image format: the *items* (keys with their values) of one partition as a byte stream.
 //!
 //! ```text
-//! | "QRBK" | version | watermark, if eventual | items, pages | .. | end |      blocks, as in `pages`
+//! | "QRBK" | version | watermark, if eventual | items, pages | .. | end |    blocks, as in `pages`
 //! ```
 //!
-//! Unlike a snapshot, an image has no head block and no transaction state. A restore inserts the
-//! items with ordinary writes, into whichever partitions own them in the target cluster.
+//! Large values continue in *pages*. The *watermark* records which writes an eventually consistent
+//! replica has seen. Unlike a Raft snapshot, an image has no transaction state. A restore inserts
+//! the items with ordinary writes, into whichever partitions own them in the target cluster.
 
 pub mod merged;
 

@@ -7,10 +7,10 @@
 //! | length |          |        | one              |            |            |          |
 //! ```
 //!
-//! Per-key overhead dominates the memory use of small items. A `HashMap<Bytes, Bytes>` spends 100
-//! bytes per key on pointers, lengths and allocator rounding. This layout spends 12, so a 16-byte
-//! key with a 64-byte value takes 96 bytes. A single allocation also costs one cache miss instead
-//! of three.
+//! Per-key overhead dominates the memory use of small items. A `HashMap<Bytes, Bytes>` spends about
+//! 100 bytes per key on pointers, lengths and allocator rounding. This layout has a 12-byte header,
+//! so a 16-byte key with a 64-byte value takes 96 bytes after rounding, plus its hash table entry.
+//! A single allocation also saves cache misses.
 //!
 //! The allocation size is computed from the lengths ([`class`]), so it is not stored. It grows
 //! geometrically, so repeated appends copy each byte a constant number of times on average.

@@ -1,13 +1,13 @@
-//! Large collections of any type, which an item references by pointer.
+//! Large collections of any type, which an item (a stored key) references by pointer.
 //!
 //! A small collection is [packed](crate::packed) inside its item. Once it exceeds its size limit
-//! (for most types, the [`Thresholds`](crate::collection::Thresholds)) it becomes large, and is
-//! never converted back.
+//! (for most types, the [`Thresholds`](crate::collection::Thresholds)) it becomes large, and stays
+//! large if it shrinks. A stream is always large.
 //!
-//! Large collections consist of copy-on-write blocks. A clone copies no elements, and a change
-//! copies only the shared blocks that it touches. Snapshots, backups and transactions can therefore
-//! read a point-in-time version while writes continue. A collection is serialised in *pieces* of
-//! bounded size. Only the pieces of lists and streams must be loaded in order.
+//! Large collections consist of copy-on-write blocks. A clone shares them, and a change copies only
+//! the shared blocks that it touches. Snapshots, backups and transactions can therefore read a
+//! point-in-time version while writes continue. A collection is serialised in *pieces* of roughly a
+//! requested size. Only the pieces of lists and streams must be loaded in order.
 
 use crate::encoding::Encoding;
 use crate::fields::{Fields, MemberSet};

@@ -12,19 +12,19 @@
 //! # Structure
 //!
 //! ```text
-//! Keyspace                  16 client tables and the catalog
+//! Keyspace                  16 tables (Redis databases) and one internal table
 //!  └─ Table                 an extendible hash table
-//!      └─ segment           a small hash table, normally at most 1024 cells
+//!      └─ segment           a small hash table, normally at most 1024 items
 //!          └─ Item          key, expiry and value in one allocation
 //!              ├─ string    stored inline
 //!              ├─ packed    a small collection, stored inline
 //!              └─ Large     a pointer to copy-on-write blocks
 //! ```
 //!
-//! A collection starts *packed*: its elements are encoded in one byte string inside the item. Once
-//! it exceeds a size threshold, it becomes *large*. Cloning a large collection is cheap, because
-//! the clones share their blocks. Every change goes through [`tables::Tables`], which also updates
-//! watched keys, wakes blocked clients and records keyspace events.
+//! Most collections start *packed*: their elements are encoded in one byte string inside the item.
+//! Above a size threshold, a collection becomes *large*. Cloning a large collection is cheap,
+//! because the clones share their blocks. Every change goes through [`tables::Tables`], which also
+//! updates watched keys, wakes blocked clients and records keyspace events.
 //!
 //! # Example: expiry
 //!

@@ -7,14 +7,15 @@
 //!
 //! Elements are stored consecutively in *blocks* of up to 8 KiB ([`block`]). A longer element gets
 //! its own block. The list stores its first and last blocks directly. The blocks between them are
-//! in a counted tree ([`tree`]), which supports lookup by element index.
+//! in a [`tree`] whose nodes count their elements, for lookup by index.
 //!
-//! - **Memory**: a 16-byte element uses 18.2 bytes, including two marker bytes and its share of the
-//!   block overhead ([`LongList::bytes`]).
-//! - **Fast queue operations**: pushes and pops at the ends touch the tree only once per block.
-//! - **Cheap clones**: a clone increments three reference counts, regardless of length. Modifying a
-//!   shared block copies the block and its ancestor nodes.
-//! - **No long pauses**: an edit in the middle shifts part of one block or splits it. No operation
+//! - **Memory**: a 16-byte element in a full block uses about 18.2 bytes, including two length
+//!   bytes and its share of the block overhead ([`LongList::bytes`]).
+//! - **Fast queue operations**: pushes and pops at the ends touch the tree only when an end block
+//!   is full or empty.
+//! - **Cheap clones**: a clone increments at most three reference counts, regardless of length.
+//!   Modifying a shared block copies the block and its ancestor nodes.
+//! - **No long pauses**: an edit in the middle shifts part of one block or splits it. No edit
 //!   copies data proportional to the list's length. [`LongList::cut`] returns the removed range as
 //!   a list, which can be freed incrementally ([`LongList::shrink`]).
 

@@ -7,8 +7,8 @@
 //! | entries    |
 //! ```
 //!
-//! An entry stores one element between two identical **marker** bytes, which encode its type and
-//! size:
+//! An entry stores one element. It starts and ends with the same **marker** byte, which encodes its
+//! type and size:
 //!
 //! ```text
 //! first byte      entry                                       element
@@ -17,22 +17,23 @@
 //! 80 ..= e3       | 80 + i |                                  the integer i, from 0 to 99
 //! f0 ..= f3       | m  | length | bytes | length | m |        128 bytes or more
 //! f4 ..= fb       | m  | integer | m |                        any other integer
-//! fc              | fc | eight bytes | fc |                   a non-integer score
+//! fc              | fc | eight bytes | fc |                   a score as an f64
 //! ```
 //!
 //! The marker gives the width of the length (1 to 4 bytes) or of the sign-extended integer (1 to 8
 //! bytes). Numbers are little-endian. Markers e4 to ef and fd to ff are unused. The overhead is two
-//! bytes per collection plus two bytes per element shorter than 128 bytes.
+//! bytes per collection plus at most two bytes per element shorter than 128 bytes.
 //!
-//! - **Canonical encoding**: a string that is a canonical integer (`7`, but not `007`) is stored as
-//!   an integer, and every number uses the fewest bytes possible. Equal elements therefore have
-//!   equal entries, and a lookup compares encoded values without formatting integers.
+//! - **Canonical encoding**: a string that is a canonical `i64` (`7`, but not `007`) is stored as
+//!   an integer, and every integer and length uses the fewest bytes possible. Equal elements
+//!   therefore have equal entries, and a lookup compares encoded values without formatting
+//!   integers.
 //!
 //! - **Reverse traversal**: lists are popped at both ends, and sorted sets are read backwards.
 //!   Without the trailing marker, reaching the last element would require a scan of all entries,
-//!   with each load depending on the previous one. The marker costs one byte per element below 128
-//!   bytes, like the trailing length in a Redis listpack. Unlike that length, it uses the same
-//!   encoding in both directions, and a one-byte entry needs no second marker.
+//!   with each load depending on the previous one. The marker costs at most one byte per element
+//!   below 128 bytes, like the trailing length in a Redis listpack. Unlike that length, it uses the
+//!   same encoding in both directions, and a one-byte entry needs no second marker.
 //!
 //! - **Pairs**: a hash alternates keys and values. A sorted set alternates members and scores,
 //!   ordered by score and then by member.
@@ -47,7 +48,7 @@
 //! bytes must first pass [`check`] or its equivalent for a set, hash or sorted set. Reading invalid
 //! bytes returns garbage, but always terminates and never panics.
 //!
-//! Small sets of integers have a more compact encoding: [`intset`].
+//! Small sets of integers have their own encoding: [`intset`].
 
 mod entry;
 pub mod intset;

@@ -1,25 +1,25 @@
-//! The block format in which items are serialised.
+//! The block format in which items (keys with their values and expiries) are serialised.
 //!
-//! Replica snapshots, backups and transfers between nodes are all sequences of blocks. Each block
-//! has a checksum over its kind and content, because these streams cross disks and networks and may
-//! be stored for a long time.
+//! Replica snapshots and backups store their items in blocks. Each block has a checksum over its
+//! kind and content, because these streams cross disks and networks and may be stored for a long
+//! time.
 //!
 //! ```text
-//! block: | kind, 1 | bytes, 4 | checksum, 4 | content |      numbers are little-endian
+//! block: | kind, 1 | length, 4 | checksum, 4 | content |     sizes in bytes, little-endian
 //! items: | table, 1 | item | item | ..
 //!  item: | key length, 3 | flags, 1 | value length, 4 | last access, 4 | expiry, 8 |
 //!        | metadata length, 2 | metadata | key | value |
-//!  page: | table, 1 | next bytes of the value |                  for a string
+//!  page: | table, 1 | next bytes of the value |                  for a string or small collection
 //!        | table, 1 | 1 if more follows, 1 | piece |             for a large collection
 //! ```
 //!
-//! The low flag bits mark the optional fields that are present, and the high bits hold the value's
-//! [`Encoding`].
+//! `table` is the Redis database number. The low flag bits indicate an expiry, metadata and pages,
+//! and the high bits hold the value's [`Encoding`].
 //!
 //! A value longer than [`PAGE_BYTES`], or any [`Large`] collection, is omitted from its item and
 //! follows in *pages*. Each table has at most one such value open at a time, so a page belongs to
-//! the table's last incomplete item. Other blocks may appear between the pages. A value of any size
-//! is thus copied, sent and written in small pieces.
+//! the table's last incomplete item. Other blocks may appear between the pages. A long value is
+//! thus copied, sent and written in small pieces.
 //!
 //! The metadata field is reserved for future table types. This version never writes it, and rejects
 //! items that have it.

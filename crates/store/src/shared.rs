@@ -1,11 +1,11 @@
 //! Reference-counted, copy-on-write slices.
 //!
 //! A [`SharedSlice`] behaves like an `Arc<[T]>` with `Arc::make_mut`, but has no weak pointers.
-//! Checking for a sole owner therefore takes a plain load. `Arc` needs a locked instruction, which
-//! waits for all outstanding cache misses, and one sorted set insertion makes a dozen such checks.
+//! Checking for a sole owner therefore takes a plain load. `Arc` needs a slower atomic
+//! read-modify-write, and one sorted set insertion makes many such checks.
 //!
-//! All unsafe code for shared memory is in this file. A non-empty slice points to a block that
-//! holds the reference count followed by `len` initialised elements. The elements are modified only
+//! The unsafe code relies on two invariants. A non-empty slice points to an allocation that holds
+//! the reference count followed by `len` initialised elements. The elements are modified only
 //! through a `&mut` to the sole owner.
 
 use crate::memory::prefetch;

@@ -9,23 +9,24 @@
 //!                     | leaf  | leaf      | leaf     |                 |
 //!                        |        |           |                        v
 //!                        v        v           v
-//!      leaf <--> leaf <--> leaf: | scores, 8 each | fingerprints, 1 | lengths, 1 | members .. | free |
+//!      leaf <--> leaf <--> leaf: | scores | fingerprints | lengths | members | free |
 //! ```
 //!
 //! Entries are ordered by (score, member bytes) and stored in the leaves of a counted B+tree
 //! ([`tree`]). Computing an entry's rank, or finding the entry at a rank, takes one descent. A hash
 //! index ([`index`]) maps each member to its leaf, where a one-byte fingerprint of the hash locates
-//! the entry ([`leaf`]).
+//! the entry ([`leaf`]). The index consists of small hash tables, called *segments*. Each member
+//! has one *cell* there, with some hash bits (the *tag*) and a leaf number.
 //!
 //! # Memory
 //!
 //! A leaf stores the whole entry: score, fingerprint, length and member. That is 10 bytes plus the
-//! member. A member over 254 bytes has its own allocation. An index cell takes 4 bytes, at a load
-//! factor between 2/3 and 6/7. A leaf's allocation is its content, up to 4 KiB, rounded up to an
-//! allocator size class. Neighbouring leaves move entries into the resulting slack.
+//! member. A member over 254 bytes has its own allocation. An index cell takes 4 bytes, and about
+//! 2/3 to 6/7 of the cells are in use while a set grows. A leaf's allocation is roughly its
+//! content, up to 4 KiB, rounded up to an allocator size class. Neighbouring leaves move entries
+//! into the resulting slack.
 //!
-//! With random scores, the overhead per member is 17.8 bytes for 16-byte members, 19.2 for 32-byte
-//! members and 21.9 for 64-byte members. After heavy churn it is 18.9 bytes for 16-byte members
+//! With random scores, a 16-byte member costs about 18 further bytes, and a 64-byte member about 22
 //! ([`SortedSet::bytes`]).
 //!
 //! # Design
@@ -34,14 +35,14 @@
 //!   leaf slots), arena compaction, and an extra cache miss per comparison. Instead, removing an
 //!   entry closes the gap in its leaf immediately.
 //!
-//! - **No long pauses**: a leaf splits at 4 KiB and an index segment at 256 cells. The only copy
-//!   proportional to the set's size is of the index directory, which takes four bytes per hundred
-//!   members. [`SortedSet::remove_ranks`] and freeing a whole set are both incremental.
+//! - **No long pauses**: a leaf splits at 4 KiB and an index segment at about 256 cells. Only small
+//!   top-level arrays, such as the index's list of segments, are copied whole.
+//!   [`SortedSet::remove_ranks`] and freeing a whole set can both run in steps.
 //!
-//! - **Cheap moves**: the index stores a member's leaf, not its position in the leaf. A score
-//!   change within a leaf updates neither the inner nodes nor the index. A leaf split reindexes
-//!   half its members, which averages one index update per insertion, and the cache misses of those
-//!   updates overlap.
+//! - **Cheap moves**: the index stores a member's leaf, not its position in the leaf. Shifting
+//!   entries within a leaf therefore needs no index update. A leaf split reindexes about half its
+//!   members, which averages one index update per insertion, and the cache misses of those updates
+//!   overlap.
 //!
 //! - **Sequential inserts**: a leaf that is filled in order splits at the insertion point instead
 //!   of in the middle. Inserting in score order, or in member order with equal scores, therefore

@@ -1,23 +1,24 @@
 //! The stream type: entries ordered by id, and the consumer groups that read them.
 //!
 //! ```text
-//! Stream -- log ----> tree of blocks of about 100 entries           (block)
+//! Stream -- log ----> tree of blocks of up to 100 entries           (block)
 //!        \
 //!         groups ---> groups by name                                (group)
 //!                     consumers by number, and their numbers by name
 //!                     pending entries by (group, id), (consumer, id) and (group, time, id)
 //! ```
 //!
-//! All data is stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes constant
-//! time, and a later write copies only the blocks that it changes, usually a few kilobytes each.
+//! Entries and groups are stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes
+//! constant time, and a later write copies the blocks that it changes, usually a few kilobytes
+//! each, and their ancestors.
 //!
-//! - **Memory**: a block stores its field names once and delta-encodes ids. The overhead is four or
-//!   five bytes per entry, and a stream with one entry takes about 200 bytes in total.
+//! - **Memory**: a block delta-encodes ids, and entries with the same field names as its first
+//!   entry omit them. A typical entry has a few bytes of overhead.
 //! - **No clock**: callers pass in the current time.
 //! - **Deterministic layout**: the sequence of operations determines the stream's contents,
 //!   including its block boundaries. This matters because approximate trimming removes whole
-//!   blocks, which makes the boundaries visible to clients. [Serialised pieces](Stream::piece)
-//!   preserve them.
+//!   blocks, which makes the boundaries visible to clients. [Serialisation](Stream::piece)
+//!   preserves them.
 
 mod block;
 mod group;

@@ -1,7 +1,8 @@
-//! A table: the hash table that maps keys to items for one key space of one partition.
+//! A table: the hash table that holds one partition's keys of one Redis database.
 //!
 //! It is an extendible hash table (Fagin et al. 1979) whose buckets, called *segments*, are small
-//! hash tables:
+//! hash tables. Each occupied *cell* of a segment holds an item pointer and 16 hash bits, the
+//! *tag*. The hash also embeds the key's Redis Cluster slot:
 //!
 //! ```text
 //!   hash =  | prefix: 18 bits | slot: 14 bits | .. | tag: 16 bits |
@@ -18,19 +19,19 @@
 //!
 //! - **Cheap partition splits.** Segments divide by slot first, so a partition can pass a range of
 //!   slots on as whole segments: see [`blocks`]. A slot with more than about 800 keys, as with a
-//!   hash tag, gets a nested directory.
+//!   `{hash tag}`, gets a nested directory.
 //!
 //! - **No pause for growth.** A full segment doubles from 16 cells up to 1024, and then splits in
-//!   two on the next bit. Doubling needs only the tags. Splitting rehashes the roughly 800
-//!   keys of one segment. Doubling the directory copies four bytes per segment.
+//!   two on the next bit. Doubling needs only the tags. Splitting rehashes the roughly 800 keys of
+//!   one segment.
 //!
-//! - **Few cache misses.** The directory and segment headers stay in the cache, so a lookup costs
-//!   one miss for the cell and one for the item. The tag rejects 99% of non-matching items without
-//!   reading them. A batch can overlap its misses: it prefetches the cells of all its keys, then
-//!   the items, and then runs the operations. See [`Lookahead`].
+//! - **Few cache misses.** The directory and segment headers are small enough to cache, so a lookup
+//!   typically costs one miss for the cell and one for the item. The tag rejects most non-matching
+//!   items without reading them. A batch can overlap its misses: it prefetches the cells of all its
+//!   keys, then the items, and then runs the operations. See [`Lookahead`].
 //!
-//! - **Low overhead.** A cell takes eight bytes, and 40% to 80% of a growing table's cells are
-//!   occupied.
+//! - **Low overhead.** A cell takes eight bytes, and about 40% to 80% of a growing table's cells
+//!   are occupied.
 //!
 //! - **Hash flooding.** Keys that collide in the top bits would keep doubling a nested directory,
 //!   so its size is limited relative to the number of segments ([`DIRECTORY_SLACK`]). At the limit,

@@ -1,20 +1,21 @@
-//! The tables of one partition, which its operations read and write.
+//! The tables (Redis databases) of one partition, which its operations read and write.
 //!
-//! [`Tables`] runs each operation at a timestamp, and keeps these parts consistent:
+//! [`Tables`] runs each operation at a timestamp, and keeps its parts consistent. The main parts
+//! are:
 //!
 //! | Part | State |
 //! | --- | --- |
 //! | [`Keyspace`] | The stored items, expired or not, and their point-in-time copies |
-//! | [`ExpiryTracker`] | Whether expiry is suspended, and the expired keys that reads have found |
+//! | [`ExpiryTracker`] | Whether expiry is suspended, and the expired keys found so far |
 //! | [`Observers`] | Watched keys, blocked clients and keyspace events |
 //! | [`UndoLog`] | The earlier state of the keys that uncommitted writes have changed |
-//! | [`Restrictions`] | The seal of a split or merge, and the holds of a migration or standby |
+//! | [`Restrictions`] | Limits on clients and expiry during a split, merge or mirroring |
 //! | [`AccessTracker`] | The hits and insertions that guide eviction |
-//! | [`Backups`], [`Verifier`] | The backup and the digest in progress |
-//! | [`EventualReplica`] | The replication state of eventual tables |
+//! | [`Backups`], [`Verifier`] | The running backup, and the digest that compares replicas |
+//! | [`EventualReplica`] | The replication state of eventually consistent tables |
 //!
-//! A method of `Tables` involves several parts. For example, [`Tables::remove`] finds the key in
-//! the keyspace, ignores it if it has expired, and notifies the observers. For anything that
+//! A method of `Tables` usually involves several parts. For example, [`Tables::remove`] finds the
+//! key in the keyspace, ignores it if it has expired, and notifies the observers. For anything that
 //! concerns one part, use that part's field.
 
 mod accesses;

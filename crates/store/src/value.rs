@@ -1,13 +1,13 @@
 //! The types of values and their encodings.
 //!
 //! A value has a **type**, which clients see through `TYPE`, and an **encoding**, which is its
-//! representation in memory. One number, the [`Encoding`], identifies both. It is stored in the
-//! item header and precedes the value wherever it is serialised: in pages, in intents and between
-//! nodes. A transferred value therefore keeps its `OBJECT ENCODING`.
+//! representation in memory. One number, the [`Encoding`], identifies both. It is stored with each
+//! key, and precedes the value in snapshots, prepared transactions and messages between nodes. A
+//! transferred value therefore keeps its `OBJECT ENCODING`.
 //!
 //! The number is followed by the value's **content**: the bytes of a string, or the [packed] form
-//! of a small collection. A [`Large`] collection is stored outside its item and is serialised in
-//! pieces.
+//! of a small collection. A [`Large`] collection is stored in separate allocations and is
+//! serialised in pieces.
 
 pub use crate::encoding::{Encoding, ValueType};
 use crate::eventual::record::Record;

@@ -6,10 +6,10 @@
 //!
 //! After a key changes ([`Waiters::touch`]), [`Waiters::serve`] checks how many elements are
 //! available and notifies the next client. That client claims its turn ([`Waiters::take`]) in the
-//! same batch that pops. If more elements are available than have been claimed, the following
-//! client is notified immediately. Elements are thus handed out in queue order, and each wakes one
-//! client. If the same data satisfies everyone ([`ALL`], as for stream readers), all clients are
-//! notified.
+//! same request that pops. If more elements are available than have been claimed, the following
+//! client is notified immediately. Elements are thus normally handed out in queue order, without
+//! waking every client. If the same data satisfies everyone ([`ALL`], as for stream readers), all
+//! clients are notified.
 //!
 //! ```text
 //!  wait ──▶ waiting ── serve ──▶ notified ── take ──▶ claiming ── leave ──▶
@@ -18,19 +18,18 @@
 //! ```
 //!
 //! The leader assigns each client a *place*, which is its position in the queue order. A client
-//! keeps its place when it finds nothing and waits again, and when it reconnects to a new leader. A
-//! notified client that does not respond is dropped after a timeout, so it cannot stall the queue.
-//! If it is still alive, it registers again.
+//! keeps its place when it finds nothing and waits again, and when it registers with a new leader.
+//! A notified client that does not respond is dropped after a timeout, so it cannot stall the
+//! queue. If it is still alive, it registers again.
 //!
 //! A client that joins the queue of a non-empty key without getting the turn is *behind*
-//! ([`Waiters::note_behind`]). It cannot move on to its next key yet, so it is also notified if the
-//! clients ahead of it empty the key.
+//! ([`Waiters::note_behind`]). In `BLPOP a b`, it must not pop from `b` while `a` has elements, so
+//! it is also notified if the clients ahead of it empty the key.
 //!
 //! A notified client may be unable to use its turn, because another of its keys is unavailable. It
-//! needs about 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several
-//! yields in a row, the queue notifies more clients at once, doubling their number in each round. A
-//! usable client behind N such clients thus waits for about log2(N) rounds, but may overtake
-//! another one.
+//! then yields ([`Waiters::yield_turn`]). After several yields in a row, the queue notifies more
+//! clients at once, doubling their number in each round. A client behind N such clients thus waits
+//! for about log2(N) rounds, but may be served out of order.
 //!
 //! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
 
@@ -204,7 +203,7 @@ impl WaiterState {
 
 impl WaitQueue {
     /// Returns the number of turns that clients have yielded in a row, or 0 if the last yield was
-    /// at least `NOTIFY_TIMEOUT_MS` ago.
+    /// at least `CLAIM_TIMEOUT_MS` ago.
     fn recent_yields(&self, now: Millis) -> usize {
         if now < self.yields.1 { self.yields.0 } else { 0 }
     }

@@ -2,15 +2,15 @@
 //!
 //! A watched key has a version that increases on every change, including expiry and deletion
 //! followed by recreation. A watcher receives the version and presents it at commit. Versions are
-//! never reused, even across node incarnations. A watch that was dropped, after [`WATCH_MAX_MS`] or
-//! on a leader change, therefore always counts as changed.
+//! never reused, even across restarts. A watch that was dropped, after [`WATCH_MAX_MS`] or on a
+//! leader change, therefore always counts as changed.
 //!
 //! Keys are identified by hash. Two keys with the same hash share a version, so a change to either
 //! affects both.
 //!
 //! Watchers are reference-counted, and a key is dropped when its last watcher leaves. An unwatch
-//! message can be lost when a link or node fails, so entries also time out. The watchers are
-//! charged for the memory, so the registry has no limit of its own.
+//! message can be lost when a link or node fails, so entries also time out. The memory counts
+//! towards the watching clients' usage, so the registry has no limit of its own.
 
 use quorate_base::ids::{Incarnation, Millis, TableIndex};
 use std::collections::BTreeMap;

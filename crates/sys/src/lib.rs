@@ -1,17 +1,18 @@
-//! Safe wrappers for the operating system and allocator calls that need `unsafe`.
+//! Safe wrappers for operating system and allocator calls that need `unsafe`.
 //!
-//! The standard library lacks a few calls that a node needs. Keeping them here lets the actors and
-//! the tools forbid `unsafe` code. No argument to a public function can cause undefined behaviour.
+//! The standard library lacks a few calls that a node needs. Keeping them here lets their callers
+//! avoid `unsafe` code. No argument to a public function can cause undefined behaviour.
 //!
 //! ```text
-//!  actors, command line ──▶ clock   ──▶ libc: clock_gettime
+//!  server, command line ──▶ clock   ──▶ libc: clock_gettime
 //!                       ──▶ memory  ──▶ mimalloc
-//!                       ──▶ process ──▶ libc: resource limits, disk space
+//!                       ──▶ process ──▶ libc: resource limits, disk space, sockets
 //! ```
 //!
 //! - [`clock`] reads the wall clock, the monotonic clock and per-thread CPU time.
 //! - [`memory`] provides the global allocator and returns free memory to the operating system.
-//! - [`process`] raises the open file limit, reads the free disk space and disables core dumps.
+//! - [`process`] raises the open file limit, reads the free disk space and socket queue sizes, and
+//!   disables core dumps.
 //!
 //! # Example
 //!
@@ -25,7 +26,7 @@
 //! | Term | Meaning |
 //! | --- | --- |
 //! | Wall clock | Milliseconds since 1970. It can jump in either direction. |
-//! | Monotonic clock | Milliseconds since boot. It measures every duration. |
+//! | Monotonic clock | Milliseconds since boot. It never goes backwards. |
 //! | Thread clock | One thread's CPU time. It distinguishes a busy thread from a blocked one. |
 
 pub mod clock;

@@ -1,7 +1,7 @@
 //! The global allocator, and the release of free memory to the operating system.
 //!
-//! The allocator caches the memory that a thread frees, and purges that cache only when the thread
-//! allocates again. An idle node would therefore retain its peak memory indefinitely. To prevent
+//! The allocator caches the memory that a thread frees, and purges that cache only during later
+//! allocator calls. An idle node would therefore retain its peak memory indefinitely. To prevent
 //! this, a thread releases its cache when it becomes nearly idle, or when memory is scarce.
 
 use mimalloc::MiMalloc;

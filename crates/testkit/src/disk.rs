@@ -1,4 +1,4 @@
-//! A disk that stores whole records, for cores that leave the encoding to the WAL.
+//! A simulated disk that stores whole records, for testing sans-IO logic without the real WAL.
 //!
 //! The WAL guarantees that a crash loses only a suffix of the unsynced records. Its own tests check
 //! that guarantee on the files of `quorate_wal::faulty`, which also tears writes.

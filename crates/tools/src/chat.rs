@@ -1,7 +1,8 @@
-//! `--role chat`: runs the chat server, its terminal client, or its load generator.
+//! `--role chat`: runs the example chat server, its terminal client, or its load generator.
 //!
-//! This module only turns the options into the service's settings. The service is a separate crate
-//! (`chat/`) that does not depend on this one and uses the cluster like any other application.
+//! This module turns the options into settings, and starts the chosen program. The service is a
+//! separate crate (`chat/`) that does not depend on this one and uses the cluster like any other
+//! application.
 
 use crate::login::{Login, client_port};
 use crate::output;

@@ -15,7 +15,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | [`admin`] | Status, leader transfer, backup, restore and unsafe recovery |
+//! | [`admin`] | Cluster operations, such as status, membership, backup and migration |
 //! | [`bench`](mod@bench) | A load generator for any server that speaks the Redis protocol |
 //! | [`certs`] | A certificate authority for nodes and clients |
 //! | [`chat`] | The options of the example chat service |

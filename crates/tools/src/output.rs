@@ -1,9 +1,9 @@
 //! Writing to standard output and standard error without panicking.
 //!
 //! Either stream may be closed or full at any time. A closed pipe is not an error, because its
-//! reader has finished (`quorate --role admin status | head`), so the role exits normally. A full
-//! disk is an error, because the output is lost. `println!` and related macros panic in both cases,
-//! so clippy.toml forbids them.
+//! reader has finished (`quorate --role admin status | head`), so the print functions ignore it. A
+//! full disk on standard output is an error, because the output is lost. `println!` and related
+//! macros panic in both cases, so clippy.toml forbids them.
 
 use indicatif::MultiProgress;
 use quorate_base::error::Error;

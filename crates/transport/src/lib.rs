@@ -9,8 +9,9 @@
 //!  tool: Dialler ──▶ connect ──▶ tls handshake (optional) ──▶ AUTH (optional) ──▶ Channel
 //! ```
 //!
-//! [`socket`] has the socket types. [`tls`] loads certificates and performs handshakes. [`stream`] is the non-blocking connection
-//! that a node uses, and [`dial`] opens the blocking connection that a tool uses.
+//! [`socket`] has the socket types. [`tls`] loads certificates and performs handshakes. [`stream`]
+//! is the non-blocking connection that a node uses, and [`dial`] opens the blocking connection that
+//! a tool uses.
 //!
 //! # Example
 //!

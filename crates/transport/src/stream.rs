@@ -1,8 +1,8 @@
 //! A plaintext or TLS connection that splits into read and write halves.
 //!
-//! The actors for client and peer connections write without blocking, and from tasks other than the
-//! reading one. After the handshake, the halves therefore drive rustls directly. Both stay on one
-//! thread, and share the TLS state without a lock.
+//! A node writes to its connections without blocking, also from tasks other than the reading one.
+//! After the handshake, the halves therefore call rustls directly, without its async wrapper. Both
+//! stay on one thread, and share the TLS state without a lock.
 
 use super::socket::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpStream, shut_down};
 use rustls::Connection;

@@ -1,23 +1,24 @@
-//! The Coordinator's state machine: two-phase locking and a one-round commit. It receives messages
-//! and emits effects.
+//! The Coordinator's state machine, which runs transactions across partitions without doing I/O.
+//! There are three modes:
 //!
 //! ```text
-//!  Read         Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
-//!  Write        Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
+//!  Read         Lock ─ all Granted ─▶ Confirm ─ locks still held ─▶ reply
+//!  Write        Prepare ─ all Voted ─▶ reply, and announce the commit if necessary
 //!  Interactive  Lock ─ all Granted ─▶ compute the writes on this node ─▶ Prepare, as Write
 //! ```
 //!
 //! Timeouts use this node's monotonic clock. Key expiry uses the clock of each partition's leader,
-//! which sends a timestamp with its grant. [`timestamp`] combines these timestamps into one. A
-//! write that involves a TTL therefore takes its locks before it prepares.
+//! which sends a timestamp when it grants locks. [`timestamp`] combines these timestamps into one.
+//! A write that involves a TTL therefore takes its locks before it prepares.
 //!
 //! An attempt aborts if an older transaction needs its locks (a *wound*), a participant votes
 //! against it, or a lock is lost. The next attempt keeps the same age, so the transaction
 //! eventually becomes the oldest and cannot be wounded.
 //!
-//! Once the Coordinator has sent the prepares to the voters ([`voting`]) or requested a decision
-//! from the primary, the attempt may commit without its knowledge. It can then no longer abort on
-//! its own. If it cannot learn the outcome, the client receives an "outcome unknown" error.
+//! An attempt normally commits once its participants have logged their prepares ([`voting`]).
+//! Otherwise one participant, the *primary*, is asked to log a decision. After sending the last
+//! prepares or that request, respectively, the Coordinator can no longer abort on its own. If it
+//! cannot learn the outcome, the client receives an "outcome unknown" error.
 //!
 //! Small writes that arrive together can share one group commit ([`group_commit`]).
 

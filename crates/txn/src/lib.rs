@@ -43,13 +43,14 @@
 //!   use `Interactive`: lock and read, compute the writes, then prepare them.
 //!
 //! `Read`, `Write` and `Interactive` are the values of [`Mode`](protocol::Mode). Scans, and
-//! commands on eventual tables, are not transactions.
+//! commands on eventually consistent tables, are not transactions.
 //!
-//! The voters are the participants that have a log and the most replicas. Non-voters prepare first,
-//! because the last vote commits the attempt for them too. Without voters, the primary decides.
+//! The voters are the participants that have a log and the most replicas. Any others, such as
+//! in-memory partitions, prepare first, because the last vote commits the attempt for them too.
+//! Without voters, the primary decides.
 //!
-//! Up to four voters exchange votes directly. With more voters, with non-voters or in a group
-//! commit, the Coordinator announces the outcome.
+//! Up to four voters exchange votes directly. With more voters, with non-voters or when several
+//! transactions commit as a group, the Coordinator announces the outcome.
 //!
 //! `docs/internals/commit.md` gives the cost of each path, and describes the failure cases.
 //!

@@ -1,8 +1,8 @@
 //! The queue of requests that wait for contended keys: two-phase locking with wound-wait.
 //!
-//! Locks are stored in the lock table of each Bucket, which runs one partition's operations. A
-//! request for a free key takes the lock there and sends no message. A request comes here only if a
-//! key is locked or has waiters.
+//! Each partition stores its locks in a lock table, owned by the *Bucket*: the actor that runs a
+//! worker thread's partitions. A request for a free key takes the lock there and sends no message.
+//! A request comes here only if a key, or the whole partition, is locked or has waiters.
 //!
 //! The queue therefore tracks only contended keys, but tracks them exactly. Between a key's first
 //! [`Acquire`] and its [`ToLocks::Uncontended`], the Bucket reports every request and release in

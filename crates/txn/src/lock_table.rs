@@ -1,7 +1,7 @@
 //! The locks on one partition's keys: their holders and their number of waiters.
 //!
-//! The lock manager only orders the waiting requests. Most keys are not locked, so an operation
-//! checks [`LockTable::is_empty`] first and usually needs no lookup.
+//! The waiting requests themselves are queued by the lock manager (`lock_queue`). Most keys are not
+//! locked, so an operation checks [`LockTable::is_empty`] first and usually needs no lookup.
 
 use crate::protocol::{Holder, LockKey, LockRequest};
 use hashbrown::{Equivalent, HashMap};

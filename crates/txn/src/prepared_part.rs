@@ -1,12 +1,14 @@
-//! The binary encoding of a prepared part, used in log entries and in the intents that they create.
+//! The binary encoding of a *prepared part*: the locks and operations of a transaction on one
+//! partition, as logged by its prepare.
 //!
-//! Every replica decodes one for each partition that a transaction changes, so the format is
-//! hand-written and decoding does not allocate. The locks are stored consecutively, followed by the
-//! operations in the format of [`EncodedOps`]. [`PreparedPart::read`] validates the framing and the
-//! locks. Each operation is validated when it is decoded.
+//! Every replica of the partition decodes the part, so the format is hand-written and decoding does
+//! not allocate. The locks are stored consecutively, followed by the operations in the format of
+//! [`EncodedOps`]. [`PreparedPart::read`] validates the framing and the locks. Each operation is
+//! validated when it is decoded.
 //!
 //! The numbers below are field sizes in bytes. `checked` is the timestamp at which the part runs,
-//! and `done below` is the Coordinator's low watermark. [`PrepareHead`] explains the other fields.
+//! and the Coordinator has finished all its transactions numbered below `done below`.
+//! [`PrepareHead`] explains the other fields.
 //!
 //! ```text
 //! | txn, 22 | age, 18 | primary, 4 | primary's incarnation, 8 | done below, 8 | flags, 1 |

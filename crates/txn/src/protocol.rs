@@ -1,9 +1,9 @@
 //! The messages of the commit protocol, exchanged by Coordinators, partitions and lock managers.
 //!
-//! Actors, the network and the simulator all use the same types. Any message may be delayed or
-//! lost, and a message relayed by a third node may arrive twice. A message about a transaction
-//! therefore identifies its attempt by [`TxnId`], and the first log record about an attempt takes
-//! precedence over later ones. [`quorate_base::rules`] lists the protocol's rules.
+//! Actors, the network and the simulator all use the same types. A message between nodes may be
+//! delayed or lost, and a message relayed by a third node may arrive twice. A message about a
+//! transaction therefore identifies its attempt (one try) by [`TxnId`], and a late message cannot
+//! change an outcome that is already logged. [`quorate_base::rules`] lists the protocol's rules.
 
 use quorate_base::ids::{Age, Incarnation, Millis, PartitionId, TableIndex, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};

@@ -1,7 +1,7 @@
-//! The clock that measures timeouts.
+//! The clock that measures the timeouts of transactions.
 //!
-//! Waits for locks, votes and leaders time out, because the other node may have failed. A node that
-//! is running one long command has not failed, so [`TimeoutClock`] pauses while a node reports that
+//! Waits for locks and votes time out, because the other node may have failed. A node that is
+//! running one long command has not failed, so [`TimeoutClock`] pauses while any node reports that
 //! it is busy.
 
 /// The maximum advance of the clock per reading, in ms. Callers read the clock several times in

@@ -1,8 +1,8 @@
-//! The network encoding of a prepare.
+//! The network encoding of a transaction's prepare message.
 //!
-//! A prepare of operations uses the log's binary format, because decoding it from MessagePack would
-//! take longer than executing it. Other prepares are encoded as MessagePack, field by field. The
-//! numbers below are field sizes in bytes.
+//! A prepare that carries only operations to run uses the log's binary format (`prepared_part`),
+//! because decoding it from MessagePack would take longer than executing it. A prepare that carries
+//! computed values of keys uses MessagePack. The numbers below are field sizes in bytes.
 //!
 //! ```text
 //! | term, 8 | watched key count, 4 | watched keys .. | prepared part |

@@ -4,27 +4,28 @@
 //! guarantees. The directory therefore has a human-readable identity file, and a lock that the
 //! kernel releases when the process exits.
 //!
-//! The identity file records the **layout**: the number of partitions and the tables that share them.
-//! With a different layout, the node would look for keys in the wrong places. The file also stores:
+//! The identity file records the **layout**: the settings that determine where keys are stored.
+//! With a different layout, the node would look for keys in the wrong places. Its other fields
+//! include:
 //!
-//! - **founding_version**: the cluster version of the first map, which is stored only later.
+//! - **founding_version**: the protocol and format version with which the cluster was created.
 //! - **cluster_id**: the cluster's random id. It is stored as **proposed_id** until the cluster has
 //!   formed.
 //! - **ready**: set before the node announces that it is ready to form the cluster. The cluster
 //!   forms once all nodes are ready, and no node acknowledges anything earlier. A ready directory
 //!   that is not yet formed has therefore lost nothing. A directory that was never ready, in a
-//!   formed cluster, must be the replacement for a lost one.
+//!   formed cluster, belongs to a new node or replaces a lost directory.
 //! - **formed**: whether the cluster has formed. If so, a restart waits for a majority instead of
 //!   all nodes.
 //! - **replica**: the default generation of the node's replicas, which **replaced** overrides per
-//!   partition. A generation increases when acknowledged writes may be lost, so that the node
-//!   rejoins as a new member.
+//!   partition. A generation is part of a replica's raft id. It increases when acknowledged writes
+//!   may be lost, so that the replica rejoins as a new member.
 //! - **held**: the replicas in this directory. Records and snapshots of any other partition are the
 //!   remains of a deleted replica.
 //! - **suspect**: the unverified partitions, whose logs may lack acknowledged writes. The node
-//!   takes no part in them until they are resolved.
-//! - **segment** and **noted**: the newest log segment, and whether a sync marker exists. Startup
-//!   fails if either file is missing.
+//!   takes no part in them until each replica is either trusted again or replaced.
+//! - **segment** and **noted**: the newest log segment, and whether the file with the log's last
+//!   synced position exists. Startup fails if either file is missing.
 //! - **life**: the node's incarnation (the id of one run), so that the next one is higher
 //!   regardless of the clock.
 //! - **seen**: the latest incarnation and generation of each other node, for a node that loses its

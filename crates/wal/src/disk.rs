@@ -1,9 +1,9 @@
 //! The file system interface, and its real implementation.
 //!
-//! The crate assumes only the following POSIX behaviour, not that of any particular file system:
+//! The crate assumes the following crash behaviour, and that a rename is atomic:
 //!
-//! - Written data is durable only after [`File::sync_data`]. Until then, a crash may leave each
-//!   block old, new or torn, independently of the others.
+//! - Written data is certain to be durable only after [`File::sync_data`]. Until then, a crash may
+//!   leave each block old, new or torn, independently of the others.
 //! - A directory entry is durable only after [`Disk::sync_dir`]. Syncing the file is not enough.
 //! - Rewriting bytes with their current values never changes them, even if the write is torn. The
 //!   log relies on this when a batch starts in a block that holds synced records.

@@ -1,8 +1,9 @@
-//! The in-memory index of the log's records.
+//! The in-memory index of the write-ahead log's records.
 //!
-//! The index stores a 12-byte [`RecordLocation`] per entry. It identifies the records to copy
-//! before a segment is dropped, and locates entries for lagging followers. Writing and recovery
-//! update it through the same code, so a record has the same effect in both.
+//! The index stores a 12-byte [`RecordLocation`] per raft entry. It identifies the records that are
+//! still needed, and must be copied before their segment file is dropped. It also locates entries
+//! for lagging followers. Writing and recovery update it through the same code, so a record has the
+//! same effect in both.
 
 use super::record::{Kind, RECORD_HEADER, Record};
 use quorate_base::ids::PartitionId;

@@ -4,7 +4,7 @@
 //! **Data that was synced before a power loss survives it, and recovery distinguishes an unfinished
 //! write from corruption** (`recovery` describes one blind spot). On corruption the node refuses to
 //! start, and reports the file and byte offset. That is safer than serving without acknowledged
-//! writes, and other replicas have the data.
+//! writes, and a replicated partition can be rebuilt from other nodes.
 //!
 //! ```text
 //! DIR/lock                locked while a process uses the directory
@@ -17,7 +17,7 @@
 //!
 //! # Terms
 //!
-//! - A *record* is one item written by a group: an entry, a term and vote, or a snapshot's index.
+//! - A *record* is one item written by a group, such as an entry, or a term and vote.
 //! - A *batch* is a checksummed sequence of records, which is recovered entirely or not at all.
 //! - A *segment* is a preallocated file of batches.
 //! - An entry is *covered* once a durable snapshot includes it. A record that recovery still needs

@@ -4,9 +4,9 @@
 //! a sync:
 //!
 //! - **Group commit.** All pending records are written together and share one sync.
-//! - **Preallocation.** Segments are filled with zeros in steps, and dropped segments are reused. A
-//!   sync then flushes only data, with no change of length or extents. Large batches skip this
-//!   step, because writing the zeros would take longer than flushing the metadata.
+//! - **Preallocation.** The log's files (*segments*) are filled with zeros ahead of the writes, or
+//!   reused. Most syncs then flush only data, with no change of length or extents. Large batches
+//!   skip the zeros, because writing them would take longer than flushing the metadata.
 //! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
 //!   `aligned_buffer`), so a sync only flushes the disk's cache. The page cache would help little,
 //!   because the log is rarely read back.
@@ -15,15 +15,16 @@
 //!
 //! # Garbage collection
 //!
-//! [`SegmentLog::collect`] drops the oldest segment once it has no live records. An idle group
-//! would pin a segment forever, so a few live records are copied to the end of the log.
+//! [`SegmentLog::collect`] drops the oldest segment once it has no *live* records, which recovery
+//! still needs. An idle group would pin a segment forever, so if few remain, they are copied to the
+//! end of the log.
 //!
 //! A segment with many live records stays until the log is too long. Each group then takes the
 //! cheaper option. If its log is small relative to its snapshot, its records are copied too.
 //! Otherwise the caller is asked to snapshot it.
 //!
-//! Dropping a segment only renames it. Freeing a large file takes longer than ten syncs, so another
-//! thread does that ([`remove_dropped`]).
+//! Dropping a segment only renames it. Freeing a large file can take as long as many syncs, so
+//! another thread does that ([`remove_dropped`]).
 //!
 //! See `recovery` for replay, and `segment` and `record` for the format.
 

@@ -2,9 +2,9 @@
 //!
 //! # Torn tail or corruption?
 //!
-//! Only the last segment can contain unsynced data. A segment is fully synced before the next one
-//! starts, and the next header records where it ends. Anything unreadable before that offset is
-//! **corruption**.
+//! The log is a series of files (*segments*) with checksummed *batches* of records. Only the last
+//! segment can contain unsynced data. A segment is fully synced before the next one starts, and the
+//! next header records where it ends. Anything unreadable before that offset is **corruption**.
 //!
 //! In the last segment, each unsynced write may be present, missing or torn, so a power loss can
 //! leave holes. Every batch records how far its segment was synced when the batch was written.
@@ -16,10 +16,11 @@
 //! - Otherwise there is no evidence that anything from `bad` onwards was synced. This is a **torn
 //!   tail**. Recovery discards it, including any valid batches after the hole, and reports the cut.
 //!
-//! The final batches have no later batch to prove their sync, so the sync marker (`synced`) does
-//! that. The marker is not itself synced, which leaves one blind spot. If the machine crashes
-//! before the marker reaches the disk, corruption in the last synced batch looks like a torn tail.
-//! A clean shutdown avoids this by appending an empty batch ([`SegmentLog::finish`]).
+//! The final batches have no later batch to prove their sync, so a separate file, the sync marker
+//! (`synced`), records it. The marker is not itself synced, which leaves one blind spot. If the
+//! machine crashes before the marker reaches the disk, corruption in the batches of the last sync
+//! looks like a torn tail. A clean shutdown avoids this by appending an empty batch
+//! ([`SegmentLog::finish`]).
 //!
 //! The data directory records the newest segment's number ([`Options::newest`]), so an
 //! empty log directory or a missing last segment is detected too.

@@ -1,7 +1,7 @@
-//! The format of a log segment: a header followed by batches.
+//! The format of a segment, one file of the write-ahead log: a header, then batches of records.
 //!
 //! ```text
-//! 0     header: magic, crc, format, number, end of the previous segment, owner
+//! 0     header: magic, crc, format, number, end of the previous segment, node, cluster
 //! 4096  batch: magic | crc | count | length | offset | segment | synced | oldest | records
 //!       batch ...
 //!       zeros: the current end
@@ -12,7 +12,8 @@
 //! valid batch.
 //!
 //! The `synced` field records how far the segment was synced when the batch was written. `recovery`
-//! uses it to distinguish corruption from a torn tail.
+//! uses it to distinguish corruption from an unfinished write. `oldest` is the number of the oldest
+//! segment that is still needed.
 
 use super::record::array;
 use quorate_base::ids::NodeId;

@@ -3,13 +3,13 @@
 //! ```text
 //! header: magic | crc | format | partition | length of meta | index | meta
 //! chunk:  length | crc | bytes          (repeated)
-//! footer: 0 | crc | chunks | crc of everything before the footer | magic
+//! footer: 0 | crc | chunk count | crc of everything before the footer | padding | magic
 //! ```
 //!
 //! The chunks and `meta` are opaque to this crate. A snapshot is written to a temporary file,
 //! synced and renamed, and then the directory is synced. A file with its final name is therefore
-//! complete, and temporary files are deleted at startup. The log may discard covered entries only
-//! after the directory sync.
+//! complete, and temporary files are deleted at startup. The log may discard the entries up to the
+//! index only after the directory sync.
 //!
 //! The same bytes are sent to a follower that lags too far. [`SnapshotReader::read_at`] reads from
 //! any offset, so an interrupted transfer can resume. [`SnapshotReceiver`] accepts the file only

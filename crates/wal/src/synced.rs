@@ -4,9 +4,9 @@
 //! Without it, corruption in the last synced batch would look like a write torn by a power loss.
 //! The marker is therefore updated after every sync.
 //!
-//! The marker itself is not synced, because that would delay the next write. It is exact after a
-//! process crash, but may be stale after a machine crash. A stale marker detects less corruption,
-//! but never causes a false report.
+//! The marker itself is not synced, because that would delay the next write. It survives a process
+//! crash, but may be stale after a machine crash. A stale marker detects less corruption, but never
+//! causes a false report.
 
 use super::disk::{Disk, File, failed, write_failed};
 use super::record::array;

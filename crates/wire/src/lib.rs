@@ -1,8 +1,8 @@
 //! The packets that nodes exchange, and their MessagePack encoding.
 //!
-//! Most packets wrap a message of a core unchanged: raft, the commit protocol, pub/sub or link
-//! management. Requests, raft, the commit protocol and pub/sub use the data connections of the
-//! worker threads. Packets for the node as a whole use the link's control or snapshot connection.
+//! Most packets wrap a message of a *core*, a state machine without I/O. The *link* between two
+//! nodes has several connections. Requests, raft, the commit protocol and pub/sub use the worker
+//! threads' data connections. Packets for the whole node use the control or snapshot connection.
 //!
 //! ```text
 //!  sender:    Packet ─▶ encode ─▶ frame ─▶ TCP
@@ -10,11 +10,11 @@
 //! ```
 //!
 //! The cores use ids from packets as indexes, and increment terms and clocks. [`Packet::check`]
-//! therefore validates these values first. For example, a [`Packet::Leads`] with the term
-//! `u64::MAX` closes the link instead of reaching a core.
+//! therefore checks ranges first, though not inside raft messages. For example, a [`Packet::Leads`]
+//! with the term `u64::MAX` closes the link instead of reaching a core.
 //!
-//! Node and partition ids are not compared with the cluster map, because the sender may have
-//! another revision. A message for an unknown node is dropped.
+//! Node and partition ids are not compared with the current membership, because the sender's view
+//! may be newer or older. A message for an unknown node is dropped.
 
 #![forbid(unsafe_code)]
 

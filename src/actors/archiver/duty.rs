@@ -1,8 +1,9 @@
-//! A *duty*: the work that the cluster's role requires, such as archiving or a promotion.
+//! A *duty*: the work that the cluster's role requires, such as archiving or promoting a standby.
 //!
-//! The catalog's leader performs the duty, and can fail at any step. So each step is repeatable,
-//! and the next role is stored last. If node 1 crashes halfway through a promotion, the cluster map
-//! still says `Promoting`, and the next leader runs the promotion from the start.
+//! The leader of the catalog (the metadata partition) performs the duty, and can fail at any step.
+//! So each step is repeatable, and the next role is stored last. If node 1 crashes halfway through
+//! a promotion, the cluster map still says `Promoting`, and the next leader runs the promotion from
+//! the start.
 
 use crate::actors::catalog::CatalogClient;
 use crate::actors::env::NodeEnv;

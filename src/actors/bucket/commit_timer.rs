@@ -1,7 +1,8 @@
 //! Measures how long a leader takes to commit a log entry, on a sample of the entries.
 //!
-//! At most four entries are timed at once, because each flush of the Bucket checks all of them. A
-//! node's partitions share its WAL and its links, so a few entries are representative.
+//! A worker thread times at most four entries at once, because it checks them after each batch of
+//! work. A node's partitions share its WAL and its network connections, so a few entries are
+//! representative.
 
 use crate::metrics::Histogram;
 use quorate_base::ids::PartitionId;

@@ -1,11 +1,12 @@
-//! Polls the sockets once more before a Bucket proposes its raft entries.
+//! Polls the sockets once more before a worker thread's Bucket proposes its raft entries.
 //!
-//! With three replicas, even a tiny entry costs two network messages and three disk syncs. So the
+//! With three replicas, even a tiny entry can cost two round trips and three disk syncs. So the
 //! thread first polls its sockets without blocking, and new requests join the same entries.
 //!
-//! The Bucket waits a second time if the requests unblock a client of this thread. If client A
+//! The Bucket polls a second time if the requests unblock a client of this thread. If client A
 //! waits in `BLPOP q 0` and client B sends `RPUSH q x`, the push and the pop then share one entry.
-//! A is woken only after the poll, which reveals whether A has disconnected and would lose `x`.
+//! A is woken only after the first poll, which reveals whether A has disconnected and would lose
+//! `x`.
 
 use std::pin::pin;
 use std::task::Context;

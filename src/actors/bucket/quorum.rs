@@ -1,5 +1,5 @@
-//! Quorum reads and writes for eventual tables. A read first fetches the key from other replicas; a
-//! write waits for their acknowledgements afterwards.
+//! Quorum reads and writes for eventually consistent tables. A read first fetches the key from
+//! other replicas; a write waits for their acknowledgements afterwards.
 //!
 //! A replica alone can be stale. With three replicas and both quorums at 2, a write that nodes 1
 //! and 2 have acknowledged may be missing on node 3. A read on node 3 fetches the key from node 1

@@ -1,10 +1,9 @@
-//! Combines a Bucket's raft messages into one packet per node, and delays the appends to spare
-//! followers.
+//! Combines a worker thread's raft messages into one packet per node, and delays the appends to
+//! spare followers.
 //!
 //! If node 1 leads and commits with node 2, then node 3 is a *spare*: no commit waits for it. Node
 //! 3 gets its appends in batches, up to [`SPARE_INTERVAL`] late, and so syncs once for many
-//! entries. If node 2 stalls, one commit waits until the interval ends and node 3 receives the
-//! entry.
+//! entries. If node 2 stalls, a commit waits until the interval ends and node 3 receives the entry.
 //!
 //! The first append after a pause is sent at once, so a light load sees no delay.
 

@@ -1,4 +1,4 @@
-//! Totals of the counters that each partition's tables keep.
+//! Totals of the counters, such as hits and evictions, that each partition's tables keep.
 //!
 //! A partition gets new tables when it installs a snapshot or rejoins its group, and their counters
 //! start at zero. A plain sum would then fall, which Prometheus takes for a restart.

@@ -1,6 +1,6 @@
-//! A Bucket's share of the console's Workload view, and its scan for large keys.
+//! A worker thread's data for the web console's Workload view, and its scan for large keys.
 //!
-//! The scan covers the partitions that the Bucket leads. It runs only while a console is watching,
+//! The scan covers the partitions that the thread leads. It runs only while a console is watching,
 //! for a fraction of a millisecond per tick, and rests after each pass.
 
 use super::{Bucket, TICK};

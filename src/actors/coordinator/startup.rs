@@ -1,8 +1,8 @@
-//! The Coordinator's part in the [startup barrier](quorate_cluster::barrier).
+//! The first worker's transaction Coordinator runs the [startup barrier](quorate_cluster::barrier).
 //!
 //! The barrier decides when the node may start serving, but does no I/O. The ReplicaManager
-//! persists each decision before another node learns of it, so that a crash cannot undo an
-//! announcement. For example, once all nodes are connected:
+//! persists a decision before it is announced, so that a crash cannot undo it. For example, once
+//! all nodes of a new cluster are connected:
 //!
 //! ```text
 //! Coordinator   AnnounceReady                               sends Ready to all nodes

@@ -4,8 +4,8 @@
 //! packet. Idle connections must not use up the file descriptors, so each has 2 s for that. Their
 //! number is limited to [`UNAUTHENTICATED_MAX`], plus enough for all members to connect at once.
 //!
-//! At the limit, the network with the most such connections loses its oldest one. A flood from one
-//! network therefore cannot lock out a member on another.
+//! At the limit, the source (an IPv4 address or IPv6 /64) with the most such connections loses its
+//! oldest one. A flood from one source therefore displaces its own connections first.
 
 use super::first_packet::{connect, invalid_data, read_first_packet, write_packet};
 use super::join::answer_join;

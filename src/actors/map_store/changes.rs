@@ -1,4 +1,5 @@
-//! New revisions of the map: the edits of operators and joining nodes, and the controller's steps.
+//! New revisions of the cluster map: the edits of operators and joining nodes, and the steps of the
+//! controller, which moves, splits and merges partitions.
 //!
 //! A node writes one revision at a time, with a compare-and-swap. After a conflict, it applies the
 //! edit again to the revision that won.

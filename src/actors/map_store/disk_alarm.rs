@@ -1,5 +1,5 @@
-//! The disk alarm, which rejects the writes that add data while deletions still have room in the
-//! log.
+//! The disk alarm, which rejects the writes that add data. It starts early, so that the log still
+//! has room for deletions.
 //!
 //! A node exits when its log cannot grow. The cluster can survive that, so one full disk must not
 //! stop all writes. A table rejects new data only if one of its partitions would lose its quorum
@@ -8,8 +8,8 @@
 //! Take replicas on nodes 1, 2 and 3. If only node 3 is nearly full, writes continue. If node 2
 //! also fills up or is down, `SET` fails and `DEL` still works.
 //!
-//! A node repeats its report for as long as its disk is nearly full, and each node decides for
-//! itself.
+//! A node with a nearly full disk broadcasts that periodically. Each node derives the alarm from
+//! these reports.
 
 use super::MapStore;
 use crate::actors::messages::bucket::Pinned;

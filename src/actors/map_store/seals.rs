@@ -1,5 +1,5 @@
 //! The MapStore's part in [splits and merges](quorate_cluster::map::repartition): it runs the
-//! controller's seals, and routes requests to the children as soon as they serve.
+//! seals, and routes requests to the new partitions as soon as they serve.
 //!
 //! A *seal* is the transaction after which the old partitions (the parents) reject all requests for
 //! keys. The new partitions (the children) can elect leaders only after it. So if partition 1

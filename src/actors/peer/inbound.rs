@@ -1,7 +1,7 @@
-//! Incoming packets: each one is validated and forwarded to the actor that handles it.
+//! Packets from another node: each one is validated and forwarded to the actor that handles it.
 //!
-//! An invalid packet closes the link. The commit protocol messages from one read are delivered as a
-//! batch, without being reordered relative to other packets for the same actors.
+//! An invalid packet closes all connections to that node. Consecutive two-phase commit messages are
+//! delivered as a batch, without being reordered relative to other packets for the same actors.
 
 use super::requests::fail;
 use super::{OWN, Peer};

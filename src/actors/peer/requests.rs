@@ -1,9 +1,9 @@
-//! Remote execution of batches: outgoing requests, incoming requests, and the replies given when
-//! the other node is suspected or disconnected.
+//! Remote execution of command batches: outgoing requests, incoming requests, and the replies given
+//! when the other node is unresponsive or disconnected.
 //!
-//! Each batch is answered exactly once. A batch whose link has broken is *in doubt*: the other node
-//! may still execute it. A write in doubt gets `-UNKNOWN` only once the PeerLink reports that the
-//! other node can no longer do so.
+//! Each batch is answered exactly once. A batch in flight when the link breaks is *in doubt*: the
+//! other node may still execute it. A write in doubt gets `-UNKNOWN` only once the other node can
+//! no longer start it, for example because its lease on these requests has expired.
 //!
 //! Suppose node 1 forwards `SET a 1` to node 2, and the link breaks. After an immediate error, the
 //! client could send `SET a 2` to node 2, and the delayed first write could overwrite the second.

@@ -1,4 +1,5 @@
-//! The facts with which a node introduces itself: its incarnation, cluster id and version.
+//! The facts with which a node introduces itself: its incarnation (a number that grows with each
+//! start), cluster id and version.
 //!
 //! The incarnation and the id change in two steps, `store_*` and then `announce_*`. If a node
 //! announced incarnation 8 and crashed before storing it, its next process could use 8 again, and

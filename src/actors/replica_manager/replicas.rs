@@ -1,13 +1,13 @@
 //! This node's replicas: which ones it must hold, their generations, and whether other nodes may
 //! rely on their logs.
 //!
-//! A replica's raft id consists of its node and its *generation*. The generation is new when the
-//! replica is created, and when it may have lost acknowledged writes in a machine crash
-//! ([`UnverifiedReplicas`]). It is persisted before the replica sends any message.
+//! A replica's raft id consists of its node and a number, its *generation*. The generation changes
+//! when the replica is recreated, and usually when it may have lost acknowledged writes in a
+//! machine crash ([`UnverifiedReplicas`]). It is persisted before the replica sends any message.
 //!
-//! Suppose node 3 acknowledges entry 50, and loses power before the sync. Under its old id, it
-//! could elect a leader that lacks entry 50. Instead it announces a new generation to its peers,
-//! and the leader replaces the old member of the group with the new one.
+//! Suppose node 3 acknowledges entry 50 under `durability: interval`, and loses power before the
+//! sync. Under its old id, it could elect a leader that lacks entry 50. Instead it announces a new
+//! generation to its peers, and the leader replaces the old member of the group with the new one.
 
 use crate::actors::messages::link::UpdateHello;
 use crate::actors::messages::{bucket, snapshot_store};

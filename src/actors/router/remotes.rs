@@ -1,5 +1,5 @@
-//! The addresses of the actors that lead to the other nodes. They change with the cluster's
-//! members.
+//! The addresses of the actors that own the connections to the other nodes. They change with the
+//! cluster's members.
 //!
 //! A change replaces the whole table, so readers take no lock. Only the ReplicaManager makes
 //! changes.

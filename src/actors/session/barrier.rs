@@ -1,7 +1,8 @@
-//! Executes the commands that run alone, after all earlier commands have been answered.
+//! Executes *barriers*: commands that run alone, after the connection's earlier commands have been
+//! answered.
 //!
-//! [`Session::execute`] runs any [`Plan`] and appends its reply. It serves a client's barriers, the
-//! commands that follow the commit of an `EXEC`, and the requests behind `SYNC`.
+//! [`Session::execute`] runs any [`Plan`] and appends its reply. It also serves the backup requests
+//! of `SYNC`, and queued commands such as `PUBLISH`, which `EXEC` runs after its commit.
 
 use super::next::Barrier;
 use super::outcome::write_result;

@@ -1,16 +1,16 @@
 //! The executor, which takes a client's commands to their data and returns the replies.
 //!
 //! All sources of commands use it: pipelines, barriers, scripts, `EXEC`, blocked clients and HTTP.
-//! It follows changes of leader, resends the operations that a Bucket has deferred, and waits for a
-//! share of the node's memory before it fetches a large reply.
+//! It follows changes of leader, resends the operations that a leader has deferred, and reserves
+//! memory before it fetches a large reply.
 //!
 //! The caller adds commands to the *round*, an [`InFlight`], which decides the order of requests
-//! and replies. This module does the I/O: each destination has at most one batch in flight, and
-//! transactions that start together share one message.
+//! and replies. This module does the I/O: each worker thread or remote node has at most one of the
+//! round's batches in flight, and transactions that start together share one message.
 //!
-//! For example, a `GET` finds 1 MB, but its client may buffer only 10 KiB. The Bucket *defers* the
+//! For example, a `GET` finds 1 MB, but its client may buffer only 10 KiB. The leader *defers* the
 //! read: it returns only the size. The executor reserves that much of the node's reply budget (a
-//! *share*), and resends the `GET`. A thousand such clients thus cannot exhaust the memory.
+//! *share*), and resends the `GET`. A thousand such clients thus take turns.
 
 use super::outcome::{into_replies, stopping, write_result};
 use super::retry::{may_plan_again, retry_on_leader};

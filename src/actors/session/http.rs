@@ -1,4 +1,4 @@
-//! Single commands received over HTTP, which have no Session.
+//! Single commands received over HTTP, which need no Session (the task of a Redis connection).
 //!
 //! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
 //! count in the statistics.

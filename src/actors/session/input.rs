@@ -1,5 +1,5 @@
-//! The receiving side of a connection: its buffer, its parser, and its share of the node's request
-//! budget.
+//! The receiving side of a connection: its buffer, its parser, and its share of the node's memory
+//! budget for requests.
 //!
 //! Many large requests at once could exhaust the node's memory. So once the header of a 10 MB `SET`
 //! has arrived, the connection reserves a *share* of the budget before it reads the value, which

@@ -4,10 +4,10 @@
 //!
 //! 1. Watch the key, then read its value and its time to live.
 //! 2. Send `RESTORE` to the target, in the format of the target's version.
-//! 3. Delete the key, unless it has changed since step 1.
+//! 3. Delete the key, unless `COPY` was given or the key has changed since step 1.
 //!
-//! A changed key starts again, and replaces the outdated copy on the target. A write that races
-//! with the move thus either reaches the target or stays here.
+//! A changed key starts again (16 attempts at most), and replaces the outdated copy on the target.
+//! A write that races with the move thus either reaches the target or stays here.
 //!
 //! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
 //! another `MIGRATE`, and the target then has the only copy.

@@ -1,7 +1,7 @@
 //! The first steps of a command: parse, authorise and plan. [`request`] shows them in order.
 //!
-//! Nothing here waits. A command is answered at once, joins the [`Executor`]'s round, or
-//! ends the round with the [`Next`] action.
+//! Nothing here waits. A command is answered at once, joins the [`Executor`]'s *round* (the
+//! pipelined commands that run together), or ends the round with the [`Next`] action.
 
 use super::executor::{Executor, Finish, TRANSACTIONS_MAX, can_pipeline_exec};
 use super::guard::{Denied, authorise};

@@ -3,7 +3,7 @@
 //!
 //! Running each call alone would cost a commit per call. So consecutive calls are gathered, with
 //! the ordinary commands on the same partition. In the pipeline `SET a 1`, a script on `a`,
-//! `GET a`, the leader of `a` executes all three in order, and one log entry commits them. A
+//! `GET a`, the leader of `a` executes all three in order, and one log entry can commit them. A
 //! following `GET b` on another partition waits, because the script might write `b`.
 
 use super::outcome::write_result;

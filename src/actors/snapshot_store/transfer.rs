@@ -1,13 +1,14 @@
 //! Streams a snapshot to a replica that is too far behind to catch up from the log.
 //!
-//! The receiver pulls: each request names the offset of the next piece. One piece per node is in
-//! flight at a time. Neither side therefore buffers more than one piece, and a transfer resumes
-//! after a broken link. Messages may be lost, so the sender repeats an unanswered offer.
+//! The receiver pulls: each request names the offset of the next piece. A sender has one piece in
+//! flight per receiving node, which keeps the buffers small. A transfer resumes after a brief
+//! disconnect. Messages may be lost, so the sender repeats an unanswered offer.
 //!
-//! The cluster map limits the rate at which a node sends and receives the snapshots of planned
-//! moves. Two kinds of transfer ignore that limit:
+//! The cluster map limits the rate at which a node sends and receives the snapshots of replicas
+//! that move between nodes. Even in a move, two kinds of transfer ignore that limit:
 //!
-//! - A repair. Until it ends, the partition survives fewer failures than it should.
+//! - A repair, in which a replica is unreachable. Until it ends, the partition survives fewer
+//!   failures than it should.
 //! - A second snapshot for the same replica. The partition is then written faster than the limit
 //!   allows, so the log would overtake every further snapshot too.
 //!
@@ -16,11 +17,12 @@
 //!  receiver               ◀── Want             ◀── Want               ◀── Ended
 //! ```
 //!
-//! The receiver verifies and persists the complete file, and loads it on this thread, so the Bucket
-//! keeps serving. The previous snapshot stays on disk until then, because a restart needs it if the
-//! new one cannot be loaded.
+//! The receiver verifies and persists the complete file, and loads it on the snapshot thread, so
+//! the workers keep serving. The previous snapshot stays on disk until then, because a restart
+//! needs it if the new one cannot be loaded.
 //!
-//! A large replica is freed before its successor is loaded, because both may not fit in memory.
+//! A large replica's old data is freed before the snapshot is loaded, because both may not fit in
+//! memory.
 
 use super::{SnapshotStore, log_error};
 use crate::actors::messages::bucket::Vacate;

@@ -1,5 +1,5 @@
 //! The settings in force on a node: its own configuration, overridden by the values that
-//! `CONFIG SET` has stored with the users.
+//! `CONFIG SET` has stored in the cluster-wide record of the ACL users.
 //!
 //! Settings share the guarantees of [`quorate_acl::lease`]. A worker thread receives a revision's
 //! settings before its lease, and before the node acknowledges the revision. So once

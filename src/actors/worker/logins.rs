@@ -1,11 +1,11 @@
-//! A worker thread's copy of the users, and the authentication state of its clients.
+//! A worker thread's copy of the ACL users, and the authentication state of its clients.
 //!
 //! Connections that never log in, or one greedy user, could fill `maxclients` and lock out everyone
 //! else. A client is therefore *expendable* if it is unauthenticated, or if it took one of the
-//! [reserved slots](SharedSlots) although its user already had many connections.
+//! [last connection slots](SharedSlots) although its user, one of several, already had many.
 //!
 //! Expendable clients may use half of the slots that the other clients leave free. With one thread,
-//! 100 slots and 60 ordinary clients, the 21st expendable client closes the oldest one.
+//! 100 slots and 60 ordinary clients, a 21st expendable client displaces the oldest one.
 
 use super::clients::{ClientEntry, Clients};
 use super::login::UserAccount;

@@ -3,11 +3,12 @@
 //!
 //! A published message is appended at once to the [`OutputBuffer`] of each subscriber on this
 //! thread, and to a [`PublishBatch`] for each node with other subscribers. The first message queues
-//! a [`FlushPubSub`] for the Bucket. The Bucket runs after all Sessions that had input, and flushes
-//! both kinds of buffer.
+//! a [`FlushPubSub`] for the thread's Bucket actor, which then flushes both kinds of buffer.
+//! Messages published in the meantime share that flush.
 //!
 //! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
-//! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
+//! this thread's clients wait, unless that node is unresponsive. Batches in flight when a link
+//! breaks are counted as lost.
 
 use super::backlog::Chunk;
 use super::clients::output::{LARGE_MESSAGE_BYTES, OutputBuffer, Outputs};

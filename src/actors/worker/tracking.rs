@@ -3,11 +3,12 @@
 //!
 //! While any client in the cluster has tracking enabled, partition leaders publish changed keys as
 //! [`TopicKind::Change`] messages. An unreachable node may change keys without notice, so all
-//! cached keys are invalidated when a node is suspected or lost.
+//! cached keys are invalidated when a node stops responding or disconnects.
 //!
 //! A client in broadcast mode receives one message per prefix for the keys of one command. With the
-//! prefix `u:`, `MSET u:1 x u:2 y` must yield one message, even if two leaders report one key each.
-//! A [`Gatherer`] therefore holds a transaction's keys until all have arrived.
+//! prefix `u:`, `MSET u:1 x u:2 y` should yield one message, even if two leaders report one key
+//! each. A [`Gatherer`] therefore holds a transaction's keys until all have arrived, within limits
+//! on time and size.
 
 use super::clients::Clients;
 use super::clients::output::OutputBuffer;

@@ -1,7 +1,7 @@
-//! A worker thread's share of the console's Workload view: hot keys, slow commands and clients.
+//! A worker thread's data for the web console's Workload view: hot keys, slow commands and clients.
 //!
-//! Keys are sampled at the node that receives the command, so each command is seen once, however
-//! many partitions and replicas execute it.
+//! Keys are sampled at the node that receives the command, so a command's weight does not depend on
+//! the number of replicas that execute it.
 
 use super::clock::TICK;
 use quorate_base::ids::{Millis, NodeId, Slot, TABLES, TableIndex};

@@ -1,8 +1,9 @@
 //! The web console: its static files, and the JSON API under `/api/` that they call.
 //!
 //! The views of the cluster come from the Console actor, and most need the permission to run
-//! `INFO`. The key [`browser`] and the [`prompt`] run commands in a Session, under the caller's ACL
-//! rules. [`super::admission`] authenticates every API request, and rejects cross-site requests.
+//! `INFO`. The key [`browser`] and the [`prompt`] run commands as an ordinary client, under the
+//! caller's ACL rules. [`super::admission`] authenticates every API request, and rejects cross-site
+//! requests.
 
 mod assets;
 mod browser;

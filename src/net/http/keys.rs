@@ -1,9 +1,9 @@
 //! Key access over HTTP. Each request is translated to one command, and the command's reply to a
 //! response.
 //!
-//! The client needs the same permissions as for that command. In a table that keeps siblings, `GET`
-//! returns all of a key's values with their causal context. A write that sends the context back
-//! replaces exactly these values.
+//! The client needs the same permissions as for that command. In a table that keeps concurrent
+//! writes as *siblings*, a `GET` under `/tables/` returns all of a key's values, and a causal
+//! context that identifies them. A write that sends the context back replaces exactly these values.
 
 use super::budget::BodyReservation;
 use super::error::HttpError;

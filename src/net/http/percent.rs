@@ -1,8 +1,8 @@
 //! Percent-decoding of keys and values in paths and query strings.
 //!
-//! URL crates decode to text and tolerate invalid escapes. Keys are arbitrary bytes, and a mistyped
-//! escape would silently name a different key, so this module decodes to bytes and rejects invalid
-//! escapes.
+//! Common URL decoders produce text or tolerate invalid escapes. Keys are arbitrary bytes, and a
+//! mistyped escape would silently name a different key, so this module decodes to bytes and rejects
+//! invalid escapes.
 
 /// Decodes a path segment. Returns `None` if a `%` is not followed by two hexadecimal digits.
 pub(super) fn decode(text: &str) -> Option<Vec<u8>> {

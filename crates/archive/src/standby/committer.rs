@@ -1,5 +1,5 @@
-//! Applies changes to the standby, exactly once and without showing a state that the primary never
-//! had.
+//! Applies the primary cluster's writes to a standby cluster, exactly once and without showing a
+//! state that the primary never had.
 //!
 //! Each batch of changes commits together with a compare-and-swap of the [`StandbyCheckpoint`], the
 //! standby's position in the archive. Suppose that a batch with `INCR n` replaces checkpoint 7
@@ -7,8 +7,8 @@
 //! `n` grows only once.
 //!
 //! A batch normally ends at a state that the primary had. If the next such state is too far away
-//! for one transaction, as during the first load, the batch also makes all partitions reply
-//! `-LOADING`. Reads resume once a batch reaches such a state.
+//! for one transaction, as during the first load, the batch also makes the standby's durable
+//! partitions reply `-LOADING`. Reads resume once a batch reaches such a state.
 
 use super::routing::{GatheredKeys, PartitionBatches, PartitionLayout};
 use super::shadows::CatalogCopy;

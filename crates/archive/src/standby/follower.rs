@@ -1,12 +1,12 @@
-//! Reads an archive into a standby, from cut to cut.
+//! Reads the primary cluster's archive into a standby cluster, from cut to cut.
 //!
 //! A *cut* is a consistent state of all the primary's partitions, and not every segment of the log
 //! ends at one. The follower applies a segment only once the next cut is stored. If segment 8 has
 //! half of a transaction and the cut is in segment 9, it waits for 9. Otherwise the loss of the
 //! primary could leave the standby with that half for good.
 //!
-//! Where the log is *broken*, by a gap, a lost object or a promotion, the follower loads the
-//! snapshots again.
+//! Where the log is *broken*, by missing entries, a lost object or a change of primary, the
+//! follower loads the snapshots again.
 
 use super::committer::{AppliedCut, Committer, LocalCluster};
 use super::shadows::{

@@ -1,11 +1,12 @@
-//! Divides changes among the standby's partitions.
+//! Divides *changes*, the primary cluster's writes, among a standby cluster's partitions.
 //!
 //! Most changes have one key. But `SMOVE a b m` is a single change if the primary has both keys in
 //! one partition, and the standby may have them in two.
 //!
-//! Such keys are *gathered*: the follower fetches copies of them, and runs their changes on the
-//! copies. If `m` moves, it sends `SREM a m` to one partition and `SADD b m` to the other. For a
-//! command that cannot be divided like this, such as `SUNIONSTORE`, it sends the final value.
+//! Such keys are *gathered*: the node that replays the changes fetches copies of them, and runs
+//! their changes on the copies. If `m` moves, it sends `SREM a m` to one partition and `SADD b m`
+//! to the other. For a command that cannot be divided like this, such as `SUNIONSTORE`, it sends
+//! the final value.
 //!
 //! The copies stay current without locks, because nothing else writes to a standby.
 

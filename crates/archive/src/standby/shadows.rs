@@ -1,15 +1,15 @@
-//! The *shadows* of the primary's strong partitions: replicas without the clients' keys.
+//! *Shadows*: a standby's replicas of the primary cluster's Raft partitions, without client keys.
 //!
 //! A log also contains writes that never took effect, such as the prepare of an aborted
-//! transaction. A shadow applies the log with the replicas' own code, and records the writes that a
-//! replica would have made. It keeps only the open transactions and the catalog, so its size does
-//! not depend on the data.
+//! transaction. A shadow applies the log with the replicas' own code, and records the *changes*:
+//! the writes that a replica would have made. It keeps transaction state and metadata such as
+//! users, so it does not grow with the number of keys.
 //!
-//! The changes of different partitions can be applied in any order, unless a table moves between
-//! them. Suppose that table 3 is flushed in partition 1, moves to partition 5, and gets a key
-//! there. Applying the flush last would delete that key. So when a shadow meets a table that is new
-//! to it, it *defers* all further changes until the next cut, the point at which all shadows have
-//! reached the same instant.
+//! Order across partitions matters only after a split or merge, or if an emptied table (a Redis
+//! database) moves between them. Suppose that table 3 is flushed in partition 1, moves to partition
+//! 5, and gets a key there. Applying the flush last would delete that key. So when a shadow meets a
+//! table that is new to it, it *defers* all further changes until the next cut, the point at which
+//! all shadows have reached the same instant.
 
 use crate::manifest::{Catalog, Chain, Manifest};
 use crate::replay::query;

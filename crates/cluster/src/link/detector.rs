@@ -1,13 +1,14 @@
 //! The failure detector of an established link: it decides when the peer is suspected or lost.
 //!
-//! Pings go out regularly, and a pong shows that both directions work. Neither suspicion nor loss
-//! proves that the peer's process has exited; only a refused connection or a newer incarnation
-//! does.
+//! A link has a *control* connection for pings, one for *snapshots*, and *data* connections between
+//! worker threads. All but the first carry keepalives. A pong shows that both directions work.
+//! Neither suspicion nor loss proves that the peer's process has exited.
 //!
 //! - After an election timeout (at most 2 s) without a pong, the peer is *suspected*. Requests are
-//!   rerouted and the peer's unlogged locks are released, but the connections stay open.
-//! - While a data connection is stalled, pongs do not count. A hung worker thread thus leads to
-//!   suspicion too, although another thread sends the pongs.
+//!   rerouted and the locks of the peer's unprepared transactions are released, but the connections
+//!   stay open.
+//! - While a data connection is silent for two ping intervals or more, pongs do not count. A hung
+//!   worker thread thus leads to suspicion too, although another thread sends the pongs.
 //! - If a connection delivers nothing for [`SILENCE_MS`], the peer is *lost*. The link is closed
 //!   and redialled.
 //!

@@ -1,5 +1,5 @@
-//! The serving lease: a node executes a peer's request only while the peer certainly still waits
-//! for the response.
+//! The serving lease: a node starts a peer's request only while the peer certainly still waits for
+//! the response.
 //!
 //! Suppose that node 1 forwards `SET k 1` to node 2, and abandons the request after a timeout. The
 //! client then writes `SET k 2`. If node 2 executed the delayed request now, it would overwrite the

@@ -5,7 +5,8 @@
 //! burst of [`BURST_MAX`], and then to one per second. The next logged message reports how many
 //! exceeded that rate.
 //!
-//! The history is cleared when the link comes up, so a problem that recurs is logged again.
+//! The history is cleared when the link to the peer is established, so a problem that recurs is
+//! logged again.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,9 @@
-//! The clock of a link's timeouts, which counts the time for which this process has run.
+//! The clock for the timeouts of a link to another node. It counts the time for which this process
+//! has run.
 //!
 //! A process that was paused has sent no pings, and must not blame its peer for the missing pongs.
-//! A gap between two ticks therefore counts as one ping interval at most, so a peer is suspected
-//! only after it has missed several pings.
+//! A gap between two timer ticks is therefore capped at one ping interval, or 50 ms if that is
+//! longer.
 
 use super::TICK_MS;
 

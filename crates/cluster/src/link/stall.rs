@@ -1,8 +1,8 @@
-//! Detection of a data connection that delivers nothing.
+//! Detection of a connection between two nodes' worker threads that delivers nothing.
 //!
 //! The worker thread at each end sends a keepalive once per ping interval, so silence means that
-//! the connection has stalled or that the other worker is hung. Silence is counted in this end's
-//! own ticks. A pause of this thread therefore counts as one interval at most.
+//! the connection has stalled or that the other worker is busy or hung. Silence is counted in this
+//! end's own timer ticks. A pause of this thread therefore counts as one interval at most.
 
 use super::detector::SILENCE_MS;
 use quorate_base::rules::{Rule, enabled};

@@ -1,7 +1,8 @@
-//! Validation of a peer's handshake, whether it opens a dial or responds to one.
+//! Validation of a peer's handshake, on an incoming or an outgoing connection.
 //!
-//! The order of the checks matters. Incarnations and generations have a meaning only within one
-//! cluster, so they are compared only if the cluster ids are equal.
+//! The order of the checks matters. An *incarnation* identifies one run of a node's process. It has
+//! a meaning only within one cluster, so incarnations are compared only if the cluster ids are
+//! equal.
 
 use crate::barrier::Hello;
 use quorate_base::ids::{Incarnation, NodeId};

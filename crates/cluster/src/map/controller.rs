@@ -1,8 +1,9 @@
 //! The controller, which takes the cluster towards the planned placement, one revision of the
 //! cluster map at a time.
 //!
-//! It runs on the node that leads the catalog, and that node can fail in the middle of a move.
-//! Every step is therefore stored in the map before it starts, so a successor needs no other state.
+//! It runs on the node that leads the *catalog*, the partition that stores the map. That node can
+//! fail while a replica is moving. Every step is therefore stored in the map before it starts, so a
+//! successor needs no other state.
 //!
 //! A deposed controller may still be running. If nodes 1 and 2 both derive a revision 8 from
 //! revision 7, only one passes the catalog's compare-and-swap, so no conflicting moves start.

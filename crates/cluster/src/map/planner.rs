@@ -1,7 +1,8 @@
 //! The planner: a pure function from the cluster map to the placement that it should have.
 //!
-//! The plan starts from the current placement, including the moves in progress, and changes as
-//! little as possible. It treats each storage class separately:
+//! The plan starts from the current placement, including the moves in progress, and tries to move
+//! few replicas. It handles one *storage class* at a time, which is a group of tables with the same
+//! replication and durability settings:
 //!
 //! 1. **Repair.** Replace the replicas on leaving and dead nodes, and the replicas that put too
 //!    many into one zone. Add or remove replicas until each partition has its class's number.
@@ -12,19 +13,20 @@
 //!    for a small one.
 //!
 //! The plan cannot move replicas back and forth. Each move of steps 3 and 4 reduces the sum of the
-//! nodes' squared replica counts or, with equal counts, of their squared sizes. No step fills a
-//! node so far that it needs relief. A replica without a valid destination stays where it is.
+//! nodes' squared replica counts or, with equal counts, of their squared sizes. None of the four
+//! steps fills a node so far that it needs relief. A replica without a valid destination stays
+//! where it is.
 //!
 //! Steps 3 and 4 skip a partition that still lacks replicas. For example, node 1 grows into a
 //! cluster of three, and only node 2 has joined so far. Balancing would move the only copy of half
 //! of the data to node 2.
 //!
-//! A cache grows until its node is full, so the keys that it may evict do not count towards the
-//! node's capacity, unless the disk limits that capacity. They do count in step 4, and the planner
-//! prefers a destination that need not evict.
+//! A table with eviction grows until its node is full, so its evictable keys count towards the
+//! node's capacity only if the disk, not memory, limits it. They do count in step 4, and the
+//! planner prefers a destination that need not evict.
 //!
-//! The replicas of an eventual table are separate partitions. The planner treats them as the
-//! replicas of one partition.
+//! In an eventually consistent table, each replica of a slot range has its own partition id. The
+//! planner treats them as one partition.
 
 mod leaders;
 

@@ -1,6 +1,5 @@
-//! The steps of a split or merge. Both replace adjacent *parents* with *children* that have the
-//! same slots and the same nodes, so no key crosses the network once the parents are on these
-//! nodes.
+//! The steps of a split or merge of partitions. Both replace *parents* with *children* that cover
+//! the same slots. Each node builds the children from its own replicas of the parents.
 //!
 //! A parent and its child must never both accept writes for a slot. The parent is therefore
 //! *sealed*, which ends its writes for good, before the child serves. For example, partitions 1 and

@@ -1,4 +1,5 @@
-//! The decisions to split and merge partitions, and to move a leader to its clients.
+//! The decisions to split and merge partitions, and to move a leader to the node that its clients
+//! use.
 //!
 //! Every five seconds, each node reports the CPU usage of its threads and a sample of its clients'
 //! requests. A sample has the lowest and the highest slot of one request. The samples thus show
@@ -10,11 +11,13 @@
 //! - **CPU.** A partition may split if its thread stays at or above `cpu_percent` for 15 s.
 //!   Neighbours may merge if their peaks, over 25 hours by default, add up to at most half of that.
 //! - **Requests across partitions.** A split for CPU needs a boundary that at most 12% of the
-//!   requests would cross. Partitions may merge if at least 30% cross one for `merge_after`.
-//! - **Size of the tables.** Tables above `spread_above` get a target size for their partitions, if
-//!   there are more nodes than replicas. They lose it below half of `spread_above`.
-//! - **Size of a partition.** Above `spread_above`, a partition splits at 1.5 times the target. A
-//!   merged one may have at most 2/3 of the target.
+//!   requests would cross. Partitions may merge if at least 30% span partitions for the duration
+//!   `merge_after`.
+//! - **Size of the tables.** Tables that share partitions are spread over all nodes once they
+//!   exceed `spread_above` in total, if there are more nodes than replicas per partition. Size
+//!   limits their merges until they shrink to half of that.
+//! - **Size of a partition.** Spreading sets a target size. A partition splits at 1.5 times the
+//!   target, and a merged one may have at most 2/3 of it.
 //!
 //! Merges use the peak CPU usage because a cluster that is temporarily slow looks idle, and merging
 //! would slow it down further.

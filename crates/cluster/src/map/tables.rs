@@ -1,14 +1,14 @@
-//! Changes of the tables while the cluster serves.
+//! Online changes of the *schema*: the settings and partitions of the tables (Redis databases).
 //!
 //! A table that has keys keeps its partitions, and only their settings change. An empty table can
-//! move to another storage class, which has other partitions.
+//! move to other partitions, for example to get another kind of replication.
 //!
 //! Nodes adopt a new map at different times. If node 1 already used the table's new partitions
 //! while node 2 wrote a key to the old ones, that key would be lost. So the table is *closed*
 //! first, and rejects all commands until the change ends:
 //!
-//! 1. `Closing`: every node closes the tables, and starts syncing each class that the new schema
-//!    syncs. It finishes its earlier requests, and syncs its log.
+//! 1. `Closing`: every node closes the moving tables, finishes its earlier requests, and syncs its
+//!    log. From now on, it also syncs writes to disk wherever the new schema requires that.
 //! 2. `Verifying`: all leaders check that the closed tables are empty. A key cancels the change.
 //! 3. `Opening`: every node adopts the new schema, and creates its partitions. The tables open when
 //!    these partitions have leaders and all their replicas.

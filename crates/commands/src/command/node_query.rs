@@ -1,8 +1,10 @@
-//! Queries that a session sends to all worker threads of its node.
+//! Requests that a client's session makes of its node, such as `SHUTDOWN` or a query of all worker
+//! threads.
 //!
 //! Each worker thread knows only its own clients. A node-wide command such as `CLIENT LIST`,
-//! `SLOWLOG GET` or `CLIENT PAUSE` therefore returns a [`NodeQuery`]. The session sends the
-//! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply.
+//! `SLOWLOG GET` or `CLIENT PAUSE` therefore returns a [`NodeQuery`]. The session sends that
+//! query's [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one
+//! reply.
 
 use super::FullNameFn;
 use super::client::ClientInfo;

@@ -1,8 +1,8 @@
-//! The tables that a connection has written to, for `WAIT` and `WAITAOF`.
+//! The tables (Redis databases) that a connection has written to, for `WAIT` and `WAITAOF`.
 //!
-//! A write is acknowledged only after it meets its table's guarantee. Both commands therefore reply
-//! at once, with the weakest guarantee among the tables that the connection wrote to since its
-//! previous `WAIT` or `WAITAOF`.
+//! A write is acknowledged only after it is as replicated and durable as its table guarantees. Both
+//! commands therefore reply at once, with the weakest guarantee among the tables that the
+//! connection wrote to since its previous `WAIT` or `WAITAOF`.
 //!
 //! A script counts as a write to the table that was selected when it was called, and to every other
 //! table that its transaction changed.

@@ -6,7 +6,7 @@
 //! | Long string | `SETRANGE` for each piece |
 //! | Small collection | `RESTORE-NATIVE` |
 //! | Large collection | `RESTORE-NATIVE` for each piece |
-//! | Record of an eventual table | `V.MERGE` |
+//! | Any value of an eventually consistent table | `V.MERGE` |
 //!
 //! Every command is idempotent, so the caller may retry any command whose outcome is unknown. The
 //! caller must revoke the first attempt (`CLUSTER FENCE`) before the key can expire, or a late

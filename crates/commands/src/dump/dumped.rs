@@ -1,7 +1,7 @@
 //! Decodes a value in one of Redis's formats into its elements.
 //!
-//! `RESTORE` decodes a value whole. An import decodes a large value in *parts* of bounded size,
-//! each of which is a smaller value of the same type.
+//! `RESTORE` decodes a value whole. The import of an RDB file decodes a large value in *parts* of
+//! bounded size, each of which is a smaller value of the same type.
 
 pub(super) mod read_stream;
 

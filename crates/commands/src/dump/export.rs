@@ -5,12 +5,12 @@
 //! into the file. Its driver only performs each [`ExportStep`]. `admin export` drives it over a
 //! client connection, and `SYNC` inside a node.
 //!
-//! - Images are read one after another, and no chunk is read while output is waiting. The export
-//!   therefore holds a few chunks and one whole value, because a value's length precedes its
-//!   elements in the file.
+//! - Images are read one after another, and reading does not advance while output waits for the
+//!   driver. The export therefore holds a few chunks and one whole value, because a value's length
+//!   precedes its elements in the file.
 //!
-//! - Each replica of an eventual partition has its own image. These images are read consecutively
-//!   and merged, so the export holds one such partition in memory at a time.
+//! - Each replica of an eventually consistent partition has its own image. These images are read
+//!   consecutively and merged, so the export holds one such partition in memory at a time.
 //!
 //! - A partition drops an image that is not read for 30 s. The export therefore *refreshes* the
 //!   unfinished images regularly, by reading their next chunk without advancing.

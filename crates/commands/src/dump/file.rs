@@ -1,4 +1,5 @@
-//! Writes an RDB file, and records the data that its target cannot represent.
+//! Writes an RDB file, and reports the data that the target Redis or Valkey version cannot
+//! represent.
 //!
 //! ```text
 //! file  | header | metadata | libraries | table | key | key | table | .. | ff | CRC-64 (8) |
@@ -6,7 +7,8 @@
 //! key   | fc | expiry (8) | type | name | value |            the first two are optional
 //! ```
 //!
-//! A table may be selected any number of times, so keys can be written in any order.
+//! Sizes are in bytes. A table (a Redis database) may be selected any number of times, so keys can
+//! be written in any order.
 
 use super::libraries::read_libraries;
 use super::payload::{FOOTER_BYTES, PayloadWriter};

@@ -1,8 +1,8 @@
-//! Reads the lengths and strings of a payload or an RDB file, as [`payload`](mod@super::payload)
-//! describes them.
+//! Reads the lengths and strings of a `DUMP` payload or an RDB file, as
+//! [`payload`](mod@super::payload) describes them.
 //!
-//! No length alone causes an allocation. A buffer grows as its bytes arrive, so a
-//! corrupt length ends in a failure at the end of the input.
+//! No length alone causes an allocation. A buffer grows in steps as its bytes arrive, so a corrupt
+//! length in a short input cannot exhaust memory.
 
 use super::crc64::{self, crc64};
 use super::lzf::{BACK_MAX, decompress};

@@ -17,8 +17,9 @@
 //! f1 f2 f3 f4               an integer of two, three, four or eight bytes
 //! ```
 //!
-//! Servers disagree about the size of the trailing length for three entry sizes, and crash on the
-//! other form. Writers avoid such entries where they can: see [`is_disputed`].
+//! For three entry sizes, Redis 8.8 and Valkey 9.1 write a shorter trailing length than earlier
+//! versions. A server can crash on the form that it does not write. Writers avoid such entries
+//! where they can: see [`is_disputed`].
 
 use quorate_store::packed::{DIGITS_MAX, Element};
 

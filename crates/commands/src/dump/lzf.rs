@@ -1,4 +1,4 @@
-//! Marc Lehmann's LZF compression, which payloads use for long strings.
+//! Marc Lehmann's LZF compression, which `DUMP` payloads use for long strings.
 //!
 //! ```text
 //! 000nnnnn                     n + 1 literal bytes follow

@@ -5,9 +5,9 @@
 //! ```
 //!
 //! The first byte of a length selects its size: 6, 14, 32 or 64 bits. For a string, that byte may
-//! instead mark an integer or compressed data ([`lzf`](super::lzf)). As in Redis, a string that
-//! parses as a 32-bit integer is written as an integer, and a string longer than 20 bytes is
-//! compressed if that saves space.
+//! instead mark an integer or compressed data ([`lzf`](super::lzf)). As in Redis, a string that is
+//! the canonical decimal form of a 32-bit integer is written as an integer, and a string longer
+//! than 20 bytes is compressed if that saves more than a few bytes.
 
 use super::crc64::crc64;
 use super::lzf::Compressor;

@@ -1,5 +1,5 @@
-//! Tests of one invariant: any state that commands can create survives a snapshot, a backup, and
-//! `DUMP` followed by `RESTORE`.
+//! Tests of one invariant: any value that commands can create survives a snapshot and a backup. It
+//! also survives `DUMP` and `RESTORE`, if `RESTORE` supports its table and size.
 //!
 //! The property tests run random commands with extreme arguments, and restore mutated payloads
 //! between them. Set `PROPTEST_CASES` for a longer run.

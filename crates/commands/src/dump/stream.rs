@@ -1,5 +1,5 @@
-//! The payload format of streams: blocks of entries, then the stream's metadata, then its consumer
-//! groups.
+//! The `DUMP` and RDB format of streams: blocks of entries, then the stream's metadata, then its
+//! consumer groups.
 //!
 //! A block is a listpack, keyed by the id of its first entry. It begins with the counts of live and
 //! deleted entries and the field names of the first entry. Entries with the same fields omit the

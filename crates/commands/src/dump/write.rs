@@ -1,8 +1,9 @@
 //! Serialises values for `DUMP` and for RDB files, in the formats of Redis 7.0. Every later version
-//! reads them. Only a value that needs a later format uses it, and only if the target reads it.
+//! reads them. Only a value that needs a later format uses it, and only if the target server
+//! version reads it.
 //!
 //! Each `write_` function appends a value without its type code, and returns the code. In a file,
-//! the key lies between the two.
+//! the key lies between the code and the value.
 
 use super::code;
 use super::intset::write_intset;

@@ -1,8 +1,8 @@
-//! Commands on eventual tables whose values are CRDTs (`conflict: merge`).
+//! Commands on eventually consistent tables whose values are CRDTs (`conflict: merge`).
 //!
-//! Each command runs on an ordinary value that is materialised from the key's record in a scratch
-//! table. The difference between the old and the new value is then applied to the record's
-//! *pieces*: its members, fields and counter contributions.
+//! A command runs on a temporary string, set or hash that is built from the key's CRDT state. The
+//! difference between the old and the new value is then applied to that state's *pieces*: its
+//! members, fields and counter contributions.
 
 use super::{held, write};
 use crate::call::Call;

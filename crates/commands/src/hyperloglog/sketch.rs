@@ -1,5 +1,5 @@
-//! HyperLogLog sketches, which estimate the number of distinct elements to within about 1% in at
-//! most 12 KiB.
+//! HyperLogLog sketches, which estimate the number of distinct elements with a standard error of
+//! 0.81%, in up to about 12 KiB.
 //!
 //! An element's hash selects one of 16,384 *registers*. The element's *rank* is the position of the
 //! lowest set bit in the rest of the hash. Each register stores the highest rank that it has seen,
@@ -29,7 +29,7 @@
 //! ```
 //!
 //! Runs are merged, and sketches become dense, by the same rules as in Redis. The same elements in
-//! the same order therefore produce the same bytes.
+//! the same order therefore produce the same register bytes.
 
 /// The number of registers in a sketch.
 pub(crate) const REGISTERS: usize = 1 << REGISTER_BITS;

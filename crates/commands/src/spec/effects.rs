@@ -1,10 +1,11 @@
 //! Script effects: the writes of a script, encoded as operations for the log. Replicas apply the
 //! effects and never run Lua.
 //!
-//! An effect is a command that the script called, with the timestamp at which it ran on a copy of
-//! its keys. The keys do not change before the effect is applied, so replaying the command at that
-//! timestamp gives the same result. If values moved between partitions, the effect carries the
-//! key's new state instead.
+//! An effect is usually a command that the script called, with the timestamp at which it ran on a
+//! copy of its keys. The keys do not change before the effect is applied, so replaying the command
+//! at that timestamp gives the same result. A `STATE` effect carries a key's new value and keyspace
+//! events instead, for example after a `RENAME` across partitions. A `POSTPONE` effect extends the
+//! TTLs that a long script has set.
 //!
 //! The first argument of an effect is a 10-byte header. Sizes are in bytes:
 //!

@@ -1,7 +1,7 @@
 //! A blocked client's pop together with its [guards](crate::waits), as one operation.
 //!
-//! `BLPOP a b` may pop from `b` only while `a` is empty. If both keys are in one partition, that needs no
-//! transaction.
+//! `BLPOP a b` may pop from `b` only while `a` is empty. A guard checks that. If both keys are in
+//! one partition, the check and the pop need no transaction.
 
 use super::Redis;
 use crate::argv::Argv;

@@ -1,11 +1,14 @@
-//! The *changes* that a standby extracts from its primary's log, and the operations that apply them.
+//! The *changes* that a standby cluster extracts from its primary cluster's log, and the operations
+//! that apply them.
 //!
 //! A change is a write with the time at which the primary ran it. Suppose that a counter expires at
-//! second 10, and that the primary increments it at second 9. A standby that gets there at second
-//! 12 must still find the counter. The standby's partitions therefore have a *hold*, which suspends
-//! expiry, and only changes make keys expire.
+//! second 10, and that the primary increments it at second 9. A standby that applies the increment
+//! at second 12 must still find the counter. The standby's partitions therefore have a *hold*,
+//! which suspends expiry, and only changes make keys expire.
 //!
-//! The first argument of a change has the time, and whether the primary had a hold itself. Sizes are in bytes:
+//! The first argument of a change has the time, and whether the primary had a hold itself. Within a
+//! slot range, `CLEAR` flushes tables (Redis databases), `SWAP` exchanges two, and `PURGE` deletes
+//! their expired keys. Sizes are in bytes:
 //!
 //! ```text
 //! opcode of a command   | time, 8 | hold, 1 |  the command's arguments ..

@@ -2,10 +2,10 @@
 //!
 //! If the streams are in several partitions, each partition reads its own ([`Split::Streams`]) and
 //! receives the options that precede the keys. If one part of an `XREADGROUP` fails, the others are
-//! rolled back, so no entry is marked as delivered without reaching the client.
+//! rolled back, so the failed command marks no entry as delivered.
 //!
-//! These handlers never block. With `BLOCK`, they reply as if the timeout had expired. The code
-//! that blocks clients gets the timeout and the streams from [`XreadRequest`].
+//! These handlers never block. With `BLOCK` and nothing to read, they reply as if the timeout had
+//! expired. The code that blocks clients gets the timeout and the streams from [`XreadRequest`].
 //!
 //! [`Split::Streams`]: crate::spec::Split::Streams
 

@@ -1,8 +1,8 @@
 //! `XDELEX` and `XACKDEL`, which delete entries with regard to the consumer groups.
 //!
 //! `XDEL` leaves a deleted entry in the groups' pending lists, and also deletes entries that a
-//! group has not read. These commands take a rule for such references. They reply with one
-//! [`IdOutcome`] per ID.
+//! group has not read. These commands take a rule for such entries: `KEEPREF`, `DELREF` or `ACKED`.
+//! They reply with one [`IdOutcome`] per ID.
 
 use super::parse_id;
 use crate::call::Call;

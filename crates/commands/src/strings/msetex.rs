@@ -1,7 +1,7 @@
 //! `MSETEX`, which sets several keys with one expiry, optionally only if all or none of them exist.
 //!
-//! Across partitions it runs in two steps, so that the old values stay where they are: an `EXISTS`
-//! for each key, and then a `SET` for each key.
+//! Across partitions it is a transaction of two steps: an `EXISTS` for each key and then, if the
+//! condition holds, a `SET` for each key. The coordinator thus need not fetch the old values.
 
 use super::{SetOptions, When, options};
 use crate::argv::integer;

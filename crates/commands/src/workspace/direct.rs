@@ -1,7 +1,7 @@
-//! Runs a script's commands directly on the tables of a replicated partition's leader.
+//! Runs a script's commands directly on a partition leader's data, instead of on copies of keys.
 //!
-//! Each command runs once, and is recorded unchanged if it has written anything. All of them have the same
-//! timestamp, so the followers replay them like a client's commands.
+//! The leader can undo the writes if the run aborts. Each command that has changed data is logged
+//! as it is. All have the same timestamp, so the followers replay them like a client's commands.
 
 use super::{AbortReason, Workspace};
 use crate::command::Spec;

@@ -1,8 +1,9 @@
-//! Limits the time needed to replay a script's effects.
+//! Limits the time needed to replay a script's *effects*, the write commands that it logs.
 //!
 //! Every replica replays the effects without yielding its worker thread. If that would take too
 //! long, the final states of the written keys are logged instead, where that is possible and
-//! cheaper. A script fails if neither form is fast enough.
+//! cheaper. A script fails if the remaining effects would take over 3 s, not counting the slowest
+//! command.
 
 use super::Workspace;
 use crate::codes;

@@ -1,13 +1,14 @@
 //! Runs a script's multi-key commands.
 //!
-//! Each effect must be replayable in one partition at one timestamp, so the recorded effects depend
-//! on the command and its keys:
+//! A script's writes are logged as *effects*. Each must be replayable in one partition at one
+//! timestamp, but the script may have read its keys at different timestamps. The first matching row
+//! applies, except that `SORT .. STORE` with key patterns always uses the last:
 //!
 //! | Case | Recorded effects |
 //! | --- | --- |
 //! | All keys share a partition and a timestamp | The command itself |
 //! | The keys are independent (`DEL`, `MSET`) | One command per key |
-//! | An element moves (`LMOVE`) | The command's follow-up operations: a pop and a push |
+//! | It splits into single-key reads, then writes (`LMOVE`) | The writes: a pop and a push |
 //! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
 use super::{AbortReason, Workspace};

@@ -1,7 +1,7 @@
-//! Runs a script's whole-table commands, such as `DBSIZE`, `KEYS` and `FLUSHDB`. These lock all
-//! partitions of the table.
+//! Runs a script's whole-database commands, such as `DBSIZE`, `KEYS` and `FLUSHDB`. These lock all
+//! partitions of the database.
 //!
-//! The partitions reply with their state from before the script. This module corrects those replies
+//! The partitions reply with their state from before the script. This module corrects the replies
 //! for the script's uncommitted changes.
 
 use super::{AbortReason, Workspace};

@@ -2,13 +2,14 @@
 //!
 //! A rolling restart stops the next node as soon as the previous one is ready. A node with an empty
 //! disk can forward commands within a second, but its replicas count for no quorum until they have
-//! been copied. If it were ready by then, replacing two disks in a row would lose most partitions.
+//! been copied. If it were ready by then, replacing two disks in a row could cost partitions their
+//! quorum.
 //!
-//! | A replica that | Fails the check `replicas` |
+//! | A replica that | Fails the readiness check `replicas` |
 //! | --- | --- |
 //! | Replaces a lost voter | Until it votes |
-//! | Lags after a restart, or is an empty copy of an eventual table | Until it has caught up, while its sources are reachable |
-//! | Arrives or leaves in a move, or stays a learner after `admin recover` | Never, because no quorum counts on it |
+//! | Lags after a restart, or is an empty copy of an eventually consistent table | Until it has caught up, while the replicas it copies from are available |
+//! | Is being moved between nodes, or stays a learner after `admin recover` | Never, because no quorum counts on it |
 //!
 //! The second row applies only until the node first catches up after its start. A burst of writes
 //! or a new table thus cannot take all nodes out of a load balancer. Nor can a partition that has

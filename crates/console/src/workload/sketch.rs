@@ -3,9 +3,10 @@
 //! **Sampling.** Each command is sampled with probability `1 / period`, and a sample counts for
 //! `period` commands. The gap to the next sample is drawn in advance from a geometric distribution,
 //! so a batch without a sample costs one subtraction, and a pipeline that repeats every few
-//! commands cannot fall into step with the sampling. The period follows the load:
+//! commands cannot fall into step with the sampling. The period follows the load. For single-key
+//! commands, the rates are roughly:
 //!
-//! | Key accesses per second | Samples per second | While a console is watching |
+//! | Key accesses per second | Samples per second | While the web console shows hot keys |
 //! | --- | --- | --- |
 //! | Up to 200 | All | All |
 //! | Up to 25,600 | 200 | All, up to 2,500 |

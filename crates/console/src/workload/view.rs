@@ -1,9 +1,9 @@
-//! The Workload view as JSON, limited to what one user may see.
+//! The web console's Workload page as JSON, limited to what one user may see.
 //!
 //! Each panel requires permission to run a related command, such as `INFO` or `SLOWLOG GET`. A key
 //! is listed only if the user may read it. Any argument of a slow command can contain a key's name,
-//! so a user who may not read all keys sees only the command's name, and its first argument if that
-//! is a readable key.
+//! so only a user who may read all keys sees all arguments. Other users see the command's name, and
+//! its first argument if that is a readable key.
 
 use super::{ClusterWorkload, KeyPrefix, KeyRanking, LISTED_MAX, NodeWorkload, SlowCommand};
 use crate::text::{KeyName, escape};

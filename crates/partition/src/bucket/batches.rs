@@ -1,9 +1,9 @@
 //! The execution of a batch of operations.
 //!
-//! A batch runs in passes: prefetch the hash slots, the items and the collection contents, then
-//! execute. Its cache misses thus overlap, which is the largest single gain on the hot path. An
-//! operation that waits for a lock, or whose reply waits for the log, leaves a *hole* in the
-//! batch's replies. The batch is parked until all holes are closed.
+//! A batch runs in passes: prefetch the keys' hash table entries, their values and the collection
+//! contents, then execute. Its CPU cache misses thus overlap. An operation that waits for a lock,
+//! or whose reply waits for the log, leaves a *hole* in the batch's replies. The batch is set aside
+//! until every hole has its final reply.
 
 use super::admission::admit_op;
 use super::parking::ParkedBatch;

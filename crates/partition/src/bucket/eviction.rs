@@ -1,8 +1,8 @@
-//! Eviction in the partitions that a Bucket leads. [`super::memory`] explains how much is evicted,
-//! and [`quorate_store::eviction`] explains which keys.
+//! Eviction in the partitions that one worker thread leads. [`super::memory`] explains how much is
+//! evicted, and [`quorate_store::eviction`] explains which keys.
 //!
-//! A round of eviction runs at the start of every flush, so the removals share their log entry with
-//! the writes that arrived together with them.
+//! A round of eviction runs just before the thread proposes its pending writes to raft, so a
+//! partition's removals and writes can share a log entry.
 
 use super::PartitionSet;
 use super::memory::{MemoryLimits, MemoryUsage, OVERDRAFT_PART, scale};

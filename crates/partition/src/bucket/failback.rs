@@ -4,9 +4,9 @@
 //! looks healthy, yet it loses leadership at the first write. Two rules keep leadership away from
 //! it:
 //!
-//! 1. **Probes.** The acting leader appends an empty entry every second. The preferred node passes
-//!    if it acknowledges the entry within a third of an election timeout after the entry commits.
-//!    The limit is relative to the quorum, so equally slow disks all pass.
+//! 1. **Probes.** The current leader appends an empty entry at most once a second. The preferred
+//!    node passes if it acknowledges the entry within a third of an election timeout after the
+//!    entry commits. The limit is relative to the quorum, so equally slow disks all pass.
 //! 2. **Backoff.** A *failure* is a loss of leadership, or an unsuccessful transfer, while the
 //!    preferred node is reachable. Each failure doubles the time for which all probes must pass.
 //!
@@ -15,9 +15,9 @@
 //! | 0 | one passed probe |
 //! | 1, 2, 3, ... | 10 s, 20 s, 40 s, ... of passed probes, at most 10 minutes |
 //!
-//! The count starts at zero for each incarnation of the node, so a restart causes no backoff. It
-//! also resets after the node has led for 10 minutes. Every replica counts the failures that it
-//! observes, so the backoff survives a change of the acting leader.
+//! The count starts at zero whenever the preferred node restarts, or has led for 10 minutes in a
+//! row. Every replica counts the failures that it observes, so the backoff survives a change of
+//! leader.
 
 use quorate_base::ids::{Incarnation, NodeId};
 use quorate_consensus::{Group, Position};

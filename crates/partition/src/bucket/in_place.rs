@@ -1,15 +1,16 @@
 //! Execution of a batch of scripts directly on the leader of their keys. Nothing else runs on the
-//! Bucket meanwhile, so the scripts need no locks and no Coordinator.
+//! worker thread meanwhile, so the scripts need no locks and no two-phase commit.
 //!
 //! A script's writes must take effect atomically, which entries in two logs would not. A batch may
 //! therefore use only one of the following:
 //!
-//! - Any of the Bucket's in-memory partitions. The writes are applied immediately.
+//! - Any of the thread's partitions that have no log. A script's writes are final when it ends.
 //! - The partition that the batch was sent to, if it has a log. A script's writes go into one
-//!   entry, and its reply waits for the commit. The writes of an abandoned script are undone.
+//!   entry, and its reply waits for the commit.
 //!
 //! A script *opens* each key before using it. Opening fails if the key breaks this rule, is locked,
-//! or has its leader elsewhere, among other reasons.
+//! or has its leader elsewhere, among other reasons. The script is then abandoned without any
+//! effect.
 //!
 //! The batch may also contain ordinary operations on the partition with the log. They run between
 //! the scripts, so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.

@@ -4,14 +4,14 @@
 //! Raft elects a leader but leaves the choice of node to chance. This module adds three best-effort
 //! policies. Each results in a transfer or an election, which raft may reject.
 //!
-//! - A node that shuts down transfers each of its partitions to the reachable replica with the
-//!   least lag.
+//! - A node that shuts down transfers each of its partitions to the reachable voter with the least
+//!   lag.
 //! - Every partition has a *preferred* leader, which spreads the load. Another leader transfers to
 //!   the preferred node once that node has been connected for a while, has caught up and is healthy
-//!   ([`super::failback`]). A Bucket returns one partition at a time.
+//!   ([`super::failback`]). A worker thread returns one partition at a time.
 //! - When the leader's process is known to be dead, the replicas skip the election timeout and
 //!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
-//!   as soon as their follower leases expire.
+//!   once the leases that they granted it expire.
 
 use super::PartitionSet;
 use super::failback::Failback;

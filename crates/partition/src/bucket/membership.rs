@@ -1,18 +1,19 @@
-//! Changes to the members of a Bucket's Raft groups, and to the set of its own replicas.
+//! Changes to the members of a worker thread's Raft groups, and to the set of its own replicas.
 //!
-//! A leader makes one change at a time, for one of two reasons:
+//! A leader makes one change at a time, mainly for two reasons:
 //!
-//! - A node has announced a new *generation* of its replica, because the old one lost acknowledged
+//! - A node has announced a new id for its replica, because the replica may have lost acknowledged
 //!   state. See [`Group::replacement`].
-//! - The placement has a [`Move`] for the partition. The leader carries out the move's current
-//!   phase, and reports the result to the controller.
+//! - The *placement*, which assigns partitions to nodes, has a [`Move`] for the partition. The
+//!   leader carries out the move's current phase, and reports the result to the node that plans the
+//!   moves.
 //!
 //! A leader's placement may be out of date, and must not revive an aborted move. The leader
-//! therefore adds a replica only if the replica's node announced it for the assignment that the
-//! leader knows. It switches the voters only in the term that the move names: a switch approved for
-//! term 5 is not carried out by the leader of term 6.
+//! therefore adds a replica only if the replica's node created it for the same move that the leader
+//! knows. It switches the voters only in the term that the move names: a switch approved for term 5
+//! is not carried out by the leader of term 6.
 //!
-//! A change of leader would restart a backup, so the leader's own replica does not leave during
+//! A change of leader would restart a backup, so a leader does not start its own removal during
 //! one.
 
 use super::Bucket;

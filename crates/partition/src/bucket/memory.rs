@@ -1,14 +1,14 @@
-//! Memory accounting: how far each table may grow, and how much a Bucket must evict.
+//! Memory accounting: how far each table may grow, and how much a worker thread must evict.
 //!
 //! The operator can set two `maxmemory` limits: one for all tables of the node, and one for each
 //! table. Both count every replica on the node. Writes are checked against the memory that *cannot
-//! be evicted*, so a full cache shrinks instead of causing errors in other tables. A third limit,
-//! the node's *capacity*, counts evictable memory too (see the module `budget`), so caches are kept
-//! a margin below it.
+//! be evicted*, so a full *cache*, a table with an eviction policy, shrinks instead of causing
+//! errors in other tables. A third limit, the node's *capacity*, follows from its available memory.
+//! It counts evictable memory too (see the module `budget`), so caches are kept a margin below it.
 //!
-//! Only a leader can evict, so each Bucket is responsible for the partitions that it leads: its
-//! *pool*. Once per tick, all pools shed the same fraction of their evictable bytes, so that a
-//! cache behaves as one pool per node. A node reports its excess to the leaders on other nodes.
+//! Only a leader can evict, so each thread is responsible for the partitions that it leads: its
+//! *pool*. On each 100 ms tick, all pools shed the same fraction of their evictable bytes, so that
+//! a cache behaves as one pool per node. A node reports its excess to the leaders on other nodes.
 //!
 //! # Example
 //!

@@ -1,9 +1,9 @@
-//! Parked batches: storage for batches that wait for the log or a lock, and delivery of their
-//! missing replies.
+//! Parked batches: storage for batches of commands that wait for the log or a lock, and delivery of
+//! their missing replies.
 //!
-//! A Bucket never blocks, yet it returns a batch's replies together and in order. Take `GET a`,
-//! `GET b` with `a` locked. `GET b` runs at once, and the batch is parked with a *hole* in place of
-//! the first reply. Once `a` is unlocked, `GET a` fills the hole and the batch completes.
+//! A worker thread never blocks, yet it returns a batch's replies together and in order. Take
+//! `GET a`, `GET b` with `a` locked. `GET b` runs at once, and the batch is parked with a *hole* in
+//! place of the first reply. Once `a` is unlocked, `GET a` fills the hole and the batch completes.
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;

@@ -1,4 +1,4 @@
-//! Decides which of a Bucket's replicas take part in raft.
+//! Decides which of a worker thread's replicas take part in raft.
 //!
 //! A replica that has lost data could vote twice in a term, or help to elect a leader that lacks a
 //! committed entry. Suppose that nodes 1 and 2 commit entry 9, and node 2 then loses it. If node 2
@@ -6,7 +6,7 @@
 //!
 //! A replica that may have lost data is therefore a *suspect*. It ignores raft until its node has
 //! decided whether it needs a new replica id. A node with an empty disk may be new or wiped, and
-//! learns which only when the cluster is formed. Until then it pauses all its groups.
+//! learns which only from the other nodes. Until then it pauses all its groups.
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;

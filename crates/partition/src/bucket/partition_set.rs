@@ -1,10 +1,10 @@
-//! A Bucket's partitions, and which of them need attention.
+//! A worker thread's partitions, and which of them need attention.
 //!
-//! A partition is *dirty* while it needs a ready cycle, which the next flush runs.
+//! A partition is *dirty* while it may have work for `Bucket::flush`, such as writes to propose.
 //!
-//! A replicated partition becomes *dormant* once its raft group is quiescent and none of its timers
-//! is needed. A request or raft message that gives it work makes it active again. The cost of an
-//! idle Bucket is thus almost independent of its number of partitions.
+//! A replicated partition becomes *dormant* once its raft group has stopped its heartbeats and it
+//! has no other periodic work. Ticks then skip it. A request or raft message that gives it work
+//! makes it active again.
 //!
 //! Every partition is still visited every five seconds. That suffices for the slow timers, such as
 //! the expiry of watches and the snapshot of a mostly obsolete log.

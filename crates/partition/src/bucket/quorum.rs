@@ -1,8 +1,8 @@
-//! Quorum reads and writes on eventual tables.
+//! Quorum reads and writes on eventually consistent tables.
 //!
 //! A write is applied at one replica, and its client gets a reply once a write quorum has it.
-//! Before a read, the local replica fetches the key's records from a read quorum and merges them. A
-//! read therefore also repairs the local replica.
+//! Before a read, the local replica merges in the key's state from a read quorum, and is thereby
+//! repaired. Both quorums count the local replica, so a quorum of 1 waits for no other node.
 
 use super::PartitionSet;
 use super::replication::{EventualReplicas, is_up_to_date};

@@ -1,13 +1,13 @@
-//! Asynchronous replication of eventual tables, with hinted handoff.
+//! Asynchronous replication of eventually consistent tables, with hinted handoff.
 //!
-//! A replica that accepts a write sends it to the other replicas as a delta. If a replica cannot be
-//! reached soon, only the key is queued. The key's current record is sent later and covers any
+//! A replica that accepts a write sends it to the other replicas as a delta. If a message fails or
+//! deltas pile up, only the key is queued. The key's current state is sent later and covers any
 //! number of writes. The queues are held only in memory. If the process exits or a queue overflows,
 //! anti-entropy finds the differences.
 //!
 //! A delayed message must not bring back keys after a `FLUSHDB`. Every message therefore carries
-//! the receiver's *address*: its writer ID and flush state. If node 1 sends `k` before a flush and
-//! node 2 receives it afterwards, the address is outdated and node 2 rejects the message.
+//! the receiver's *address*: its replica ID and its count of flushes. If node 1 sends `k` before a
+//! flush and node 2 receives it afterwards, the address is outdated and node 2 rejects the message.
 //!
 //! Node 1 must not retry with the new address while it still has `k`. A flush is a transaction that
 //! locks all replicas before any of them commits, and a sender learns addresses only while it has

@@ -6,9 +6,9 @@
 //!
 //! ```text
 //!  parent    serving ── seal applied ──▶ keyless
-//!                                   │ Inheritance
+//!                                   │ keys, by hash slot
 //!                                   ▼
-//!  child     empty, without voters ── all slots have arrived ──▶ a founding voter, at entry 0
+//!  child     empty, without voters ── all slots have arrived ──▶ a voter with an empty log
 //!                 └─────────────────── the leader's snapshot ──▶ an ordinary follower
 //! ```
 //!

@@ -3,9 +3,9 @@
 //! Another participant retains each commit for as long as this partition might query it. A
 //! confirmation lets that participant discard the record.
 //!
-//! No client waits for confirmations, so a partition with a log buffers them until the next tick
-//! and sends one message per recipient. The tick comes before the recipient would time out and
-//! resend the commits.
+//! No client waits for confirmations, so a partition with a log buffers them until the next 100 ms
+//! tick and sends one message per recipient. The tick normally comes before the recipient would
+//! time out and resend the commits.
 
 use crate::effect::PartitionEffect;
 use crate::local::LocalReplica;

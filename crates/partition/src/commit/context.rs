@@ -1,7 +1,7 @@
-//! The parts of a partition that the commit protocol acts on, and the messages that it sends.
+//! The parts of a partition that two-phase commit acts on, and the messages that it sends.
 //!
-//! Nothing here needs the leader's state. A deposed leader can therefore still report the results
-//! of the entries that it proposed.
+//! Nothing here needs leader-only state, such as locks. A deposed leader can therefore still report
+//! the results of the entries that it proposed.
 
 use super::{Confirmations, SentReplies};
 use crate::effect::PartitionEffect;

@@ -1,10 +1,10 @@
-//! Direct votes. The leaders of a small transaction send their votes to each other, and each
-//! commits once it has all votes. This avoids a round trip through the Coordinator, during which
-//! the keys would stay locked.
+//! Direct votes in two-phase commit. With at most four participants, their leaders may send their
+//! votes to each other, and each commits once it has all votes. This avoids a round trip through
+//! the Coordinator, during which the keys would stay locked.
 //!
 //! A vote reports a committed log record, so it is valid regardless of when it arrives or which
-//! leader sent it. A lost or discarded vote only causes delay: votes are resent, and the primary
-//! eventually polls.
+//! leader sent it. A lost or discarded vote only causes delay: votes are resent, and one designated
+//! participant, the *primary*, eventually requests the missing ones.
 
 use crate::effect::PartitionEffect;
 use crate::locks::Locks;

@@ -1,13 +1,14 @@
 //! Reads of locked keys that a follower serves, for transactions such as scripts. A *grant* is the
 //! answer to a lock request, and carries the keys' values.
 //!
-//! Large values need not cross the network if the Coordinator's node has a replica. Suppose that a
-//! script on node 2 locks `a` at the leader, node 1, which has applied entry 40. Node 1 sends that
-//! index instead of the value, and node 2 reads its own replica once it has applied entry 40 too.
-//! The lock keeps the two values equal. If the lock is lost meanwhile, the attempt cannot commit.
+//! Large values need not cross the network if the node that coordinates the transaction has a
+//! replica. Suppose that a script on node 2 locks `a` at the leader, node 1, which has applied
+//! entry 40. Node 1 sends that index instead of the value, and node 2 reads its own replica once it
+//! has applied entry 40 too. The lock keeps the two values equal. If the lock is lost meanwhile,
+//! the transaction cannot commit.
 //!
-//! The replica must also have applied an entry of the leader's term. After a power loss on a
-//! majority, it may have reached the index with entries that the leader has lost.
+//! The replica must also have applied an entry of the leader's term or later. After a power loss on
+//! a majority, it may have reached the index with entries that the leader has lost.
 
 use super::CommitContext;
 use crate::effect::PartitionEffect;

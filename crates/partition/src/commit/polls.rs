@@ -1,9 +1,9 @@
-//! Polling for missing votes. The Coordinator polls the voters, or the primary does so in its
-//! place.
+//! Polling for missing votes in two-phase commit. The Coordinator polls the voting partitions. If
+//! it fails, one designated participant, the *primary*, does so.
 //!
 //! A transaction commits once all its voters have logged their prepares, so a timeout alone must
 //! not abort it. Instead, a polled voter that has no prepare logs a rejection. Its first log record
-//! about an attempt is its permanent vote, so every poll reaches the same outcome under any leader.
+//! about that attempt of the transaction is its vote, which no later leader can change.
 //!
 //! Suppose that partition 1 has prepared, and the prepare for partition 2 is delayed. Partition 1
 //! polls partition 2, which logs a rejection, and the attempt aborts. Without that record, the late

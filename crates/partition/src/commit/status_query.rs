@@ -1,10 +1,10 @@
-//! Recovery of an outcome after the primary has lost its state. Only in-memory partitions can lose
-//! it.
+//! Recovery of a transaction's outcome after its *primary*, the participant that records the
+//! outcome, has lost its state. This applies only to an in-memory primary.
 //!
 //! The participants query each other and the Coordinator (cooperative termination: Bernstein,
 //! Hadzilacos and Goodman 1987, section 7.4). The requester commits if any answer reports a commit,
-//! and otherwise aborts. A queried participant that has not prepared must therefore reject a late
-//! prepare.
+//! and aborts once all have answered otherwise or exited. A queried participant that has not
+//! prepared must therefore reject a late prepare.
 //!
 //! Suppose that the primary sends a commit to partition 2 and dies. If partition 2 answered
 //! "undecided" to partition 3 with that commit still in flight, 3 would abort and 2 would commit. A

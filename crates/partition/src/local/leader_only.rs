@@ -1,4 +1,5 @@
-//! Partitions of a table with `failover`, whose current keys exist only in the leader's memory.
+//! Partitions of a cache table with the `failover` option, whose current keys exist only in the
+//! leader's memory.
 //!
 //! Such a partition has an ordinary raft group, which elects the leader and logs transactions. A
 //! single write usually skips the log, and every leader starts with empty tables. To a client, a
@@ -10,10 +11,11 @@
 //!    everything that a later leader does.
 //! 2. A new leader clears its tables after it has applied all entries of earlier terms. The tables
 //!    may hold logged writes that were overwritten later, or its own keys from an earlier term.
-//! 3. A write skips the log only if no uncommitted write and no intent concerns its keys. Its reply
-//!    could reveal the uncommitted write, and an intent needs its keys unchanged until it commits.
-//! 4. An inherited intent was prepared on keys that are gone, so replaying `INCR` would produce a
-//!    value that never existed. Its keys are evicted before they are unlocked.
+//! 3. A write skips the log only if no uncommitted write and no *intent* (prepared transaction)
+//!    concerns its keys. Its reply could reveal the uncommitted write, and an intent needs its keys
+//!    unchanged until it commits.
+//! 4. An intent from an earlier term was prepared on keys that are gone, so replaying `INCR` would
+//!    produce a value that never existed. Its keys are evicted before they are unlocked.
 //! 5. Followers serve no reads.
 
 use super::LocalReplica;

@@ -1,17 +1,18 @@
-//! Measures the memory of a request at the leader, before anything is logged.
+//! Measures the memory of a request at the leader, before anything is logged. A request is *heavy*
+//! if it may need much memory, judging by its command and size.
 //!
 //! | Request | Runs | If it needs too much |
 //! | --- | --- | --- |
 //! | A read | On the tables | Its reply becomes an error. |
-//! | A heavy write or one-partition transaction | On the tables, with a savepoint | It is undone. |
+//! | A one-partition transaction; a heavy write | On the tables, with a savepoint | It is undone. |
 //! | A heavy part of a multi-partition transaction | On copies of keys | The prepare is rejected. |
 //!
 //! No replica can reject a committed entry, so an oversized one could exhaust the memory of them
 //! all. Take a `MULTI` of 35 large `ZUNIONSTORE`s, with room for one result. The leader stops at
 //! the second command and undoes the first, and nothing reaches the log.
 //!
-//! A savepoint makes a write copy the blocks that it changes. Light writes such as `LPUSH`
-//! therefore run without one until memory is short.
+//! A savepoint makes a write copy the parts of a value that it changes. Light writes such as a
+//! short `LPUSH` therefore run without one until memory is short.
 
 use super::LocalReplica;
 use crate::budget::MemoryBudget;

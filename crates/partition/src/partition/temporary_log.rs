@@ -4,7 +4,7 @@
 //! 1 to node 2, node 1 creates a group with itself as the only voter and its keys as the initial
 //! state. Node 2 joins, replaces node 1, and discards the log.
 //!
-//! To clients and Coordinators, opening and closing the log each look like a change of leader.
+//! To clients and transactions, opening and closing the log each look like a change of leader.
 
 use super::{LINGER, Partition, ReadyOutput};
 use crate::effect::PartitionEffect;

@@ -1,9 +1,9 @@
 //! Runs operations on a replica's tables, at a timestamp that the caller chooses.
 //!
-//! The engine has no access to the log's time or to the transaction table, so it cannot change the
-//! outcome of a transaction. A leader can thus use it for work that is not in the log. For example,
-//! `INCR a` inside a transaction may run twice: in a [dry run](dry_run) that computes its reply, and
-//! on the tables after the commit. The caller must check the locks.
+//! The engine has no access to the replica's current timestamp or to its transaction records, so it
+//! cannot change the outcome of a transaction. A leader can thus use it for work that is not in the
+//! log. For example, `INCR a` inside a transaction may run twice: in a [dry run](dry_run) that
+//! computes its reply, and on the tables after the commit. The caller must check the locks.
 
 mod dry_run;
 

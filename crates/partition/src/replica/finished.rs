@@ -1,14 +1,15 @@
 //! Finished transactions, which can no longer prepare.
 //!
-//! A prepare can arrive late or twice, and must not run again after its attempt has finished. Each
-//! outcome is therefore retained until it is below the Coordinator's *low watermark*, under which
-//! all transactions have finished. With a watermark of 40, a prepare of transaction 38 is rejected
-//! by its number alone. So is any prepare from before the Coordinator's last restart.
+//! A prepare can arrive late or twice, and must not run again after its attempt (one try of a
+//! transaction) has finished. Each outcome is therefore retained until it is below the
+//! Coordinator's *low watermark*, under which all of that Coordinator's transactions have finished.
+//! With a watermark of 40, a prepare of transaction 38 is rejected by its number alone. Once a
+//! restart of the Coordinator is known, all its earlier prepares are rejected too.
 //!
-//! Some outcomes stay longer, because another participant queries them if a Coordinator and an
-//! in-memory primary die together. A forgotten commit would be reported as an abort. The newest
-//! commits from before a restart are therefore retained, and in-memory partitions also retain the
-//! outcomes just below the watermark.
+//! Some outcomes stay longer. If the Coordinator and the participant that holds the decision in
+//! memory both die, the remaining participants query each other. A forgotten commit would be
+//! reported as an abort. The newest commits from before a restart are therefore retained, and
+//! partitions without a log also retain the outcomes just below the watermark.
 
 use quorate_base::ids::{CoordinatorId, Incarnation, NodeId, TxnId};
 use quorate_base::rules::{Rule, enabled};

@@ -1,7 +1,9 @@
-//! The state that a new partition inherits in a split or merge: its keys and its time.
+//! The state that a new partition inherits in a split or merge: its keys, and the timestamp that
+//! decides which keys have expired.
 //!
-//! No transaction state is inherited. The write that sealed the old partition has waited for all
-//! prepared transactions, and the old partition still answers queries about their outcomes.
+//! No transaction state is inherited. The write that *sealed* the old partition (froze its keys)
+//! has waited for all prepared transactions, and the old partition still answers queries about
+//! their outcomes.
 
 use super::Replica;
 use quorate_base::ids::{Millis, PartitionId};

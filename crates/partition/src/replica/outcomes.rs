@@ -1,11 +1,11 @@
 //! Commits that are retained because other participants may still query them.
 //!
-//! An attempt of which there is no record counts as aborted. A commit must therefore stay until
-//! each participant that may query it has confirmed that its own log has the commit.
+//! A transaction attempt of which there is no record counts as aborted. A commit must therefore
+//! stay until each participant that may query it has confirmed that its own log has the commit.
 //!
 //! A participant confirms many commits at once with a *low watermark*. If partition 2 reports 40
-//! for a Coordinator, it has no unresolved prepare of that Coordinator below 40, and never will.
-//! Commits are queued by Coordinator and participant, so this removes the front of one queue.
+//! for a Coordinator, it has no unresolved prepare of that Coordinator numbered below 40, and never
+//! will. Commits are queued by Coordinator and participant, so this removes the front of one queue.
 
 use quorate_base::ids::{CoordinatorId, Millis, PartitionId, TxnId};
 use quorate_txn::maps::SortedQueue;

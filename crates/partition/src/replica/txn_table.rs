@@ -1,15 +1,17 @@
-//! The transaction table: a replica's record of each attempt that has reached its partition.
+//! The transaction table: a replica's record of prepared and finished transactions.
 //!
-//! An attempt must prepare at most once, although its messages can arrive late or twice. Its record
-//! therefore only moves forward. Take transaction 38 of some Coordinator:
+//! An attempt (one try of a transaction) must prepare at most once, although its messages can
+//! arrive late or twice. Its record therefore only moves forward. Take transaction 38 of some
+//! Coordinator:
 //!
-//! 1. Its prepare creates an [`Intent`], which locks its keys against other intents and writes.
+//! 1. Its prepare creates an [`Intent`], which holds its writes and locks its keys against other
+//!    intents and writes.
 //! 2. Its commit removes the intent. [`FinishedTxns`] now rejects a duplicate of the prepare, and
 //!    [`Outcomes`] answers the other participants until they have logged the commit too.
 //! 3. Once the Coordinator reports that all its transactions below 39 have finished, that *low
 //!    watermark* alone rejects the prepare.
 //!
-//! The table stores an intent's writes, but has no access to the keys.
+//! The table never applies the writes, because it has no access to the stored data.
 
 use super::Applied;
 use super::finished::{CoordinatorHistory, FinishedTxns};

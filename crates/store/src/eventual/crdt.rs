@@ -1,15 +1,16 @@
-//! CRDT values (strings, counters, sets and hashes) built from a record's siblings.
+//! CRDT values (strings, counters, sets and hashes) for eventually consistent tables.
 //!
-//! Each sibling is one *piece* of the value: a string, one replica's contribution to a counter, a
-//! set member or a hash field. Merging records then gives the semantics of an observed-remove set
-//! (Shapiro et al., INRIA RR-7506, 2011): a removal cancels only the additions that it has seen, so
-//! a concurrent addition survives.
+//! A key's record holds *siblings*: writes that no later write has replaced. Each is one *piece* of
+//! the value, such as a string, one replica's contribution to a counter, a set member or a hash
+//! field. Merging records then gives the semantics of an observed-remove set (Shapiro et al., INRIA
+//! RR-7506, 2011): a removal cancels only the additions that it has seen, so a concurrent addition
+//! survives.
 //!
-//! Among concurrent string writes, the last one wins. A counter is the sum of all replicas'
-//! contributions. A numeric string is stored as an offset from that sum, so that concurrent
+//! Among concurrent string writes, the latest timestamp wins. A counter is the sum of all replicas'
+//! contributions. A `SET` to an integer is stored as an offset from that sum, so that concurrent
 //! increments are not lost.
 //!
-//! To keep records small, one anomaly is accepted: if a counter is deleted while a replica
+//! To keep records small, an anomaly is accepted: if a counter is deleted while a replica
 //! increments it, that replica's entire contribution survives.
 
 use super::context::Dot;

@@ -1,16 +1,18 @@
-//! The durable replication state of one replica: its watermark, its address and the retired writers
-//! (replica ids that no longer write).
+//! The replication state of one replica of eventually consistent tables: its watermark, its address
+//! and the retired writers (the ids under which replicas wrote before they lost data).
 //!
 //! Replication messages can arrive arbitrarily late. Two rules keep them from restoring deleted
 //! data:
 //!
-//! 1. **Watermark.** Every write at or below a replica's watermark is either held by that replica,
-//!    or was replaced or deleted. The replica therefore drops such a write if it does not hold it,
-//!    and needs no tombstone to do so. This is the node clock of Gonçalves et al., "DottedDB:
-//!    Anti-Entropy without Merkle Trees, Deletes without Tombstones" (SRDS 2017), without its gaps.
+//! 1. **Watermark.** This is a version vector. Every write that it covers is either held by the
+//!    replica, or was replaced or deleted. The replica therefore drops such a write if it does not
+//!    hold it, and needs no tombstone to do so. This is the node clock of Gonçalves et al.,
+//!    "DottedDB: Anti-Entropy without Merkle Trees, Deletes without Tombstones" (SRDS 2017), with
+//!    one number per writer.
 //!
-//! 2. **Address.** A replica applies only messages that carry its current address. The address
-//!    changes when the replica is flushed or may have lost data.
+//! 2. **Address.** This is the replica's writer id and flush count. Messages with another address
+//!    are rejected. It changes when the replica is cleared, as by `FLUSHALL`, or may have lost
+//!    data.
 //!
 //! `docs/internals/eventual.md` describes the whole protocol.
 

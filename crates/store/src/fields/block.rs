@@ -1,4 +1,4 @@
-//! A block: up to a few hundred elements in one allocation.
+//! A block: normally up to a few hundred hash fields or set members in one allocation.
 //!
 //! ```text
 //! 0       8       16      24      32                                              end
@@ -8,8 +8,8 @@
 //! ```
 //!
 //! - An element's **header** consists of a tag (the low byte of its hash) and one length byte per
-//!   part. Headers are stored column by column in groups of eight. A search compares eight tags
-//!   with one word operation and sums eight body lengths with another.
+//!   *part*: the name and, in a hash, the value. Headers are stored column by column in groups of
+//!   eight. A search compares eight tags or sums eight lengths at once, in a 64-bit word.
 //!
 //! - **Bodies** are stored backwards from the end of the block, in header order. Their offsets are
 //!   computed from the lengths instead of being stored.

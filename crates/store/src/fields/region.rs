@@ -1,6 +1,7 @@
-//! A region: up to a few hundred blocks in hash order.
+//! A region: the middle level of a large hash or set. It has up to 256 blocks, each with the
+//! elements of one range of hash values.
 //!
-//! Each block and region splits and merges independently, so no insertion order makes one
+//! A block or region splits when a new element overfills it, so no insertion order makes one
 //! oversized. This includes ascending hash order, which occurs when elements are copied from a scan
 //! of another collection.
 

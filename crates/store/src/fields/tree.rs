@@ -1,4 +1,5 @@
-//! The top level of a large hash or set: a list of regions in hash order.
+//! The top level of a large hash or set: a list of regions in hash order. A region is a list of
+//! blocks, which hold the elements.
 //!
 //! A clone shares all regions. The first write to a shared region copies its list of blocks, and
 //! the first write to a shared block copies that block.

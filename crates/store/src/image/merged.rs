@@ -1,8 +1,9 @@
-//! Merges, in memory, the backup images of the replicas of one eventual partition.
+//! Merges, in memory, the backup images of the replicas of one eventually consistent partition.
 //!
-//! A restore writes values under new dots, and an export drops the dots. Neither could later detect
-//! that one replica's value was replaced or deleted on another replica. The images are therefore
-//! merged first, using their dots and watermarks.
+//! Each write has a unique id, its *dot*. A restore writes values under new dots, and an export
+//! drops the dots. Neither could later detect that one replica's value was replaced or deleted on
+//! another replica. The images are therefore merged first, using their dots and *watermarks*
+//! (version vectors of the writes that each replica has seen).
 
 use crate::eventual::context::Context;
 use crate::eventual::record::Record;

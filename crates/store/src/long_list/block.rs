@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Entries use the [packed encoding](crate::packed). There can be free space on both sides, so a
-//! push at either end need not move existing entries. A pop only adjusts `start` or `end`. It does
-//! not modify the shared bytes, so it never triggers a copy.
+//! push at either end usually moves no entries. A pop never writes to the shared bytes, so it
+//! triggers no copy.
 
 use super::{BLOCK_BYTES, ListEnd};
 use crate::memory::class;

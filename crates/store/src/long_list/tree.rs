@@ -1,4 +1,5 @@
-//! A counted tree of list blocks with copy-on-write nodes, searchable by element index.
+//! A copy-on-write tree of a large list's *blocks*, which are runs of consecutive elements. Each
+//! node counts the elements below it, for lookup by index.
 //!
 //! ```text
 //!                  | 96,310 elements | 98,002 | 45,131 |
@@ -8,10 +9,10 @@
 //!     block   block          block
 //! ```
 //!
-//! Structural changes are built from two primitives: **split** a tree before an element, and
-//! **join** two trees. Each follows one path through the tree, so its cost is proportional to the
-//! height. A join merges the adjacent blocks or nodes at the seam if they fit in one. This keeps
-//! underfull blocks and nodes rare without enforcing a minimum occupancy.
+//! The main structural operations are: **split** a tree before an element, and **join** two trees.
+//! Each follows one path through the tree. There is no minimum occupancy. Instead, a join merges
+//! two nodes at the seam if their children fit in one, and two blocks if the result is at most 3/4
+//! full.
 
 use super::block::ListBlock;
 use super::{BLOCK_BYTES, ListEnd};

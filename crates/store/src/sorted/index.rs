@@ -1,7 +1,7 @@
-//! The hash index of a sorted set, which maps each member to its leaf.
+//! The hash index of a sorted set, which maps each member to the B+tree leaf that holds it.
 //!
-//! Like the key table, it is an extendible hash table with small segments. Each member uses one
-//! four-byte cell:
+//! It is an extendible hash table: the top `depth` bits of a hash select a *segment*, which is a
+//! small hash table. Each member uses one four-byte cell:
 //!
 //! ```text
 //!             depth top bits             low 16 bits, the tag
@@ -11,20 +11,20 @@
 //!   | . | . | . | ..   |            v
 //!     |   \____________ | ..      cell: | tag, 12 | leaf, 20 |
 //!     |________________ | ..
-//!                        segment: cells [tag|leaf][      ][tag|leaf] .. up to 256
+//!                        segment: cells [tag|leaf][      ][tag|leaf] .. up to about 300
 //! ```
 //!
-//! - A cell does not store the member's position in the leaf, so moving entries within a leaf needs
-//!   no index update. Equal cells are interchangeable: when a member moves to another leaf, any
-//!   cell with its tag and old leaf can be updated.
+//! - A cell does not store the member's position in the leaf, so shifting entries within a leaf
+//!   needs no index update. Equal cells are interchangeable: when a member moves to another leaf,
+//!   any cell with its tag and old leaf can be updated.
 //!
 //! - The tag alone determines a cell's position in its segment, so resizing and merging segments
 //!   read only the cells. Splitting a segment needs the members' full hashes. Each member is found
 //!   in its leaf by its fingerprint, which is the top byte of the tag.
 //!
-//! - Segments grow by an eighth to a quarter instead of doubling. Except in the smallest segments,
-//!   the load factor is therefore at least 2/3, or 1/3 after removals. Split segments merge again
-//!   when they become small.
+//! - Segments grow by about a fifth instead of doubling. Except in the smallest segments, the load
+//!   factor is therefore about 2/3 or more, or 1/3 after removals. Split segments merge again when
+//!   they become small.
 //!
 //! - When a leaf id needs more bits, the affected segment shortens its tags.
 

@@ -1,12 +1,12 @@
-//! A B+tree leaf: sorted entries, stored column by column in one allocation.
+//! A leaf of a sorted set's B+tree: sorted entries, stored column by column in one allocation.
 //!
 //! ```text
 //! | scores, 8 each | fingerprints, 1 each | lengths, 1 each | members, concatenated | free |
 //! ```
 //!
-//! A *fingerprint* is one byte of the member's hash. A lookup in a leaf of 100 entries compares 100
-//! fingerprints, dozens at a time with SIMD, and then about one member. A member's offset is the
-//! sum of the preceding lengths, which is equally fast to compute.
+//! A *fingerprint* is one byte of the member's hash. A lookup in a leaf of 100 entries compares up
+//! to 100 fingerprints, dozens at a time with SIMD, and then about one member. A member's offset is
+//! the sum of the preceding lengths, which is also vectorised.
 //!
 //! A member longer than [`INLINE_MAX`] is stored out of line, and its length byte is [`LONG`].
 //! Out-of-line members are kept in entry order, so an entry finds its member by counting the

@@ -1,12 +1,12 @@
 //! A counted B+tree of sorted set entries.
 //!
 //! Inner nodes store the number of entries below each child. Leaves are limited by size in bytes,
-//! and inner nodes by child count. An underfull leaf or node merges with a sibling under the same
-//! parent if one has space, and otherwise stays underfull.
+//! and inner nodes by child count. A leaf or node that a removal leaves under 1/4 full merges with
+//! an adjacent sibling, but only if the result is at most 3/4 full.
 //!
 //! Adjacent children are divided by a *separator*: a score and a member prefix. It is greater than
-//! every entry on its left and at most the smallest entry on its right. Separators are as short as
-//! possible (Bayer and Unterauer 1977), so they include member bytes only between entries with
+//! every entry on its left and at most the smallest entry on its right. New separators are as short
+//! as possible (Bayer and Unterauer 1977), so they include member bytes only between entries with
 //! equal scores. A separator need not match an existing entry, so removals do not have to update
 //! it.
 

@@ -10,16 +10,16 @@
 //! ```
 //!
 //! Numbers are [varints](crate::varint). Every name and value has a length prefix, except the last
-//! value, which extends to the end of the entry. `size` is the number of bytes after the header.
-//! `ms` is a delta from the block's first entry, and so is `seq` if that delta is 0. A `seq` of 0
-//! is omitted.
+//! value, which extends to the end of the entry. `size` is the number of bytes after the header. An
+//! entry's id is `ms-seq`. `ms` is stored as a delta from the block's first id, and so is `seq` if
+//! the `ms` delta is 0. A stored `seq` of 0 is omitted.
 //!
-//! The shared names at the front are those of the first entry. In most streams all entries have the
-//! same fields, so the names are stored once per block.
+//! The shared names at the front are the first entry's field names, if they fit in 1 KiB. In most
+//! streams all entries have the same fields, so the names are stored once per block.
 //!
-//! A block counts its deleted entries, and remembers its last id even if that entry is deleted. At
-//! most [`ENTRIES_MAX`] entries are therefore ever appended to it, and deleting entries does not
-//! free their slots. Block boundaries are visible to clients through approximate trimming.
+//! A block counts its deleted entries, and remembers its last id even if that entry is deleted.
+//! Deleting an entry removes its bytes, but the entry still counts towards [`ENTRIES_MAX`]. Block
+//! boundaries are visible to clients through approximate trimming.
 
 use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};

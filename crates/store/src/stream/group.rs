@@ -1,7 +1,7 @@
 //! Consumer groups: their read positions, consumers and pending (unacknowledged) entries.
 //!
 //! Groups and consumers have internal numbers that clients never see. Each pending entry is indexed
-//! three times: by group, with its delivery details, by consumer, and by delivery time.
+//! three times: by (group, id), by (consumer, id) and by (group, delivery time, id).
 
 use super::map::SharedMap;
 use super::tree::Probe;

@@ -1,8 +1,8 @@
 //! Assembly of a stream from parts in the order of an RDB file: entries first, then each group's
-//! pending entries, then their owners.
+//! pending entries, then the consumers that own them.
 //!
 //! A part is itself a stream. A pending entry whose owner is not known yet belongs to a
-//! *placeholder*: a consumer with an empty name and a last-seen time of 0.
+//! *placeholder*: a consumer with an empty name, a last-seen time of 0 and no active time.
 
 use super::{ConsumerRef, Delivery, EntryId, GroupMut, PendingEntry, Stream};
 use quorate_base::ids::Millis;

@@ -1,21 +1,20 @@
-//! Serialisation of a stream in pieces of bounded size, for snapshots, backups and transfer to
-//! other nodes.
+//! Serialisation of a stream in pieces of roughly a requested size, for snapshots, backups and
+//! transfer to other nodes.
 //!
 //! A piece is a sequence of parts. Each part starts with a type tag and corresponds roughly to one
-//! block:
+//! block (a leaf of one of the stream's trees):
 //!
 //! ```text
 //! 0 metadata    last id, largest deleted id, entries added, 0 if there are no groups
 //! 1 groups      row count | name, last delivered id, optional entries-read counter | ..
 //! 2 consumers   row count | number, group, name, seen time, active time + 1 or 0 | ..
-//! 3 pending     group | row count | consumer, id, time, count | ..
+//! 3 pending     group | row count | consumer, id, delivery time, delivery count | ..
 //! 4 entries     one block
 //! ```
 //!
 //! Parts appear in this order, so each refers only to earlier parts and can be validated
-//! immediately. Decoding renumbers the groups. Entry counters and times that are out of range are
-//! clamped, not rejected, so the decoded stream satisfies the same invariants as one that commands
-//! built.
+//! immediately. Decoding clamps times and the entries-added and entries-read counters that are out
+//! of range.
 
 use super::block::EntryBlock;
 use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name};

@@ -1,12 +1,12 @@
-//! An ordered copy-on-write tree of blocks.
+//! An ordered copy-on-write tree whose leaves are *blocks*: runs of elements with ascending keys.
 //!
-//! A clone copies one pointer. A write copies only the shared nodes on the path from the root to
-//! the affected block: at most a few nodes of [`FANOUT`] children, and one block. The caller
+//! A clone copies one pointer. A write copies the shared nodes on the path from the root to the
+//! affected block: typically a few nodes of up to [`FANOUT`] children, and one block. The caller
 //! defines the block type ([`TreeBlock`]) and the lookup key types ([`Probe`]).
 //!
-//! All blocks are at the same depth. A child's separator is at most the smallest key in its
-//! subtree, and greater than all keys in earlier subtrees. The first child's separator is ignored:
-//! every key less than the second separator belongs to the first child.
+//! All blocks are at the same depth. Each child has a *separator*, a key that is at most the
+//! smallest key in its subtree, and greater than all keys in earlier subtrees. The first child's
+//! separator is ignored: every key less than the second separator belongs to the first child.
 
 use crate::SMALL_BLOCKS;
 use crate::memory::class;

@@ -1,9 +1,9 @@
-//! Taking a table apart by slot, and assembling one.
+//! Taking a hash table of keys apart by Redis Cluster slot, and assembling one.
 //!
-//! A *block* is a range of slots that has one entry in the slot directory: either one segment, or the
-//! nested directory of one crowded slot. A partition split or merge passes whole blocks on, and
-//! reads only the items of the segment at each new boundary. Twelve million keys are about 16,000
-//! blocks.
+//! A *block* is a range of slots that is stored as a unit: either one *segment* (a small hash
+//! table), or all segments of one crowded slot. A partition split or merge passes whole blocks on,
+//! and rehashes only the segments that span a new boundary. A table has at most 16,384 blocks,
+//! however many keys it holds.
 
 use super::directory::Directory;
 use super::segment::Segment;

@@ -1,25 +1,27 @@
 //! Point-in-time copies of a table while writes continue.
 //!
-//! A copy advances through the segments, a few per step. A write to a segment that has not been
-//! copied yet copies its item first, so the copy reflects the moment at which it began. This *copy before
-//! write* resembles a fork, but needs no pause to copy page tables and copies only what changes.
-//! When no copy is in progress, it costs each write one comparison.
+//! A copy advances through the table's *segments* (small hash tables), a few per step. A write to a
+//! segment that has not been copied yet first copies the old item, so the copy reflects the moment
+//! at which it began. This *copy before write* resembles a fork, but needs no pause to copy page
+//! tables and copies only what changes. When no copy is in progress, it costs each write one
+//! comparison. If memory runs out, a copy may drop its saved items and fail.
 //!
 //! - **Epoch bits** track which segments have been copied. The table's bit flips when a copy
 //!   begins, and a segment's bit flips when it is copied. The halves of a split keep its bit.
 //!
-//! - **Marks** in the cells identify the items that were inserted or copied early. They are skipped when
-//!   the rest of the segment is copied. Copying the whole segment at its first write would be simpler, but
-//!   20,000 random writes would then copy most of a table of 12 million keys into memory at once.
+//! - **Marks** are per-item bits for the items that a write has inserted or already copied. They
+//!   are skipped when the rest of the segment is copied. Copying the whole segment at its first
+//!   write would be simpler, but 20,000 random writes would then copy most of a table of 12 million
+//!   keys into memory at once.
 //!
 //! - Each [`CopyPurpose`] has its own epoch bit and mark, so a backup and a snapshot never wait for
 //!   each other.
 //!
-//! - **Large items** are not copied with their segment, which limits how far a step exceeds its
-//!   budget. Their keys are recorded, and each is copied in a later step or just before it changes.
-//!   A string longer than a page is copied page by page, and a write to it first copies the
-//!   remainder. A large collection is cloned, which shares its blocks, and the clone is paged out
-//!   later.
+//! - **Large items** (over 2 KiB) are not copied with their segment, which limits how far a step
+//!   exceeds its budget. Their keys are recorded, and each is copied in a later step or just before
+//!   it changes. A string longer than a 256 KiB page is copied page by page, and a write to it
+//!   first copies the remainder. A large collection is cloned, which shares its memory, and the
+//!   clone is serialised later.
 //!
 //! - An item's last-access time is read when the item is copied, not when the copy begins. This is
 //!   harmless, because that time may differ between replicas anyway.

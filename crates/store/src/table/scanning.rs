@@ -1,13 +1,15 @@
-//! Scans of a table, in order of slot, hash prefix and tag.
+//! Scans of a table. A scan visits the *segments* (small hash tables) in order of slot and hash
+//! prefix. Within a segment, it advances by *tag*: the low 16 bits of a key's hash.
 //!
-//! A cursor names no segment and no partition, so it is valid on every replica, and after a split or
-//! merge. An item that exists throughout a scan is visited, however the table changes:
+//! A cursor names no segment and no partition, so it is valid on every replica, and after a split
+//! or merge. An item that exists throughout a scan is visited, however the table changes:
 //!
-//! 1. A segment is scanned in tag order regardless of its capacity, so resizing skips nothing.
-//! 2. If the cursor's segment splits at tag *t*, the scan continues at *t* in the left half and visits
-//!    the right half from its start. Some items are visited twice.
-//! 3. Another replica, or a merged partition, may have a wider segment. The cursor records the interval
-//!    that its tag describes, so the scan visits the rest of that segment from its start.
+//! 1. A segment is scanned by ranges of tags regardless of its capacity, so resizing skips nothing.
+//! 2. If the cursor's segment splits at tag *t*, the scan continues at *t* in the left half and
+//!    visits the right half from its start. Some items are visited twice.
+//! 3. Another replica, or a merged partition, may have a wider segment. The cursor records the
+//!    range of slots or hashes in which it reached *t*, so the rest of that segment is scanned from
+//!    tag 0.
 
 use super::segment::SCAN_TAG_BITS;
 use super::{PREFIX_BITS, SLOT_BITS, Table};

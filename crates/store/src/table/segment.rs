@@ -1,5 +1,5 @@
-//! A segment: a small hash table with linear probing, in which only the tag determines an item's
-//! position.
+//! A segment of a key table: a small hash table with linear probing. Each occupied *cell* holds an
+//! item pointer and a *tag*: 16 bits of the key's hash.
 //!
 //! An item's *home* cell is given by the top bits of its tag, for example `tag >> 6` with 1024
 //! cells. The item is stored there or in the run of occupied cells that starts there, wrapping

@@ -1,13 +1,13 @@
 //! One partition's part of a backup: a point-in-time copy of its keys, served in pieces.
 //!
-//! `CLUSTER BACKUP` starts a copy in every partition while it holds a lock on all of them, so the
-//! copies are mutually consistent. Each copy has a **token** that is unique within its partition
-//! across all terms and node incarnations. Pieces are requested by token, so a piece never comes
+//! `CLUSTER BACKUP` starts a copy in every partition to back up while it holds a lock on all of
+//! them, so the copies are mutually consistent. Each copy has a **token** that is unique within its
+//! partition across all terms and restarts. Pieces are requested by token, so a piece never comes
 //! from a different copy.
 //!
-//! A piece is identified by its **position** in the stream. A repeated request returns the same
-//! bytes until the next piece is requested, so a lost reply can be retried. The stream uses the
-//! format in [`crate::image`].
+//! A piece is identified by its **position**, a byte offset in the serialised copy. A repeated
+//! request returns the same bytes until the next piece is requested, so a lost reply can be
+//! retried. The copy uses the format in [`crate::image`].
 
 use super::Keyspace;
 use crate::eventual::progress::ImageWatermark;

@@ -1,8 +1,10 @@
-//! The state of one node's replica of the eventual tables.
+//! The state of one replica of a partition of eventual tables, whose replicas all accept writes and
+//! converge asynchronously.
 //!
 //! Anti-entropy compares replicas by the leaves of a Merkle tree (Merkle 1987; as in Dynamo,
 //! DeCandia et al., SOSP 2007). Each leaf covers the keys with one hash prefix and holds the sum of
-//! their record digests. A write updates a single leaf, so the leaves are always current.
+//! the digests of their versioned values. Each change of a key updates its leaf, so the leaves are
+//! always current.
 
 use super::{KeyHasher, Tables};
 use crate::eventual::context::{Context, Dot};

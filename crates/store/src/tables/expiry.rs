@@ -2,7 +2,7 @@
 //!
 //! Expired items are removed only through the log. A write runs at the timestamp in its log entry,
 //! which is the same on every replica. It may therefore remove the expired items that it finds: all
-//! replicas do so at the same log position. A read is not logged and must not change anything. It
+//! replicas do so at the same log position. A read is not logged and must not remove anything. It
 //! hides expired items and records their keys in the [`ExpiryTracker`], so that the partition can
 //! log their removal ([`Tables::expire`](super::Tables::expire)).
 //!
@@ -10,7 +10,8 @@
 //! fields expire in the same way: a write removes some of the expired fields, a read records the
 //! key, and neither sees an expired field.
 //!
-//! Nothing expires while the partition has a [hold](super::Tables::add_hold).
+//! Nothing expires while the partition has a [hold](super::Tables::add_hold), as it does while it
+//! mirrors another server.
 
 use super::garbage::Garbage;
 use super::undo::UndoLog;

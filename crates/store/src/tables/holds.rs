@@ -7,8 +7,8 @@
 //! ([`ExpiryTracker::time`](super::ExpiryTracker::time)), so the result does not depend on how the
 //! two servers' clocks differ.
 //!
-//! Holds have names, so that one migration cannot end the hold of another. The names are an item of
-//! the partition's catalog table, and therefore part of its snapshots and digests.
+//! Holds have names, so that one migration cannot end the hold of another. The names are stored
+//! under a key in the partition's hidden catalog table, so its snapshots include them.
 
 use super::restrictions::{ClientAccess, HOLDS_KEY, RESTRICTIONS};
 use super::{Expires, Tables};

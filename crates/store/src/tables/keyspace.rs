@@ -1,7 +1,7 @@
-//! The stored items of one partition.
+//! The stored items (keys with their values and expiries) of one partition.
 //!
-//! The keyspace has no clock and no observers: its queries include expired items, and have no side
-//! effects. Other crates change its items only through [`Tables`](super::Tables).
+//! The keyspace has no clock and notifies no clients: its lookups and scans include expired items,
+//! and have no side effects. Other crates change its items only through [`Tables`](super::Tables).
 
 use super::garbage::Garbage;
 use super::sizes::TableSizes;

@@ -1,12 +1,12 @@
-//! The overlay, which holds uncommitted writes. Commands run on copies of a few keys, and leave the
-//! originals unchanged.
+//! The overlay: a scratch store in which commands run on copies of keys, and leave the originals
+//! unchanged.
 //!
-//! It has three users: a script's run, a command that the Coordinator evaluates, and the dry run
-//! that computes the replies of a prepare. The copy of a large collection shares its blocks with
-//! the original.
+//! It has three users: scripts, cross-partition commands that the transaction coordinator evaluates
+//! itself, and the dry run in which a 2PC participant computes its replies. The copy of a large
+//! collection shares its memory with the original.
 //!
-//! Copies from different partitions may have different timestamps, because of clock skew. Each key
-//! expires by its own timestamp.
+//! Each copy has the timestamp at which its partition read it, and expires by that timestamp. The
+//! timestamps may differ, for example because of clock skew.
 
 use super::{Access, ItemRef, KeyHasher, KeyRef, TableSizes, Tables};
 use crate::item::Item;

@@ -1,10 +1,11 @@
-//! The state that keeps a partition from serving normally: its [seal](super::seal) and its
-//! [holds](super::holds).
+//! The state that keeps a partition from serving normally. A [seal](super::seal) freezes its keys
+//! for a split or merge. [Holds](super::holds) suspend expiry and eviction, and some also restrict
+//! clients.
 //!
-//! Both are items of the catalog table, so that snapshots and the undo log cover them. Every request
-//! must check them, and two more lookups would be too slow. [`Restrictions`] is their decoded copy,
-//! which is never edited, only rebuilt from the items. For example, if a deposed leader undoes its
-//! seal, the undo log restores the item, and the new copy has no seal.
+//! Both are items of the partition's hidden catalog table, so that snapshots and the undo log cover
+//! them. Looking up both for each request would be too slow. [`Restrictions`] is their decoded
+//! copy, which is never edited, only rebuilt from the items. For example, if a deposed leader
+//! undoes its uncommitted seal, the undo log restores the item, and the new copy has no seal.
 
 use super::keyspace::Keyspace;
 use crate::key::KeyRef;

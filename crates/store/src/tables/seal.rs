@@ -1,10 +1,12 @@
-//! The seal that freezes a partition's keys for a split or merge, and the transfer of those keys.
+//! The seal that freezes a partition's keys for a split or merge, and their transfer to the new
+//! partitions.
 //!
-//! Each attempt at a split or merge has a number. One item of the catalog table records the latest attempt
-//! that has sealed the partition or was cancelled, so the log decides between the two:
+//! Each attempt at a split or merge has a number. A hidden, replicated key records the latest
+//! attempt that has sealed the partition or was cancelled, so log order decides a race between a
+//! seal and its cancellation:
 //!
 //! ```text
-//! cancel 7    the controller has given up
+//! cancel 7    attempt 7 is abandoned
 //! seal 7      fails, however late it arrives
 //! seal 9      succeeds, and is final
 //! cancel 9    fails

@@ -1,8 +1,8 @@
 //! The undo log, which lets a leader execute writes before their log entry is committed.
 //!
-//! While a write is [tentative](Tables::set_tentative), each of its changes leaves a record with the
-//! earlier state. A *savepoint* is a position in this log. The leader takes one for each entry, and
-//! later either commits up to it or rolls back to the one before:
+//! While a write is [tentative](Tables::set_tentative), its changes leave records with the earlier
+//! state. A *savepoint* is a position in this log. The leader takes one for each entry, and later
+//! either commits up to it or rolls back to the one before:
 //!
 //! ```text
 //! position   command        record
@@ -11,17 +11,17 @@
 //!    2       APPEND a 3     a was one byte long        savepoint 3: entry 8
 //! ```
 //!
-//! If entry 7 commits, its two records are dropped. If entry 8 is then lost, `a` is truncated to "2".
+//! If entry 7 commits, its two records are dropped. If entry 8 is then lost, `a` is truncated to
+//! "2".
 //!
-//! A record costs little more than its write. A replaced or deleted item moves here without being copied,
-//! an edited string saves only the edited bytes, and a large collection saves a clone that shares its
-//! blocks.
+//! Records avoid large copies. A deleted item moves here, a small edit of a long string saves only
+//! the edited bytes, and a large collection saves a copy-on-write clone.
 //!
 //! Once a key's whole state is recorded, its further changes in the same entry need no record. An
-//! entry therefore keeps only one copy of a large value, however often it renames that value.
+//! entry that overwrites a large value many times therefore keeps only the original.
 //!
-//! Undoing a record *exchanges* its state with the stored one, so a second exchange redoes the change.
-//! That is how a snapshot starts from the committed state ([`Tables::as_committed`]).
+//! Undoing a record *exchanges* its state with the stored one, so a second exchange redoes the
+//! change. That is how a snapshot starts from the committed state ([`Tables::as_committed`]).
 
 use super::keyspace::Keyspace;
 use super::{KeyRef, Tables};

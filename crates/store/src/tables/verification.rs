@@ -1,9 +1,9 @@
 //! A point-in-time digest of a partition's tables, computed while writes continue.
 //!
 //! Replicas that have applied the same log must have equal contents. To check this, a logged
-//! operation makes every replica start a copy at the same log position. The copy is consumed in
-//! bounded steps and summed into a digest. The digest depends only on the contents, not on the
-//! order of the items or on whether a collection is packed.
+//! operation makes every replica start a point-in-time copy at the same log position. The copy is
+//! consumed in small steps, and the hashes of its items are summed. The digest depends only on the
+//! contents, not on the order of the items or on a collection's encoding.
 
 use super::Keyspace;
 use crate::key::KeyHasher;

@@ -1,7 +1,8 @@
 //! `admin apply`: makes a running cluster match a configuration file.
 //!
-//! The tables change first, together with their eviction policies and budgets. The nodes and the replica
-//! counts follow. A [`Claim`] keeps two runs from mixing their steps.
+//! The tables (Redis databases) change first, together with their eviction policies and memory
+//! budgets. The nodes follow, with any replica counts that need new nodes. A [`Claim`], a
+//! compare-and-swap token in the cluster's metadata, stops a run once another run has taken a step.
 
 use super::membership::remaining_moves;
 use super::{Cluster, call, partitions, settings, show, unexpected_reply};

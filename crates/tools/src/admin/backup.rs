@@ -1,13 +1,13 @@
 //! Point-in-time backups of a whole cluster.
 //!
-//! `CLUSTER BACKUP` locks every partition, starts a snapshot of each, and returns. This fixes the
-//! backup's point in time. The snapshots are then downloaded in chunks while the cluster keeps
-//! serving, so neither side buffers a whole snapshot. The result is an [archive](quorate_archive)
-//! with one segment, which lists the snapshots. The segment is written last and marks the backup as
-//! complete.
+//! `CLUSTER BACKUP` locks every partition to back up, starts a snapshot of each, and returns. This
+//! fixes the backup's point in time. The snapshots are then downloaded in chunks while the cluster
+//! keeps serving, so neither side buffers a whole snapshot. The result is an
+//! [archive](quorate_archive) whose manifest lists the snapshots. The manifest is written last and
+//! marks the backup as complete.
 //!
 //! A partition's snapshot is lost when its leader changes. The whole backup then restarts at a new
-//! point in time.
+//! point in time, for at most five attempts.
 
 use super::archive::{Location, describe_omitted, runtime};
 use super::progress::{Progress, Unit};

@@ -1,10 +1,10 @@
-//! Checks whether a backup fits in a cluster, before `restore` deletes or writes any key.
+//! Estimates whether a backup fits in a cluster, before `restore` deletes or writes any key.
 //!
-//! Strong tables with an `allkeys` eviction policy always fit in memory. Other tables must stay
-//! below their own budgets, and together below the nodes' memory limits. The disks must have room
-//! for every durable table, after eviction. Each node is checked for the partitions that it holds:
-//! 30 MiB under one hash tag need 30 MiB on every replica of that partition, however many nodes the
-//! cluster has.
+//! Strongly consistent tables (Redis databases) with an `allkeys` eviction policy are assumed to
+//! fit in memory. Other tables must stay below their own memory budgets, and together below the
+//! nodes' memory limits. The disks must have room for every durable table, after eviction. Each
+//! node is checked for the partitions that it holds: 30 MiB under one hash tag need 30 MiB on every
+//! replica of that partition, however many nodes the cluster has.
 
 use super::load::KEY_TOO_LONG;
 use super::progress::human_bytes;

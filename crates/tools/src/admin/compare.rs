@@ -1,14 +1,14 @@
 //! `admin compare`: checks that a Redis or Valkey server and the cluster hold the same data.
 //!
-//! 1. Scan the source, and compare each key on both sides ([`key`]).
+//! 1. Scan that server (the source), and compare each key on both sides ([`key`]).
 //! 2. Scan the cluster for keys that the source lacks.
-//! 3. Compare the differing keys again, because `admin follow` may still be applying their last
-//!    write.
+//! 3. Compare the differing keys again, because live replication (`admin follow`) may still be
+//!    applying their last write.
 //! 4. Compare the function libraries.
 //!
 //! Values are read with ordinary commands, not with `DUMP`. The result is therefore independent of
-//! the RDB code that copied the data, and a large value is read in pages. The tool's memory is
-//! bounded by one pipeline and the list of differing keys, which is reported whenever it is full.
+//! the RDB code that copied the data, and a large value is read in pages. To bound memory, step 3
+//! also runs and reports whenever the differing keys reach about 64 MiB.
 
 mod key;
 mod reader;

@@ -1,9 +1,9 @@
 //! `admin copy`: copies a running Redis or Valkey with `SCAN` and `DUMP`, for hosted services that
 //! refuse `PSYNC`.
 //!
-//! Each key is read once, atomically with its expiry time. There is no common moment for all keys,
-//! and a write to a key that was already read is missed. The copy is therefore exact only if
-//! nothing writes to the source meanwhile.
+//! Each key is read atomically with its expiry time. There is no common moment for all keys, and a
+//! write to a key that was already read may be missed. The copy is therefore sure to be exact only
+//! if nothing writes to the source meanwhile.
 
 use super::load::{Loader, OnExisting};
 use super::progress::{Progress, Unit};

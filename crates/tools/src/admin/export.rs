@@ -1,7 +1,7 @@
-//! `admin export`: writes one moment of the whole cluster as an RDB file.
+//! `admin export`: writes a point-in-time copy of the cluster as an RDB file.
 //!
-//! The tool reads the snapshots of a running cluster or of an archive, and converts them with an
-//! [`Export`]. It writes to a temporary file, which gets its final name only once it is complete
+//! The tool reads the snapshots of a running cluster or of a backup archive, and converts them with
+//! an [`Export`]. It writes to a temporary file, which gets its final name only once it is complete
 //! and synced.
 
 use super::archive::{Location, MomentChoice, Rebuilt};

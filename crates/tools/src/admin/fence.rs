@@ -1,10 +1,11 @@
 //! The epochs that revoke the abandoned writes of bulk loads; see [`quorate_commands::fence`].
 //!
-//! All loads of a storage class share its current epoch. A load ends that epoch before its first
-//! write to the class and after its last, which revokes every load's writes that are still in
-//! flight there. A concurrent load then joins the new epoch and repeats its rejected writes. A load
-//! that has exited cannot, so its writes stay revoked. A load needs no partition of any other
-//! class.
+//! A load, such as a restore, tags its writes to strongly consistent tables with a number, the
+//! *epoch*. Partitions reject writes of an ended epoch. All loads of a *storage class* (tables that
+//! share partitions) use the same epoch. A load ends that epoch before its first write to the class
+//! and after its last, which revokes every load's writes that are still in flight there. A
+//! concurrent load then joins the new epoch and repeats its rejected writes. A load that has exited
+//! cannot, so its writes stay revoked.
 
 use super::follow::first_tables;
 use super::retry::RetryingClient;

@@ -1,7 +1,8 @@
 //! `admin follow`: replicates a live Redis or Valkey server into the cluster.
 //!
-//! The follower attaches to each shard of the source as a replica. It has no state of its own: the
-//! position in each shard's stream is a *checkpoint* in the cluster.
+//! The follower attaches to each shard of the source as a replica. It has no durable state of its
+//! own: the position in each shard's stream is stored in the cluster, as a *checkpoint*.
+//! `CLUSTER CHECKPOINT` compares and swaps it.
 //!
 //! ```text
 //!          PSYNC                                      MULTI
@@ -10,15 +11,15 @@
 //!        ACK offset disk                              EXEC
 //! ```
 //!
-//! Each write to a key of the source is applied exactly once, because:
+//! After the snapshot, each streamed write to a key is applied exactly once, because:
 //!
 //! 1. A batch commits together with the checkpoint that follows it.
 //! 2. The commit requires the checkpoint that precedes it. A resent or delayed transaction, or that
 //!    of a replaced follower, therefore changes nothing.
 //! 3. A failed command rolls back its batch, so a restart meets the same command again.
 //!
-//! Expiry and eviction are suspended in the cluster until the [`cutover`]. As on a Redis replica,
-//! keys disappear when the source's deletions arrive.
+//! Expiry and eviction are suspended in the cluster until the [`cutover`] ends the migration. As on
+//! a Redis replica, keys disappear when the source's deletions arrive.
 
 mod checkpoint;
 pub(super) mod cutover;

@@ -1,7 +1,7 @@
 //! `admin import`: loads RDB files into a cluster.
 //!
-//! The files are read twice. The first pass finds corruption and unsupported keys, so that the
-//! cluster is not left with part of a file that can never be loaded. The second pass writes.
+//! The files are read twice. The first pass checks the format and looks for unsupported keys, so
+//! that most bad files are rejected before the cluster is changed. The second pass writes.
 
 use super::load::{Loader, OnExisting, Purpose};
 use super::progress::{Progress, Unit};

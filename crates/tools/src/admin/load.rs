@@ -1,6 +1,7 @@
 //! Loads the keys of RDB files and `DUMP` payloads into a cluster.
 //!
-//! The loader decodes each value, so the nodes receive their own encodings:
+//! The loader decodes each value itself. `RESTORE-NATIVE` is like `RESTORE`, but takes Quorate's
+//! encoding:
 //!
 //! | Value | Commands |
 //! | --- | --- |
@@ -9,9 +10,9 @@
 //! | Long string | `SETRANGE` for each part |
 //! | Large collection | `RESTORE-NATIVE` for each part |
 //!
-//! A value in parts is written to an absent key, one part at a time. Unless it has expiring fields,
-//! its length is then checked, which can reveal an eviction or another client's write. Its expiry
-//! is set last, because a part would otherwise recreate an expired key.
+//! A large value is written one part at a time, after deleting any key that it replaces. Unless it
+//! has expiring hash fields, its length is then checked, which can reveal an eviction or another
+//! client's write. Its expiry is set last, because a part would otherwise recreate an expired key.
 //!
 //! Keys that have expired are written like all others. The cluster's clock decides, not the tool's.
 

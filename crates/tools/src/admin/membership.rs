@@ -1,7 +1,8 @@
-//! The commands that change the cluster map: `decommission`, `drain`, `undrain` and `moves`.
+//! `admin decommission`, `drain`, `undrain` and `moves`, which edit the cluster map: the record of
+//! the nodes and their replicas.
 //!
-//! Each sends a list of edits with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and
-//! carries them out by itself, so interrupting the tool stops only its wait.
+//! The edits are sent with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and carries
+//! them out by itself, so interrupting the tool stops only its wait.
 
 use super::{Cluster, Node, call, partitions, show, unexpected_reply};
 use crate::client::link::Link;

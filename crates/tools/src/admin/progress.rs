@@ -1,8 +1,7 @@
-//! The progress of a long command, on standard error. This is the only module that uses
-//! `indicatif`.
+//! The progress of a long command, on standard error.
 //!
-//! A terminal gets a bar, which is erased when its phase has ended. A file or a pipe gets
-//! a plain line every second:
+//! A terminal gets a bar, which is erased when its phase has ended. A file or a pipe gets at most
+//! one plain line per second:
 //!
 //! ```text
 //! restoring: 412,000 of 2,000,000 keys (20%), 205,113 keys/s, 8 seconds left

@@ -1,7 +1,8 @@
-//! Restores a backup, or one moment of an archive, into a cluster of any size.
+//! Restores a backup, or a point in time from a continuous backup (an *archive*), into a cluster of
+//! any size.
 //!
 //! The data to restore is verified before the cluster is modified. The keys are then written with
-//! ordinary pipelined commands. These are idempotent, so a write that was rejected or whose reply
+//! pipelined commands. These are idempotent, so a write that got a transient error or whose reply
 //! was lost is retried, on another node if necessary. A failed restore reports its position, and
 //! `--from` resumes it there.
 

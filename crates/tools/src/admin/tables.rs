@@ -1,7 +1,8 @@
-//! Checks that a cluster's tables are compatible with the contents of a backup.
+//! Checks that a cluster's tables (numbered databases) can store the contents of a backup.
 //!
-//! Plain strings of up to `VALUES_BYTES_MAX` bytes can be restored into any table. Siblings, CRDT
-//! state, and values that only strong tables support each need a table of the original kind.
+//! Plain strings of up to `VALUES_BYTES_MAX` bytes can be restored into any table. Siblings
+//! (concurrent versions of a value) and CRDT state each need their own kind of eventually
+//! consistent table. All other values need a strongly consistent table.
 
 use super::{Cluster, call};
 use crate::client::link::Link;

@@ -1,4 +1,4 @@
-//! `status --verify`: checks that the replicas of each partition have identical data.
+//! `status --verify`: checks that the replicas of each raft partition have identical data.
 //!
 //! The tool appends one operation to each partition's log, so that all replicas compute a digest at
 //! the same log position ([`quorate_store::tables`]). Each node then reports its digests in its

@@ -1,20 +1,20 @@
 //! A writer that pipelines idempotent commands to a cluster, and retries them.
 //!
-//! The writer divides the slots evenly among *lanes*, one per partition up to `LANES_MAX`. A lane
-//! is a connection and its unacknowledged batches. It starts at the leader of its first slot, which
-//! saves a hop. If the lane covers one partition, all writes that a node reads at once share one
-//! log entry, which halves its CPU time compared with one connection per node. A lane has up to two
-//! batches in flight, so the nodes work while the caller prepares the next.
+//! The writer divides the slots evenly among *lanes*, as many as the cluster reports partitions, up
+//! to `LANES_MAX`. A lane is a connection and its unacknowledged batches. It first connects to the
+//! likely leader of its first slot, to save a hop. If the lane covers one partition, writes that
+//! arrive together can share one log entry, which saves CPU time. A lane has up to two batches in
+//! flight, so the nodes work while the caller prepares the next.
 //!
 //! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
 //! through another node. The first attempt may still be executed, even after later writes. Every
-//! command must therefore be harmless when it is repeated. A command that must follow earlier ones
-//! first revokes their abandoned attempts: a late first piece would recreate a key that has expired.
+//! command must therefore be harmless when it is repeated.
 //!
-//! A late write must not undo a change that a client makes after the load. Each write to a strong
-//! table therefore carries an epoch, which [`Writer::fence`] ends. Eventual tables have no log
-//! order in which to check an epoch, so the writer only warns about attempts that it has abandoned
-//! there.
+//! A late write must not undo a change that a client makes after the load. Each write to a strongly
+//! consistent table therefore carries an *epoch*, a fencing token that [`Writer::fence`]
+//! invalidates. After a retry, the writer also fences between the pieces of a large value: a late
+//! piece could recreate an expired key. Eventually consistent tables cannot check an epoch, so
+//! there the writer only warns.
 
 use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::ClusterTables;

@@ -1,7 +1,7 @@
-//! The operations in which a command-line tool blocks: socket calls, sleeping and joining threads.
+//! Blocking operations for the command-line tools: socket calls, sleeping and joining threads.
 //!
-//! With the `simulation` feature, blocking advances the simulated cluster instead. A scenario can
-//! therefore run the real `admin` tool.
+//! With the `simulation` feature, blocking advances the simulated cluster instead. A simulator test
+//! can therefore run the real `admin` tool.
 
 use std::io;
 use std::net::ToSocketAddrs;

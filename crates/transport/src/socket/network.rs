@@ -1,9 +1,10 @@
 //! The connections of a simulated network, and its faults.
 //!
-//! turmoil carries the segments and delays them. Its own partitions drop segments for good, whereas
-//! TCP retransmits them. The faults here therefore act at the receiver: while a path is blocked,
-//! the receiver sees no data, no end of the stream and no reset. All of them arrive, in order, when
-//! the path is repaired. The sender blocks once its socket buffer is full.
+//! The `turmoil` simulator carries and delays TCP segments. Its own network partitions drop
+//! segments for good, whereas TCP retransmits them. The faults here therefore act at the receiver:
+//! while a path is blocked, the receiver sees no data, no end of the stream and no reset. All of
+//! them arrive, in order, when the path is repaired. The sender blocks once its socket buffer is
+//! full.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

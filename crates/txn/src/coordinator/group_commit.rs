@@ -1,15 +1,15 @@
 //! Group commit (DeWitt et al., SIGMOD 1984) across partitions: small writes that arrive together
 //! commit as one transaction.
 //!
-//! On each partition, the group's part is the concatenation of its members' parts, in the same
-//! order everywhere. The members thus run serially, and each partition needs only one prepare, one
-//! intent and one commit marker. For example, `MSET a 1 b 1` and `MSET a 2 b 2` on two partitions
-//! need two prepares instead of four, and leave `a` equal to `b`.
+//! On each partition, the group runs its members' operations, in the same order everywhere. The
+//! members thus run serially, and each partition needs to prepare and commit only once. For
+//! example, `MSET a 1 b 1` and `MSET a 2 b 2` on two partitions need two prepares instead of four,
+//! and leave `a` equal to `b`.
 //!
 //! One member must not cause another to fail. Writes are therefore grouped only if their partitions
 //! are on the same sets of nodes, so that an outage affects all members alike. A group also gets
-//! only one attempt. If that attempt aborts because it is rejected, wounded or slow, the members
-//! continue as separate transactions.
+//! only one attempt. If that attempt aborts because of a rejection, a lock conflict or a delay, the
+//! members continue as separate transactions.
 
 use super::{ClientId, Transactions, Txn, TxnEffect};
 use crate::protocol::{Mode, TxnPart, TxnRequest, TxnResult};

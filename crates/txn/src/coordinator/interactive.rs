@@ -1,7 +1,7 @@
 //! Interactive transactions: this node reads the locked keys and then chooses the next step.
 //!
 //! ```text
-//!  Lock ─▶ all Granted ─▶ choose ─▶ Commit ─▶ Prepare, or Confirm if nothing is written
+//!  Lock ─▶ all Granted ─▶ choose ─▶ Commit ─▶ Prepare, or if read-only, Confirm the locks
 //!               ▲            │
 //!               └── Extend ──┘
 //! ```
@@ -11,7 +11,8 @@
 //!
 //! The keys may not be known in advance. For example, a script reads `a`, finds the name `b` in it,
 //! and extends its locks to `b`. It keeps `a` locked, so that the value stays valid. If an older
-//! transaction holds `b` and needs `a`, the script's attempt aborts, which prevents a deadlock.
+//! transaction holds `b` and needs `a`, the younger script's attempt aborts, which prevents a
+//! deadlock.
 //!
 //! The next attempt locks all keys requested so far, here `a` and `b`. The client detects the
 //! restart by the new attempt id.

@@ -1,5 +1,5 @@
-//! A Coordinator's knowledge of the partitions: their leaders, their durability, and whether they
-//! can be reached.
+//! A transaction coordinator's knowledge of the partitions: their leaders, their durability, and
+//! whether they can be reached.
 //!
 //! The routes decide how a transaction runs before any message is sent. For example, if node 3 is
 //! down, a write to a partition that it led waits for the next leader. If the partition has no log

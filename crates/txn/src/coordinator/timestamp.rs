@@ -9,15 +9,16 @@
 //!
 //! - If no key expires between its grant and the timestamp, the transaction proceeds.
 //! - If a key does, like `a`, or a TTL is read, the keys are read again as of the timestamp. Such a
-//!   round is *pinned*. `Mode::Write` needs none, because its prepares run at the timestamp.
+//!   round is *pinned*. A write such as `MSET` needs none, because it is evaluated later, at the
+//!   timestamp.
 //! - If the round was slow, and a TTL is used or about to end, the round is repeated for fresher
 //!   times. All locks are held now, so the repeat is fast.
 //! - If the clocks differ by more than [`SKEW_MAX_MS`], each partition uses the time of its own
 //!   grant, so that a fast clock cannot expire another partition's keys early.
 //!
 //! In the last case, keys that were given the same TTL can expire about a round trip apart. A
-//! transaction that finds one key missing and another about to expire therefore waits for that
-//! expiry and reads again, like a read within its uncertainty interval in CockroachDB.
+//! transaction that finds one key missing and another about to expire therefore waits briefly for
+//! that expiry and reads again, like a read within its uncertainty interval in CockroachDB.
 
 use super::{Grant, Grants, Phase, Transactions, TxnEffect};
 use crate::protocol::{Mode, ReadKind, TxnRequest};

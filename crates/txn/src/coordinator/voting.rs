@@ -1,8 +1,9 @@
-//! The one-round commit: an attempt is committed once every voter has logged its prepare.
+//! The one-round commit: a transaction attempt is committed once every *voter* has logged its
+//! prepare. Normally, all participating partitions are voters.
 //!
-//! There is no commit record, as in Cornus (Guo et al., VLDB 2022) and Paxos Commit (Gray and
-//! Lamport 2006). The Coordinator only learns the outcome, and the primary can learn it without the
-//! Coordinator.
+//! The commit waits for no decision record, as in Cornus (Guo et al., VLDB 2022) and Paxos Commit
+//! (Gray and Lamport 2006). The Coordinator only learns the outcome, and if it fails, a designated
+//! participant collects the votes instead.
 //!
 //! After sending the prepares, the Coordinator may therefore abort only if a voter reports that it
 //! will never prepare. For example, partition 1 has voted for `MSET a 1 b 2`, and partition 2 is

@@ -3,7 +3,8 @@
 //! A connection is charged for its buffers, its `MULTI` queue, its watches and its subscriptions.
 //! If the node's clients exceed their limit, each thread above its equal part of that limit
 //! disconnects clients. It picks the user with the most memory, and closes that user's largest
-//! connections. All unauthenticated clients count as one user.
+//! connections first. Output weighs more the longer it stays unread. All unauthenticated clients
+//! count as one user.
 //!
 //! For example, 3,000 connections of one user hold 20 KiB each, and another user is sending a value
 //! of 1 MiB. That request is the largest, but the first user loses connections.

@@ -5,8 +5,9 @@
 //! buffer is flushed whenever the Session's task runs and the socket is writable, regardless of the
 //! operation that the Session is awaiting.
 //!
-//! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
-//! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
+//! Other tasks push pub/sub messages into the buffer. Small messages from one turn of the event
+//! loop share a write. A large message is not copied: the buffers of all its receivers refer to one
+//! allocation.
 
 use super::client_memory::ClientMemory;
 use super::{ClientEntry, Clients};

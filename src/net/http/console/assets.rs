@@ -1,7 +1,7 @@
 //! The console's static files, which are embedded in the binary.
 //!
 //! The files in `assets/` are served as they are written, without a build step. `main.js` describes
-//! how they fit together. They contain no data, so they need no login.
+//! how they fit together. They contain no user data, so they need no login.
 
 use axum::http::{Uri, header};
 use axum::response::{IntoResponse, Response};

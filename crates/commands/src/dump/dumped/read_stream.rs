@@ -2,7 +2,7 @@
 //!
 //! A large stream is decoded in parts that [`Stream::merge`](quorate_store::stream::Stream::merge)
 //! reassembles. The format lists a group's pending entries first, and their owners afterwards. If a
-//! group spans several parts, each pending entry therefore appears twice: without an owner, and
+//! group spans several parts, a pending entry can therefore appear twice: without an owner, and
 //! later with its owner but without its delivery time and count.
 
 use super::{Dumped, ValueDecoder};

@@ -1,4 +1,4 @@
-//! Anti-entropy: the repair of writes that a replica of an eventual table has missed.
+//! Anti-entropy: the repair of writes that a replica of an eventually consistent table has missed.
 //!
 //! A replica's *watermark* gives, for each writer (the ID under which a node numbers its writes),
 //! the point up to which the replica has seen all writes. Another replica may adopt it only after
@@ -6,15 +6,15 @@
 //!
 //! Each replica runs rounds against each other replica. A round has four steps:
 //!
-//! 1. The sender notes its watermark and requests the receiver's address, clock and hash tree
+//! 1. The sender notes its watermark and requests the receiver's identity, clock and Merkle tree
 //!    leaves.
 //! 2. It requests the keys below the leaves that differ, and sends its records of the keys that
 //!    differ.
-//! 3. The receiver acknowledges those records.
+//! 3. The receiver acknowledges the records.
 //! 4. The sender sends the watermark from step 1, which the receiver adopts.
 //!
-//! Any failure abandons the round. Rounds must complete under constant writes too, because
-//! tombstones are collected only below the watermark.
+//! A failure in any step abandons the round. Rounds must complete under constant writes too,
+//! because tombstones are collected only below the watermark.
 
 use super::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
 use crate::bucket::{EventualReplicas, PartitionSet};

@@ -1,4 +1,4 @@
-//! Garbage collection in the replicas of eventual tables.
+//! Garbage collection in the replicas of eventually consistent tables.
 //!
 //! A tombstone keeps a deleted write from coming back, but occupies memory. A replica's *watermark*
 //! gives, for each writer (the ID under which a node numbers its writes), the point up to which the
@@ -10,8 +10,9 @@
 //! longer stores it, so it rejects the write as deleted. Anti-entropy then deletes `k` on node 3.
 //!
 //! Removing an expired record deletes it for all replicas. One wrong clock must not cause that, so
-//! the record stays until it has expired by the clocks of all replicas. Its values are freed
-//! earlier. If memory is short, a peer that has never reported its clock is ignored after 10 s.
+//! the record stays until it has expired by the clocks of all replicas, extrapolated from their
+//! last reports. If memory is short, a peer that has never reported its clock is ignored after 10
+//! s.
 
 use super::ReplicaMessage;
 use crate::Liveness;

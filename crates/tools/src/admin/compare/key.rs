@@ -1,17 +1,19 @@
-//! The comparison of one key, as a state machine without I/O.
+//! The comparison of one key on two sides, a source Redis and the cluster, as a state machine
+//! without I/O.
 //!
 //! A [`KeyCheck`] produces requests for both sides and consumes their replies, one round at a time,
 //! so the caller can put the rounds of many keys into one pipeline. A round normally reads one page
-//! of the value:
+//! of the value, and `..` marks repetition:
 //!
 //! ```text
 //! Type -> Length -+-> Range ..                                      string, list, sorted set
 //!                 +-> (Scan -> Probe) ..                            set, hash
-//!                 +-> Entries .. -> Stream -> (Consumers -> Pending ..) ..
+//!                 +-> Entries .. -> Stream -> (Consumers -> Pending ..) ..    stream
 //! ```
 //!
-//! Sets and hashes have no common order, so one side is scanned and each element is looked up on
-//! the other. A key or field whose expiry time has passed on the source's clock counts as absent.
+//! Sets and hashes have no common order, so the source is scanned and each element is looked up
+//! (probed) in the cluster. A hash is also scanned in the cluster if it may have extra fields
+//! there. A key or field whose expiry time has passed on the source's clock counts as absent.
 
 use crate::admin::load::KEY_TOO_LONG;
 use crate::admin::retry::Request;

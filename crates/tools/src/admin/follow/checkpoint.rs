@@ -1,8 +1,10 @@
-//! The progress of one source shard, as stored in the cluster by `CLUSTER CHECKPOINT`.
+//! The progress of `admin follow` on one shard of the source Redis, stored in the cluster by
+//! `CLUSTER CHECKPOINT`.
 //!
-//! Every transaction of a follower replaces the checkpoint by compare-and-set. No value is written
-//! twice, because `owner` is random and `sequence` grows. A transaction therefore commits at most
-//! once, however late it arrives and whoever else has written since.
+//! Each transaction that applies the source's writes also replaces the checkpoint by
+//! compare-and-set. No value is written twice, because it includes the process's random id and a
+//! commit counter. A transaction therefore commits at most once, however late it arrives and
+//! whoever else has written since.
 
 use crate::admin::source::Shard;
 use std::fmt;

@@ -1,11 +1,13 @@
-//! `admin cutover`: ends a migration at a moment when the cluster has every write of the source.
+//! `admin cutover`: ends a migration at a moment when the cluster has every write of the source
+//! Redis. The *follower* is the `admin follow` process that copies the writes. While it runs, key
+//! expiry is suspended in the cluster.
 //!
 //! | Step | State if the command dies after it |
 //! | --- | --- |
 //! | 1. Wait until the follower keeps up. | Nothing has changed. |
-//! | 2. Pause writes for 5 s, and wait for lag zero. | The source resumes within 5 s. |
+//! | 2. Pause the source's writes for 5 s, and wait for lag zero. | Writes resume within 5 s. |
 //! | 3. Extend the pause, and confirm lag zero. | The source is paused, and still followed. |
-//! | 4. Mark all checkpoints as done. | The follower exits. Expiry is still suspended. |
+//! | 4. Mark the migration as done. | The follower exits. Expiry is still suspended. |
 //! | 5. Resume expiry, and report. | The cut-over is complete. |
 //!
 //! Clients switch only after the report, so no step loses a write. The command can be repeated.

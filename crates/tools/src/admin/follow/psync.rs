@@ -1,4 +1,4 @@
-//! The replica's side of a replication connection. See
+//! The replica's side of Redis replication, with which `admin follow` reads its source server. See
 //! <https://redis.io/docs/latest/operate/oss_and_stack/management/replication/>.
 //!
 //! ```text

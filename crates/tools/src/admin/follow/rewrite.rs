@@ -1,8 +1,9 @@
-//! The writes of the replication stream that the cluster does not accept as they are.
+//! Rewrites the commands of a Redis replication stream whose syntax the cluster rejects.
 //!
 //! A primary propagates a few forms that only a replica accepts, and recent versions accept options
-//! in more positions than Quorate does. Those are rewritten here, so that clients keep getting
-//! Redis's errors. `tests/cluster/propagation.rs` checks the result against real servers.
+//! in more positions than Quorate does. The tool rewrites both, so that the cluster need not accept
+//! them from ordinary clients. `tests/cluster/propagation.rs` checks the result against real
+//! servers.
 
 use crate::admin::retry::Request;
 use quorate_commands::argv::Argv;

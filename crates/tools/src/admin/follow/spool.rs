@@ -1,8 +1,9 @@
 //! A pipe between two threads that buffers its bytes in temporary files.
 //!
 //! Redis disconnects a replica whose unread stream exceeds `client-output-buffer-limit`, by default
-//! 256 MiB. The follower therefore keeps reading while it loads a snapshot or waits for the
-//! cluster. The files have no names, so they disappear with the process.
+//! 256 MiB. `admin follow` therefore keeps reading into this pipe, up to a size limit, while it
+//! loads a snapshot or waits for the cluster. The files have no names, so they disappear with the
+//! process.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,10 +1,11 @@
-//! Divides the replication stream into batches, each of which becomes one transaction. This module
-//! does no I/O.
+//! Divides a source Redis's replication stream into batches, each of which becomes one transaction.
+//! This module does no I/O.
 //!
 //! The stream is a sequence of *units*: single commands, or `MULTI` blocks. The source also wraps
 //! the effects of a script in `MULTI`. A batch holds whole units, so a unit's writes stay atomic,
 //! and the position after a batch is a valid place to resume. Function and script commands, pub/sub
-//! messages and the flush of one shard are applied outside the transaction.
+//! messages and a `FLUSHALL` or `FLUSHDB` from one shard of a Redis Cluster are applied outside the
+//! transaction.
 
 use super::checkpoint::Position;
 use super::rewrite::rewrite;
