@@ -390,8 +390,9 @@ impl<D: Disk> SegmentLog<D> {
         }
         // Sync the batch before dropping the segment. The batch records that the segment is
         // obsolete, which lets recovery detect a segment that is missing for any other reason.
-        self.oldest = number + 1;
-        self.append(records.as_bytes(), records.len() as u32)?;
+        let before = std::mem::replace(&mut self.oldest, number + 1);
+        self.append(records.as_bytes(), records.len() as u32)
+            .inspect_err(|_| self.oldest = before)?;
         self.sync()?;
         let outcome = self.drop_segment(number, !is_current && !is_disk_full);
         collected.file_to_remove = self.disable_on_error(outcome)?;
