@@ -417,10 +417,19 @@ pub(super) fn move_one(call: &mut Call<'_>, (from, to): (ListEnd, ListEnd)) -> C
     }
     // Check the destination's type before popping, so that an error loses no element.
     call.tables.list(destination)?;
-    let Some(element) = call.tables.edit_list(source, |list| list.pop(from))? else {
-        return Ok(false);
-    };
-    call.tables.edit_list(destination, |list| list.push(to, &element))?;
+    // A rotation takes one edit. Two would delete a list of one element, and with it the TTL.
+    let is_rotation = source.name == destination.name;
+    let popped = call.tables.edit_list(source, |list| {
+        let element = list.pop(from)?;
+        if is_rotation {
+            list.push(to, &element);
+        }
+        Some(element)
+    })?;
+    let Some(element) = popped else { return Ok(false) };
+    if !is_rotation {
+        call.tables.edit_list(destination, |list| list.push(to, &element))?;
+    }
     call.reply.bulk(&element);
     Ok(true)
 }
