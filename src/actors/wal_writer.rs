@@ -767,7 +767,7 @@ impl WalHandle {
     ///
     /// - while its table is being changed to `durability: sync`;
     /// - during a move, because a replica that has lost unsynced entries could block the move;
-    /// - during a split or merge, because the entry that seals the partition must never be lost.
+    /// - before a split or merge replaces it, because the entry that seals it must never be lost.
     pub fn set_map(&mut self, map: &ClusterMap) {
         let next = map.table_change.as_ref().map_or(&map.schema, |change| &change.next);
         let in_force = |(id, assignment): (PartitionId, &Assignment)| {

@@ -40,8 +40,8 @@ pub struct SlowLogEntry {
 /// The arguments of a command as the slow log keeps them: the list is cut to 32 arguments, and each
 /// argument to 128 bytes. A note marks each cut.
 ///
-/// Every transaction copies its arguments in case it turns out to be slow, so they share one
-/// allocation. A length byte precedes each argument.
+/// Some commands make this copy before they run, in case they turn out to be slow. To keep that
+/// cheap, the arguments share one allocation. A length byte precedes each argument.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlowArgs(Vec<u8>);
 

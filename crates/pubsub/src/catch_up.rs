@@ -1,7 +1,7 @@
 //! Decides when a worker thread's subscription table is complete enough to publish.
 //!
 //! `SUBSCRIBE` waits only for the nodes that are connected and responsive. A thread can therefore
-//! miss a confirmed subscription in two ways:
+//! miss a confirmed subscription. Publishing pauses in these two cases, but not after a broken link:
 //!
 //! - It has stalled. For example, node 2 is paused for a second, and node 1 confirms a subscription
 //!   without it. When node 2 resumes, it may read a client's `PUBLISH` before node 1's subscription

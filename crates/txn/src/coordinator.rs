@@ -8,15 +8,17 @@
 //! ```
 //!
 //! Timeouts use this node's monotonic clock. Key expiry uses the clock of each partition's leader,
-//! which sends a timestamp when it grants locks. [`timestamp`] combines these timestamps into one.
-//! A write that involves a TTL therefore takes its locks before it prepares.
+//! which sends a timestamp when it grants locks. [`timestamp`] combines these timestamps into one,
+//! unless the clocks differ too much. A write that involves a TTL and several partitions therefore
+//! takes its locks before it prepares.
 //!
 //! An attempt aborts if an older transaction needs its locks (a *wound*), a participant votes
 //! against it, or a lock is lost. The next attempt keeps the same age, so the transaction
 //! eventually becomes the oldest and cannot be wounded.
 //!
 //! An attempt normally commits once its participants have logged their prepares ([`voting`]).
-//! Otherwise one participant, the *primary*, is asked to log a decision. After sending the last
+//! If the replies can still prevent the commit, or no participant can vote,
+//! one participant, the *primary*, is asked to log a decision. After sending the last
 //! prepares or that request, respectively, the Coordinator can no longer abort on its own. If it
 //! cannot learn the outcome, the client receives an "outcome unknown" error.
 //!

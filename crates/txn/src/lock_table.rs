@@ -1,7 +1,7 @@
 //! The locks on one partition's keys: their holders and their number of waiters.
 //!
-//! The waiting requests themselves are queued by the lock manager (`lock_queue`). Most keys are not
-//! locked, so an operation checks [`LockTable::is_empty`] first and usually needs no lookup.
+//! The waiting requests themselves are queued by the lock manager (`lock_queue`). An operation
+//! checks [`LockTable::is_empty`] first, so it needs no lookup while the partition has no locks.
 
 use crate::protocol::{Holder, LockKey, LockRequest};
 use hashbrown::{Equivalent, HashMap};
