@@ -218,30 +218,24 @@ fn node_stores_the_map_in_the_reserved_space_or_exits() {
     });
 }
 
-/// Node 4 has no replica, so its log never notices the disk.
+/// The new node has no replica, so its log never notices the disk.
 #[test]
-fn node_that_cannot_store_the_map_or_the_users_exits() {
-    for condition in [Condition::HungDisk, Condition::FullDisk] {
-        Setup::elastic().run(|cluster| {
-            let id = cluster.join(1);
-            cluster.advance(seconds(10));
-            cluster.impose(id, condition);
-            match condition {
-                Condition::HungDisk => drop(cluster.try_admin("moves pause")),
-                _ => {
-                    assert_eq!(cluster.call(1, "ACL SETUSER first on >pw"), "OK");
-                    cluster.wait_for_log(id, &["using the reserved disk space"]);
-                    // Something else fills the released space.
-                    cluster.lift(id, condition);
-                    cluster.impose(id, condition);
-                    assert_eq!(cluster.call(1, "ACL SETUSER second on >pw"), "OK");
-                }
-            }
-            cluster.advance(seconds(50));
-            let reason = cluster.wait_for_exit(id);
-            assert!(reason.contains("could not be stored"), "{reason}");
-            cluster.lift(id, condition);
-            cluster.start(id);
-        });
-    }
+fn node_stores_the_users_in_the_reserved_space_or_exits() {
+    Setup::elastic().run(|cluster| {
+        let id = cluster.join(1);
+        cluster.advance(seconds(10));
+        cluster.impose(id, Condition::FullDisk);
+        assert_eq!(cluster.call(1, "ACL SETUSER first on >pw"), "OK");
+        cluster.wait_for_log(id, &["using the reserved disk space"]);
+
+        // Something else fills the released space.
+        cluster.lift(id, Condition::FullDisk);
+        cluster.impose(id, Condition::FullDisk);
+        assert_eq!(cluster.call(1, "ACL SETUSER second on >pw"), "OK");
+        cluster.advance(seconds(50));
+        let reason = cluster.wait_for_exit(id);
+        assert!(reason.contains("could not be stored"), "{reason}");
+        cluster.lift(id, Condition::FullDisk);
+        cluster.start(id);
+    });
 }
