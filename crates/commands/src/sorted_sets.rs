@@ -376,7 +376,7 @@ pub(super) fn store_at(
     call.tables.remove(key.table, key.hash, key.name);
     let longest = members.iter().map(|(member, _)| member.len()).max().unwrap_or(0);
     call.tables.edit_sorted_set(key, |set| {
-        set.reserve(members.len(), longest);
+        set.reserve_distinct(members.len(), longest);
         for (member, score) in members.iter().metered() {
             set.insert(member, *score);
         }

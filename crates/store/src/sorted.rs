@@ -104,8 +104,14 @@ impl SortedSet {
         SortedSet::with_shape(hasher, SHAPE)
     }
 
+    /// Creates an empty set whose index has room for `members` members. Growing the index takes
+    /// longer than the insertions themselves.
+    pub(crate) fn with_capacity(hasher: KeyHasher, members: usize) -> SortedSet {
+        SortedSet { tree: Tree::new(SHAPE), index: Index::new(hasher, SHAPE.cells_split, members) }
+    }
+
     fn with_shape(hasher: KeyHasher, shape: TreeShape) -> SortedSet {
-        SortedSet { tree: Tree::new(shape), index: Index::new(hasher, shape.cells_split) }
+        SortedSet { tree: Tree::new(shape), index: Index::new(hasher, shape.cells_split, 0) }
     }
 
     /// Returns the number of members.

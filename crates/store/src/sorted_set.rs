@@ -278,6 +278,18 @@ impl SortedSetMut<'_> {
         }
     }
 
+    /// Like [`SortedSetMut::reserve`], but also sizes the index of an empty set. The caller must
+    /// then insert that many distinct members, or the space is wasted.
+    pub fn reserve_distinct(&mut self, members: usize, longest: usize) {
+        if self.as_ref().is_empty() && members > self.0.thresholds.sorted_set_entries {
+            let hasher = self.0.hasher;
+            if let Some(set) = self.grow() {
+                *set = SortedSet::with_capacity(hasher, members);
+            }
+        }
+        self.reserve(members, longest);
+    }
+
     /// Sets a member's score, which must not be NaN. Returns the previous score.
     pub fn insert(&mut self, member: &[u8], score: f64) -> Option<f64> {
         let old = self.put(member, score);

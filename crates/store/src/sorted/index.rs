@@ -87,17 +87,25 @@ pub(super) struct Index {
 }
 
 impl Index {
-    pub(super) fn new(hasher: KeyHasher, cells_split: usize) -> Index {
-        let (mut segments, first) =
-            (Rows::default(), IndexSegment::with_capacity(0, 0, 0, CELL_TAG_BITS));
-        let heap = first.cells.heap();
-        segments.push(first);
+    /// Creates an empty index with room for about `members` members.
+    pub(super) fn new(hasher: KeyHasher, cells_split: usize, members: usize) -> Index {
+        // Segments differ in size, so the average one must be well below the size of a split.
+        let depth =
+            (members * 3 / 2).div_ceil(cells_split).next_power_of_two().ilog2().min(PREFIX_BITS);
+        let (mut segments, mut heap) = (Rows::default(), 0);
+        for at in 0..1 << depth {
+            let prefix = at << (PREFIX_BITS - depth);
+            let segment =
+                IndexSegment::with_capacity(members >> depth, prefix, depth, CELL_TAG_BITS);
+            heap += segment.cells.heap();
+            segments.push(segment);
+        }
         let mut depths = [0; PREFIX_BITS as usize + 1];
-        depths[0] = 1;
+        depths[depth as usize] = 1 << depth;
         Index {
             hasher,
-            directory: SharedSlice::filled(1, 0),
-            depth: 0,
+            directory: SharedSlice::build(1 << depth, |at| at as u32),
+            depth,
             segments,
             depths,
             heap,

@@ -379,7 +379,8 @@ impl Leaf {
             longs[before..].rotate_right(1);
             (LONG, &[][..])
         };
-        let (len, used, offset) = (self.len(), self.used(), self.offset(at));
+        let (len, used) = (self.len(), self.used());
+        let offset = if at == len { used } else { self.offset(at) };
         self.reserve(used + COLUMNS + body.len());
         let columns = self.columns.make_mut();
         // Shift the last column first, so that no data is overwritten before it is moved.

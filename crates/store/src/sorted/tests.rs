@@ -642,3 +642,21 @@ fn assert_valid_after_narrowing(set: &SortedSet) {
     }
     assert_eq!(found, set.len());
 }
+
+#[test]
+fn set_with_a_capacity_fills_and_empties() {
+    for members in [0_usize, 1, 171, 5_000] {
+        let hasher = KeyHasher::new(1);
+        let (mut sized, mut grown) =
+            (SortedSet::with_capacity(hasher, members), SortedSet::new(hasher));
+        sized.check();
+        for member in 0..members {
+            sized.insert(&member.to_be_bytes(), 0.0);
+            grown.insert(&member.to_be_bytes(), 0.0);
+        }
+        sized.check();
+        assert!(sized.bytes() <= grown.bytes() * 11 / 10);
+        assert!((0..members).all(|member| sized.remove(&member.to_be_bytes()).is_some()));
+        sized.check();
+    }
+}
