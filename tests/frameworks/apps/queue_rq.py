@@ -37,6 +37,12 @@ class SupervisedWorker(Worker):
         if self.pubsub.connection._sock is not None:
             super().unsubscribe()
 
+    def request_stop(self, signum, frame):
+        # If the worker does not stop, its log shows where the signal arrived, and where it waits.
+        faulthandler.dump_traceback()
+        faulthandler.dump_traceback_later(TEARDOWN_SECONDS)
+        super().request_stop(signum, frame)
+
     def teardown(self):
         # If the teardown hangs, the test fails with the stack in the worker's log.
         faulthandler.dump_traceback_later(TEARDOWN_SECONDS)
