@@ -36,6 +36,9 @@ pub(crate) const SLEW_PART: u64 = 10;
 /// it.
 const WINDOW_MS: u64 = 1_000;
 
+/// The wall clock counts as set if it moves by more than this many ms against the monotonic clock.
+const JITTER_MS: u64 = 5;
+
 /// The furthest that a new leader advances its estimate towards the wall clock at once, in ms.
 const TAKEOVER_STEP_MS: u64 = WINDOW_MS / SLEW_PART;
 
@@ -82,6 +85,7 @@ impl HybridClock {
     }
 
     fn advance(&mut self, now: Now, applied: Millis) {
+        self.restart_window_after_jump(now);
         self.read_at = now;
         if applied > self.latest {
             self.clock = applied;
@@ -105,6 +109,18 @@ impl HybridClock {
         self.clock = self.clock.max(now.wall.clamp(least, most));
         if elapsed >= WINDOW_MS || self.clock > most {
             self.anchor = Some(Anchor { timestamp: self.clock, mono: now.mono });
+        }
+    }
+
+    /// Starts a new window at the previous reading if the wall clock has been set since then. A
+    /// clock that has gained 90 ms in this window could otherwise lose 190 ms at once.
+    fn restart_window_after_jump(&mut self, now: Now) {
+        let Now { wall, mono } = self.read_at;
+        let expected = Anchor { timestamp: wall, mono }.at(now.mono, None);
+        if now.wall.0.abs_diff(expected.0) > JITTER_MS
+            && self.anchor.is_some_and(|anchor| anchor.mono < mono)
+        {
+            self.anchor = Some(Anchor { timestamp: self.clock, mono });
         }
     }
 
@@ -210,6 +226,17 @@ mod tests {
             advanced(&mut HybridClock::default(), 10_000, YEAR as i64)
         });
         assert!(jumps > YEAR);
+    }
+
+    #[test]
+    fn wall_clock_that_jumps_both_ways_changes_the_rate_by_a_tenth() {
+        for ahead in [30_000, -30_000] {
+            let mut timestamps = HybridClock::default();
+            let before = START + advanced(&mut timestamps, 900, ahead);
+            let wall = (START + 1_400).saturating_add_signed(-ahead);
+            let passed = timestamps.next(at(wall, 1_407), Millis(0)).0 - before;
+            assert_eq!(passed, if ahead > 0 { 450 } else { 550 });
+        }
     }
 
     #[test]
