@@ -145,10 +145,10 @@ impl NodeMemory {
         self.process.spare(meter::free()) < 0
     }
 
-    /// Returns whether the clients hold more than half of the memory that they may.
+    /// Returns whether the clients hold more than half of their guaranteed memory. Their limit can
+    /// fall to that minimum at any time, for example when a snapshot starts.
     pub fn is_crowded(&self) -> bool {
-        let held = self.clients.load(Ordering::Relaxed);
-        held > self.node.clients_max(held, meter::free()) / 2
+        self.clients.load(Ordering::Relaxed) > self.node.clients_max(0, 0) / 2
     }
 
     /// Returns the state from which the Buckets derive their budgets.
