@@ -619,8 +619,11 @@ impl LogWriter<'_> {
         archive.create(&archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?).await?;
         self.archiver.stored.set(range);
         for (id, index) in std::mem::take(&mut self.skipped) {
-            let Some(index) = index else { continue };
-            log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
+            if let Some(index) = index {
+                log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
+            } else if manifest.newest.is_none() {
+                log::warn!(target: "archive", "partition {id}: the archive will begin with a snapshot; earlier states and landmarks cannot be restored");
+            }
         }
         for (id, index) in stored {
             source

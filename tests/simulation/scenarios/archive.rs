@@ -112,6 +112,21 @@ fn flush_before_the_first_cut_is_undone() {
 }
 
 #[test]
+fn entries_that_are_lost_before_the_first_cut_are_reported() {
+    let setup = Setup::new().with(ARCHIVE).with("partitions: 1").with("process_memory: 256MiB");
+    setup.unstarted().run(|cluster| {
+        with_store(|store| store.is_down = true);
+        cluster.start_all();
+        cluster.connect(1).pipeline(&["SET a 1", "FLUSHALL"]);
+        (0..40).for_each(|_| write_filler(cluster, 20, 50_000));
+        with_store(|store| store.is_down = false);
+        let moment = archived(cluster);
+        cluster.wait_for_log(1, &["WARN", "earlier states and landmarks cannot be restored"]);
+        assert_eq!(query_at(cluster, &moment, "DBSIZE"), "20");
+    });
+}
+
+#[test]
 fn lost_site_is_restored_and_the_new_cluster_cannot_write_to_the_archive() {
     let eventual =
         |replicas| format!("tables: [{{ index: 1, mode: eventual, replicas: {replicas} }}]");
