@@ -832,6 +832,11 @@ impl Client {
         self.parser.parse_value(&mut self.input)
     }
 
+    /// Sets the time for which the client waits for a reply.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.input.0.set_read_timeout(Some(timeout)).expect("a timeout");
+    }
+
     /// Returns the next reply or push message as text, or `None` if none arrives within `timeout`
     /// or the read fails.
     pub fn next(&mut self, timeout: Duration) -> Option<String> {

@@ -374,6 +374,8 @@ fn burst_of_large_values_waits_instead_of_failing() {
         let clients: Vec<_> = (0..300).map(|number| target.0.connect(1 + number % 3)).collect();
         std::thread::scope(|scope| {
             for mut client in clients {
+                // A write waits behind 299 others, and a busy machine completes only 14 a second.
+                client.set_timeout(TIMEOUT * 5);
                 scope.spawn(move || (0..2).for_each(|_| drop(client.query(command).unwrap())));
             }
         });
