@@ -52,6 +52,7 @@ struct Anchor {
 impl Anchor {
     /// Extrapolates the timestamp to `mono`. If `slower` is set, the clock is assumed to lose one
     /// part in `slower` against real time.
+    #[inline]
     fn at(self, mono: u64, slower: Option<u64>) -> Millis {
         let elapsed = mono.saturating_sub(self.mono);
         let lost = slower.map_or(0, |part| elapsed / part);
@@ -84,8 +85,12 @@ impl HybridClock {
         self.latest
     }
 
+    #[inline]
     fn advance(&mut self, now: Now, applied: Millis) {
-        self.restart_window_after_jump(now);
+        let offset = |now: Now| now.wall.0.wrapping_sub(now.mono);
+        if offset(now).abs_diff(offset(self.read_at)) > JITTER_MS {
+            self.restart_window();
+        }
         self.read_at = now;
         if applied > self.latest {
             self.clock = applied;
@@ -106,20 +111,18 @@ impl HybridClock {
         };
         let most = Millis(steady.0.saturating_add(slack));
         let least = Millis(steady.0.saturating_sub(slack));
-        self.clock = self.clock.max(now.wall.clamp(least, most));
+        self.clock = self.clock.max(now.wall.max(least).min(most));
         if elapsed >= WINDOW_MS || self.clock > most {
             self.anchor = Some(Anchor { timestamp: self.clock, mono: now.mono });
         }
     }
 
-    /// Starts a new window at the previous reading if the wall clock has been set since then. A
-    /// clock that has gained 90 ms in this window could otherwise lose 190 ms at once.
-    fn restart_window_after_jump(&mut self, now: Now) {
-        let Now { wall, mono } = self.read_at;
-        let expected = Anchor { timestamp: wall, mono }.at(now.mono, None);
-        if now.wall.0.abs_diff(expected.0) > JITTER_MS
-            && self.anchor.is_some_and(|anchor| anchor.mono < mono)
-        {
+    /// Starts a new window at the previous reading, because the wall clock has been set since then.
+    /// A clock that has gained 90 ms in this window could otherwise lose 190 ms at once.
+    #[cold]
+    fn restart_window(&mut self) {
+        let mono = self.read_at.mono;
+        if self.anchor.is_some_and(|anchor| anchor.mono < mono) {
             self.anchor = Some(Anchor { timestamp: self.clock, mono });
         }
     }
