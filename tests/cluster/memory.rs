@@ -153,6 +153,8 @@ impl Target {
     fn good_client(&self, node: u16) -> Client {
         eventually("the user is logged in", TIMEOUT, || {
             let mut client = Client::connect(self.0.ports(node).client, Protocol::Resp2).ok()?;
+            // Commands run in arrival order, and a flood of `HRANDFIELD` can take 40 s of CPU.
+            client.set_timeout(TIMEOUT * 5);
             (client.call("AUTH good pw") == "OK").then_some(client)
         })
     }
