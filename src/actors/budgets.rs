@@ -1,7 +1,7 @@
 //! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
 //!
 //! A *share* reserves bytes of a budget, so that large commands take turns at the memory. A share
-//! expires after 250 ms, or up to 2 s while memory is scarce. A client that stops halfway through a
+//! expires after 250 ms, or up to 2 s under memory pressure. A client that stops halfway through a
 //! large `SET` therefore delays the other clients only briefly.
 
 use super::governor::NodeMemory;
@@ -14,9 +14,9 @@ use tokio::time::timeout;
 /// The time after which a share expires.
 const LEASE: Duration = Duration::from_millis(250);
 
-/// The number of leases for which a share lasts while memory is scarce. On an overloaded node,
-/// expired shares would otherwise admit requests faster than they finish.
-const SHORTAGE_LEASES_MAX: usize = 8;
+/// The factor by which shares last longer while memory is short, or the clients hold much of it. On
+/// an overloaded node, expired shares would otherwise admit requests faster than they finish.
+pub(super) const CROWDED_FACTOR: u32 = 8;
 
 /// A node's budgets for the requests and replies that exceed their connections' allowances.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Budget {
         let (lease, mut returned) = oneshot::channel();
         let memory = memory.clone();
         actix_rt::spawn(async move {
-            for _ in 0..SHORTAGE_LEASES_MAX {
+            for _ in 0..CROWDED_FACTOR {
                 let is_returned = timeout(LEASE, &mut returned).await.is_ok();
                 // Clients are disconnected as soon as memory is short, so slow down before that.
                 if is_returned || !(memory.is_short() || memory.is_crowded()) {

@@ -148,7 +148,8 @@ impl NodeMemory {
     /// Returns whether the clients hold more than half of their guaranteed memory. Their limit can
     /// fall to that minimum at any time, for example when a snapshot starts.
     pub fn is_crowded(&self) -> bool {
-        self.clients.load(Ordering::Relaxed) > self.node.clients_max(0, 0) / 2
+        let guaranteed = self.node.clients_max(0, 0);
+        self.clients.load(Ordering::Relaxed) > guaranteed / 2
     }
 
     /// Returns the state from which the Buckets derive their budgets.

@@ -11,7 +11,7 @@
 use super::executor::Executor;
 use super::request::GATHER_BYTES_MAX;
 use super::{State, node_query};
-use crate::actors::budgets::Share;
+use crate::actors::budgets::{CROWDED_FACTOR, Share};
 use crate::actors::worker::{ClientEntry, WorkerState};
 use bytes::BufMut;
 use quorate_batch::admission::{ClientAllowance, PartialRequest, READ_BYTES, RequestShare};
@@ -188,10 +188,13 @@ impl Input {
         let (request, mut returned, budgets) =
             (self.partial_request(state), None, &worker.setup.budgets);
         if let Some(admission) = self.admission.take() {
+            // A request that returns its share keeps its buffer. If every client of a burst paused
+            // briefly, each would hold a buffer, and the node would have to disconnect some.
+            let patience = if worker.setup.memory.is_crowded() { CROWDED_FACTOR } else { 1 };
             // A request keeps its share while it has a use for it, and its client is fast enough.
             if let Some(ms) = admission.terms.deadline_ms(&request, budgets.sizes)
                 && timeout_at(
-                    admission.since + Duration::from_millis(ms),
+                    admission.since + Duration::from_millis(ms) * patience,
                     self.readable(&state.entry),
                 )
                 .await
