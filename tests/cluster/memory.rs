@@ -1,8 +1,8 @@
 //! Attacks on the memory of small nodes, beside a well-behaved client of another user.
 //!
-//! The commands are generated from the syntax in the command table, so a new command is covered by its row.
-//! A node fails if its peak resident memory exceeds `process_memory`. In the extended tier it also runs in a
-//! cgroup of that size, if the machine allows it.
+//! The commands are generated from the syntax in the command table, so a new command is covered by
+//! its row. A node fails if its peak resident memory exceeds `process_memory`. In the extended tier
+//! it also runs in a cgroup of that size, if the machine allows it.
 
 use crate::harness::{
     Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying,
@@ -149,7 +149,8 @@ impl Target {
         all.into_iter().map(|(stream, _)| stream).collect()
     }
 
-    /// Connects as the well-behaved user. Until its login, the connection belongs to the attacking user.
+    /// Connects as the well-behaved user. Until its login, the connection belongs to the attacking
+    /// user.
     fn good_client(&self, node: u16) -> Client {
         eventually("the user is logged in", TIMEOUT, || {
             let mut client = Client::connect(self.0.ports(node).client, Protocol::Resp2).ok()?;
@@ -352,7 +353,8 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
         for node in [1, 2] {
             target.run(
                 node,
-                format!("BGSAVE\r\n{}", (0..400).map(expire).collect::<String>()).as_bytes(),
+                format!("CLUSTER SNAPSHOT\r\n{}", (0..400).map(expire).collect::<String>())
+                    .as_bytes(),
             );
         }
         target.0.wait_log(3, &["installed snapshot"]);
@@ -414,7 +416,8 @@ fn large_value_moves_between_the_partitions_of_a_standby() {
     assert!(standby.process(1).peak_memory() >> 20 < MEMORY_MIB);
 }
 
-/// The kernel holds the requests that wait for their turn, and the replies that a client does not read.
+/// The kernel holds the requests that wait for their turn, and the replies that a client does not
+/// read.
 #[test]
 #[ignore = "needs a release build and a cgroup; the extended tier runs it"]
 fn socket_buffers_fit() {
@@ -551,7 +554,8 @@ fn clients_that_hold_too_much_are_disconnected_and_other_users_stay() {
     });
 }
 
-/// The replies of a prepared transaction are built after the commit, when they can no longer be refused.
+/// The replies of a prepared transaction are built after the commit, when they can no longer be
+/// refused.
 #[test]
 fn replies_of_prepared_transactions_fit() {
     let mut target = Target::start(6, "");
