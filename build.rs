@@ -1,5 +1,5 @@
-//! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` in a debug build or outside a
-//! checkout.
+//! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` in a debug build or outside
+//! a checkout.
 
 #![allow(clippy::disallowed_macros, reason = "cargo reads its instructions from stdout")]
 

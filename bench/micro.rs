@@ -308,8 +308,8 @@ fn planner_step(bencher: Bencher<'_, '_>, founders: u16) {
     bencher.with_inputs(controller).bench_local_refs(|controller| controller.step(&map, 0));
 }
 
-/// Measures each step of the controller while a table on 200 nodes grows to 10 TiB under a daily load. The
-/// slowest sample is the longest step.
+/// Measures each step of the controller while a table on 200 nodes grows to 10 TiB under a daily
+/// load. The slowest sample is the longest step.
 #[divan::bench(sample_count = 2_500, sample_size = 1)]
 fn sizing_step(bencher: Bencher<'_, '_>) {
     let (model, action) = (RefCell::new(model::SizingModel::new(200, 0)), RefCell::new(None));

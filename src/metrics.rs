@@ -153,15 +153,16 @@ impl DiskUsage {
     /// The free space in bytes that even the smallest disk keeps for deletions.
     const FREE_MIN: u64 = 16 << 20;
 
-    /// Returns the bytes of table data for which the disk has room. A node needs three times their size: a
-    /// snapshot, and a log of up to twice that size.
+    /// Returns the bytes of table data for which the disk has room. A node needs three times their
+    /// size: a snapshot, and a log of up to twice that size.
     pub fn table_capacity(&self) -> u64 {
         self.used.saturating_add(self.available) / 3
     }
 
-    /// Returns whether only the space for deletions and for the next snapshots is left: two log segments
-    /// of `segment` bytes and a quarter of the directory, but at most 5% of the disk. Deleting keys
-    /// frees no space until their snapshot is rewritten, so there must also be room for the largest one.
+    /// Returns whether only the space for deletions and for the next snapshots is left: two log
+    /// segments of `segment` bytes and a quarter of the directory, but at most 5% of the disk.
+    /// Deleting keys frees no space until their snapshot is rewritten, so there must also be room
+    /// for the largest one.
     pub fn is_nearly_full(&self, segment: u64) -> bool {
         self.headroom(segment) == 0
     }

@@ -378,10 +378,12 @@ fn check_layers(source: &Source, code: &str) -> Violations {
     broken
 }
 
-/// Returns the imports between sibling modules that lie on a cycle, such as `a -> b` or `a::x -> a::y`.
+/// Returns the imports between sibling modules that lie on a cycle, such as `a -> b` or
+/// `a::x -> a::y`.
 ///
-/// A module includes its submodules, which may therefore use its items. The items of the crate's root
-/// instead count as the module `lib`. A re-exported item belongs to the module that defines it.
+/// A module includes its submodules, which may therefore use its items. The items of the crate's
+/// root instead count as the module `lib`. A re-exported item belongs to the module that defines
+/// it.
 fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     let mut modules = BTreeMap::new();
     for Source { path, text } in sources {
@@ -439,8 +441,8 @@ fn defining_module<'a>(
     }
 }
 
-/// Returns the paths in a module's code, each with whether it is re-exported. A path of another crate
-/// appears as an item of the module itself.
+/// Returns the paths in a module's code, each with whether it is re-exported. A path of another
+/// crate appears as an item of the module itself.
 fn paths_used(module: &[String], code: &str) -> Vec<(ItemPath, bool)> {
     let (mut paths, mut rest) = (Vec::new(), code);
     while let Some(at) = rest.find("::") {
@@ -695,8 +697,8 @@ fn without_tests(code: &str) -> String {
     out
 }
 
-/// Attributes that mark items for tests or docs only. Literals are already blanked, so feature names cannot be
-/// matched.
+/// Attributes that mark items for tests or docs only. Literals are already blanked, so feature
+/// names cannot be matched.
 const TEST_ONLY: &[&str] = &["#[cfg(test)]", "#[test]", "#[cfg(all(test,", "#[cfg(doc)]"];
 
 /// Returns the end of the item whose attribute starts at `at`: just past its `;`, or past the `}`

@@ -23,7 +23,8 @@ pub struct NodeEnv {
     /// Returns the bytes that the files under a directory occupy, and the size of the unfinished
     /// snapshots among them. Blocks if the disk hangs.
     pub occupied_bytes: fn(&Path) -> (u64, u64),
-    /// Returns the directory for large temporary files, given the data directory. `None` is `TMPDIR`.
+    /// Returns the directory for large temporary files, given the data directory. `None` is
+    /// `TMPDIR`.
     pub scratch_directory: fn(PathBuf) -> Option<PathBuf>,
     /// Opens the object store with this URL for writing.
     pub open_store: fn(&str) -> Result<Box<dyn Store>, ArchiveError>,

@@ -275,7 +275,8 @@ impl ReplicaManager {
     /// node stops instead, because its transactions and locks carry the old one.
     fn raise_incarnation(&mut self, by: NodeId, seen: LastSeen, ctx: &mut Context<Self>) {
         let stored = wrap_future(self.identity.store_incarnation(by, seen, &self.router));
-        // Other messages wait, because one of them could make the node serve, and so force it to stop.
+        // Other messages wait, because one of them could make the node serve, and so force it to
+        // stop.
         ctx.wait(stored.map(move |raised, manager: &mut Self, _| {
             let current = manager.identity.hello().incarnation;
             let Some(raised) = raised.filter(|raised| *raised > current) else { return };

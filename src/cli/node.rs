@@ -24,8 +24,8 @@ struct NodeOptions {
     /// Cluster configuration file, identical on all nodes
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
-    /// Join a running cluster through the peer port of any of these nodes; ignored once this node is
-    /// a member
+    /// Join a running cluster through the peer port of any of these nodes; ignored once this node
+    /// is a member
     #[arg(long, value_name = "HOST:PORT,..", value_parser = host_and_port, value_delimiter = ',')]
     #[arg(requires = "id")]
     join: Vec<(String, u16)>,
@@ -124,8 +124,8 @@ fn own_entry(options: &NodeOptions, config: &Config, id: NodeId) -> Result<Node>
     }
 }
 
-/// Returns the entry of a new node, modelled on the first node of the file. It has the same ports on a
-/// host of its own. On a shared host, its ports are shifted by the difference of the ids.
+/// Returns the entry of a new node, modelled on the first node of the file. It has the same ports
+/// on a host of its own. On a shared host, its ports are shifted by the difference of the ids.
 fn derive_entry(config: &Config, id: NodeId, host: Option<String>) -> Option<Node> {
     let (nodes, first) = (config.nodes(), config.nodes().first()?);
     let host = host

@@ -50,7 +50,8 @@ fn usage() -> Option<Usage> {
 }
 
 /// Returns the disk space of the files under a directory, as `du` does, and that of the unfinished
-/// snapshots. Files that are deleted during the walk are skipped, and symbolic links are not followed.
+/// snapshots. Files that are deleted during the walk are skipped, and symbolic links are not
+/// followed.
 fn occupied_bytes(directory: &Path) -> (u64, u64) {
     /// The unit of `st_blocks`.
     const BLOCK_BYTES: u64 = 512;

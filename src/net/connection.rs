@@ -22,7 +22,8 @@ use tokio::io::AsyncReadExt;
 /// connection can use.
 pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// The capacity, in bytes, that an empty buffer retains. Further frames go to a new buffer at half this size.
+/// The capacity, in bytes, that an empty buffer retains. Further frames go to a new buffer at half
+/// this size.
 const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
 /// The most bytes that may wait on a connection, however much memory is free.
@@ -43,8 +44,8 @@ const READS_PER_TURN: usize = 2;
 #[derive(Debug, Default)]
 pub struct Connection {
     socket: Option<(Reader, Writer)>,
-    /// The full buffers of frames, which precede `out`, and their total size. One buffer for a long queue
-    /// would need twice the memory whenever it grows.
+    /// The full buffers of frames, which precede `out`, and their total size. One buffer for a long
+    /// queue would need twice the memory whenever it grows.
     full: VecDeque<Vec<u8>>,
     full_bytes: usize,
     /// The latest encoded frames.

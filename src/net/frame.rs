@@ -30,9 +30,9 @@ const INTERLEAVED_MAX: usize = 8;
 
 /// The send queue for chunked packets. Chunking lets other traffic overtake them.
 ///
-/// The oldest batches and replies are sent round-robin, one chunk each, so a long packet rarely delays a
-/// short one. Packets that must arrive in order form a separate FIFO queue. The two queues take
-/// turns of one chunk's worth of bytes.
+/// The oldest batches and replies are sent round-robin, one chunk each, so a long packet rarely
+/// delays a short one. Packets that must arrive in order form a separate FIFO queue. The two queues
+/// take turns of one chunk's worth of bytes.
 #[derive(Debug, Default)]
 pub struct Outgoing {
     packets: VecDeque<ChunkedPacket>,
@@ -43,8 +43,8 @@ pub struct Outgoing {
     queued_bytes: usize,
 }
 
-/// The unsent chunks of a packet. A single buffer would double as it grows, so a queue of replies could need twice
-/// the memory that the governor has admitted.
+/// The unsent chunks of a packet. A single buffer would double as it grows, so a queue of replies
+/// could need twice the memory that the governor has admitted.
 #[derive(Debug, Default)]
 struct ChunkedPacket {
     number: u64,

@@ -27,14 +27,15 @@ mod tunnel;
 use network::{Network, bind_address};
 pub use ports::free_port;
 
-/// The number of partitions in a test cluster. With the default of one, no command would span nodes.
+/// The number of partitions in a test cluster. With the default of one, no command would span
+/// nodes.
 pub const PARTITIONS: u16 = 60;
 
 /// The default timeout for any wait in a test. It is generous, to allow for slow and busy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The timeout for a node to lead again after it lost leadership while it was reachable. It must first
-/// pass disk probes for 10 s, and one late probe restarts that time.
+/// The timeout for a node to lead again after it lost leadership while it was reachable. It must
+/// first pass disk probes for 10 s, and one late probe restarts that time.
 pub const FAILBACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default storage class: three replicas, with writes synced before they are acknowledged.
@@ -362,7 +363,8 @@ impl Cluster {
         cluster
     }
 
-    /// Returns a function that splits and merges the partitions of an elastic cluster several times.
+    /// Returns a function that splits and merges the partitions of an elastic cluster several
+    /// times.
     pub fn repartitioner(&self) -> impl Fn() + Send + use<> {
         let (text, file) = (
             fs::read_to_string(self.dir.path().join("cluster.yaml")).expect("a file"),

@@ -79,7 +79,8 @@ fn backup_and_restore_work_during_splits_and_merges() {
     changes.join().expect("the splits and merges succeed");
 }
 
-/// Each transaction moves money and queues a job. The archive is encrypted, and in a real directory.
+/// Each transaction moves money and queues a job. The archive is encrypted, and in a real
+/// directory.
 #[test]
 fn archive_outlives_kills_splits_and_all_disks() {
     let dir = tempfile::TempDir::new().expect("a temporary directory");

@@ -238,8 +238,8 @@ fn script_can_use_many_undeclared_keys_and_scan_tables() {
     assert_eq!(client.call("DBSIZE"), "3889");
 }
 
-/// Each run of the script finds one more key, so the runs make nine million calls together. On a busy
-/// machine, that takes longer than the usual timeout.
+/// Each run of the script finds one more key, so the runs make nine million calls together. On a
+/// busy machine, that takes longer than the usual timeout.
 #[test]
 fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 /// clients must cover both. It is empty because the harness already configures two.
 const TWO_THREADS: &str = "";
 
-/// Sends `CLIENT PAUSE WRITE` and then `requests` to node 1, and waits until the node holds one of them.
-/// Returns the paused client, which has read the reply to the pause, and a second client.
+/// Sends `CLIENT PAUSE WRITE` and then `requests` to node 1, and waits until the node holds one of
+/// them. Returns the paused client, which has read the reply to the pause, and a second client.
 pub fn pause_with(cluster: &Cluster, requests: &[&str]) -> (Client, Client) {
     let (mut paused, mut other) = (cluster.connect(1), cluster.connect(1));
     let lines = ["CLIENT PAUSE 600000 WRITE"].iter().chain(requests);

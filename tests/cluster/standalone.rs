@@ -173,8 +173,9 @@ fn node_refuses_an_eviction_policy_from_its_environment() {
     assert_eq!(node.wait().code(), Some(2));
 }
 
-/// A stopping node waits up to 5 s for a client's host to receive its replies. On a Unix socket, replies
-/// that the client has not read look the same to the kernel, although closing cannot destroy them.
+/// A stopping node waits up to 5 s for a client's host to receive its replies. On a Unix socket,
+/// replies that the client has not read look the same to the kernel, although closing cannot
+/// destroy them.
 #[test]
 fn unread_reply_on_the_unix_socket_does_not_delay_a_stop() {
     let temporary = TempDir::new().unwrap();
@@ -379,7 +380,8 @@ tables:
     for (table, bytes, pipeline) in [(0, 7_500, 12), (1, 100_000, 1), (2, 100_000, 1)] {
         let (value, mut writer) = ("x".repeat(bytes), cluster.connect(1));
         assert_eq!(writer.call(&format!("SELECT {table}")), "OK");
-        // The keys of one read are in different partitions. Reads of different keys run concurrently.
+        // The keys of one read are in different partitions. Reads of different keys run
+        // concurrently.
         let mut names = (0..).map(|number: u32| number.to_string());
         let keys: Vec<String> = (0..pipeline * KEYS)
             .filter_map(|at| names.find(|name| usize::from(partition_of(name)) == at % KEYS))

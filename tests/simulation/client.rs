@@ -2,7 +2,8 @@
 //!
 //! - `reply in time`: a reply arrives within [`REPLY_TIMEOUT`], unless the client's own node is
 //!   disturbed.
-//! - `documented error`: an error is one that a fault explains, and does not precede the first fault.
+//! - `documented error`: an error is one that a fault explains, and does not precede the first
+//!   fault.
 //! - `progress`: once the faults are repaired, every client completes a write on its own node.
 
 use crate::connection::Connection;
@@ -23,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// The longest wait for a reply: `limits.failover_wait`, `limits.lock_wait` and two elections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The longest wait for a reply after a link has returned. If the link fails again, a commit that is
-/// in doubt starts a new wait of `DECIDE_MAX_MS` once the peer is suspected.
+/// The longest wait for a reply after a link has returned. If the link fails again, a commit that
+/// is in doubt starts a new wait of `DECIDE_MAX_MS` once the peer is suspected.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The additional wait if a disk can hang. Its node exits after 20 s.
@@ -391,9 +392,9 @@ impl Client {
         }
     }
 
-    /// Sends `output` and reads the replies to one request. Returns `None` after `early_timeout`, or
-    /// when the reply is overdue. Gives up sooner if the node is disturbed, because a node that has
-    /// lost power does not close its connections.
+    /// Sends `output` and reads the replies to one request. Returns `None` after `early_timeout`,
+    /// or when the reply is overdue. Gives up sooner if the node is disturbed, because a node that
+    /// has lost power does not close its connections.
     async fn replies(
         &mut self,
         output: &[u8],
@@ -442,7 +443,8 @@ impl Client {
             // Contention alone can abort a transaction, but must not make a wait time out.
             let is_contention =
                 matches!(reply, Value::Error(error) if error.contains("repeated lock conflicts"));
-            // The last change of a table's class can overlap the final check of progress, which then retries.
+            // The last change of a table's class can overlap the final check of progress, which
+            // then retries.
             let is_table_change = self.context.plan.workloads.contains(&Workload::Tables)
                 && !self.context.is_running()
                 && matches!(reply, Value::Error(error) if error.contains("the table is changing"));

@@ -36,7 +36,8 @@ const KILL_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The time limit of an orderly shutdown, as in the binary.
 const STOP_MAX: Duration = Duration::from_secs(15);
 
-/// Parts of the messages with which a new node exits, because it needs other tables or another release.
+/// Parts of the messages with which a new node exits, because it needs other tables or another
+/// release.
 const RESTART_REASONS: [&str; 2] = ["has changed its tables", "has been finalized"];
 
 /// The exit reason of a node that shuts down in order because it has been decommissioned.
@@ -114,15 +115,16 @@ pub struct Machine {
     disturbed: Cell<Duration>,
 }
 
-/// The state of a machine that a scenario controls. Its process starts only on request, and always has
-/// the configured number of workers.
+/// The state of a machine that a scenario controls. Its process starts only on request, and always
+/// has the configured number of workers.
 #[derive(Default)]
 pub struct Script {
     pub is_running: Cell<bool>,
     /// The reason for which the process has exited by itself, until the scenario has examined it.
     pub exit_reason: RefCell<Option<String>>,
     pub trap: Cell<Option<Trap>>,
-    /// The size of the disk in bytes, if the node can read it. [`Condition::FullDisk`] comes unannounced.
+    /// The size of the disk in bytes, if the node can read it. [`Condition::FullDisk`] comes
+    /// unannounced.
     pub disk_size: Cell<Option<u64>>,
 }
 
@@ -301,8 +303,8 @@ impl Machine {
         }
     }
 
-    /// Sets the node that the next process joins through. With `restart`, ends a process that is still
-    /// waiting for another one.
+    /// Sets the node that the next process joins through. With `restart`, ends a process that is
+    /// still waiting for another one.
     pub fn join_through(&self, node: u16, restart: bool) {
         // A founder needs the option only after it has lost its disk.
         if self.is_founder && !self.has_served() {
@@ -417,8 +419,8 @@ impl Machine {
         self.kill_by(exit, trace::now());
     }
 
-    /// Kills the process in the middle of a turn. The rest of the turn has no effect on other hosts or
-    /// on the disk.
+    /// Kills the process in the middle of a turn. The rest of the turn has no effect on other hosts
+    /// or on the disk.
     fn crash(&self) {
         network::with(|network| network.limit_writes(self.address, Some(0)));
         self.disk.borrow().fail_after(0);

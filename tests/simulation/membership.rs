@@ -4,9 +4,9 @@
 //! `--join`, and requests random changes while the faults occur. After the faults, the cluster must
 //! reach its final shape, in which nodes 1 to `shape.nodes` are the only members.
 //!
-//! The operator also tests the cluster's claims about its health. Whenever `admin status` would say that
-//! a node may fail, the operator may destroy a disk, in the middle of any change. If the claim was
-//! wrong, writes are lost or a partition stays unavailable, which the other checks detect.
+//! The operator also tests the cluster's claims about its health. Whenever `admin status` would say
+//! that a node may fail, the operator may destroy a disk, in the middle of any change. If the claim
+//! was wrong, writes are lost or a partition stays unavailable, which the other checks detect.
 
 use crate::client::{Checked, Client, Request, ensure, status};
 use crate::machine::{Exit, Machine};
@@ -27,8 +27,8 @@ const NEXT: u32 = NEWEST + 1;
 /// The time within which a repaired cluster must reach its final shape.
 const SETTLE_MAX: Duration = Duration::from_secs(180);
 
-/// The time after which the operator restarts a node that has not joined, with another address to join
-/// through.
+/// The time after which the operator restarts a node that has not joined, with another address to
+/// join through.
 const JOIN_MAX: Duration = Duration::from_secs(8);
 
 /// The machines of a run, and the shape in which its cluster forms.
@@ -65,8 +65,8 @@ impl Membership {
         }
     }
 
-    /// Returns a random membership. With `has_tables`, the final nodes found the cluster, because the
-    /// tables need them.
+    /// Returns a random membership. With `has_tables`, the final nodes found the cluster, because
+    /// the tables need them.
     pub fn random(rng: &mut Rng, shape: &Shape, has_tables: bool) -> Membership {
         let machines = shape.nodes + rng.u16(1..=3);
         let mut membership = Membership { machines, is_resized: true, ..Membership::fixed(shape) };
@@ -171,8 +171,8 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Upgrades or rolls back a machine, or tries to finalize the upgrade. Restarts wait for the first
-    /// fault, because clients expect no failure before it.
+    /// Upgrades or rolls back a machine, or tries to finalize the upgrade. Restarts wait for the
+    /// first fault, because clients expect no failure before it.
     async fn upgrade(&mut self, machine: &Machine) -> Checked {
         match self.rng.u8(..6) {
             _ if !self.context.has_had_faults() || !machine.has_served() => {}
@@ -200,8 +200,8 @@ impl<'a> Operator<'a> {
         Client::new(self.context, "membership").at(through).call(request).await.map(drop)
     }
 
-    /// Gives each machine a serving node to join through. A node that is still waiting for an earlier
-    /// one is restarted, because that one may have been removed.
+    /// Gives each machine a serving node to join through. A node that is still waiting for an
+    /// earlier one is restarted, because that one may have been removed.
     fn guide_joining_nodes(&mut self) {
         let is_overdue = self.restarted.elapsed() > JOIN_MAX;
         for machine in self.context.machines() {

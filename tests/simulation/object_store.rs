@@ -1,4 +1,5 @@
-//! A faulty object store. It keeps its objects in a real directory, so that the `admin` tool can read them.
+//! A faulty object store. It keeps its objects in a real directory, so that the `admin` tool can
+//! read them.
 
 use bytes::Bytes;
 use futures::FutureExt;

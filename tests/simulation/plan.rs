@@ -147,8 +147,8 @@ impl Plan {
         !self.has_fault(FaultKind::LostDisk) && !self.yaml.contains("index")
     }
 
-    /// Returns whether the operator may destroy a node's disk. It never does if the schedule destroys
-    /// disks too, and it spares the same majority as the schedule.
+    /// Returns whether the operator may destroy a node's disk. It never does if the schedule
+    /// destroys disks too, and it spares the same majority as the schedule.
     pub fn may_replace_disk(&self, node: u16) -> bool {
         self.membership.replaces_disks
             && !self.has_fault(FaultKind::LostDisk)

@@ -34,12 +34,13 @@ const CHECKS_MAX: Duration = Duration::from_secs(600);
 /// The time within which the followers of a stopped node must abandon it.
 const FAILOVER_MAX: Duration = Duration::from_millis(1_500);
 
-/// The most memory and disk space that a node may use, in bytes. The workloads hold less than 8 MiB.
+/// The most memory and disk space that a node may use, in bytes. The workloads hold less than 8
+/// MiB.
 const MEMORY_MAX: usize = 96 << 20;
 const DISK_MAX: usize = 96 << 20;
 
-/// The CPU time of a run in seconds, after which the kernel ends it with `SIGXCPU`. That reveals endless
-/// loops.
+/// The CPU time of a run in seconds, after which the kernel ends it with `SIGXCPU`. That reveals
+/// endless loops.
 pub const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 601 };
 
 /// A broken promise.

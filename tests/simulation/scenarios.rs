@@ -1,4 +1,5 @@
-//! Handwritten tests of whole clusters in simulated time. [`crate::scripted`] describes how to write one.
+//! Handwritten tests of whole clusters in simulated time. [`crate::scripted`] describes how to
+//! write one.
 
 mod archive;
 mod atomicity;

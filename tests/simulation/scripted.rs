@@ -1,9 +1,9 @@
 //! The interface for scenarios: handwritten tests of a whole cluster in simulated time.
 //!
 //! A scenario is ordinary blocking code. Each call that waits, such as [`Client::call`] or
-//! [`Cluster::advance`], runs the cluster in steps of 1 ms until the wait is over. Between two calls
-//! time stands still, so a scenario can assert exact bounds. TigerBeetle's `replica_test.zig` is the
-//! model.
+//! [`Cluster::advance`], runs the cluster in steps of 1 ms until the wait is over. Between two
+//! calls time stands still, so a scenario can assert exact bounds. TigerBeetle's `replica_test.zig`
+//! is the model.
 //!
 //! ```ignore
 //! Setup::new().run(|cluster| {
@@ -14,8 +14,8 @@
 //! });
 //! ```
 //!
-//! After the story, [`Setup::run`] repairs all faults, restarts the members that are down, and runs the
-//! checks that also end a seeded run.
+//! After the story, [`Setup::run`] repairs all faults, restarts the members that are down, and runs
+//! the checks that also end a seeded run.
 //!
 //! | Module | Contents |
 //! | --- | --- |
@@ -58,8 +58,8 @@ pub const FAILOVER: Duration = ms(1_200);
 /// A storage class with one in-memory replica, so keys are lost when their node stops.
 pub const IN_MEMORY: &str = "{ mode: strong, replicas: 1, durability: none }";
 
-/// The variable that makes the test program run one scenario. Its value is the number of earlier calls
-/// of [`Setup::run`] in the same test.
+/// The variable that makes the test program run one scenario. Its value is the number of earlier
+/// calls of [`Setup::run`] in the same test.
 const CHILD: &str = "QUORATE_SCENARIO";
 
 /// The variable that names the rule that such a run breaks.
@@ -75,9 +75,9 @@ pub const fn seconds(seconds: u64) -> Duration {
 
 /// The cluster with which a scenario begins.
 ///
-/// Settings have their shipped defaults, with three exceptions. Each node has two worker threads on any
-/// machine, and log segments have 1 MiB because the disks are in memory. There are 60 partitions, so that
-/// every node leads some keys.
+/// Settings have their shipped defaults, with three exceptions. Each node has two worker threads on
+/// any machine, and log segments have 1 MiB because the disks are in memory. There are 60
+/// partitions, so that every node leads some keys.
 #[derive(Clone)]
 pub struct Setup {
     nodes: u16,
@@ -115,7 +115,8 @@ impl Setup {
         Setup { nodes, ..self }
     }
 
-    /// Gives the nodes zones, in the order of their ids. Further zones are for nodes that join later.
+    /// Gives the nodes zones, in the order of their ids. Further zones are for nodes that join
+    /// later.
     pub fn zones(self, zones: &[&'static str]) -> Setup {
         Setup { zones: zones.to_vec(), ..self }
     }
@@ -141,19 +142,20 @@ impl Setup {
         Setup { is_started: false, ..self }
     }
 
-    /// Declares that the scenario fails if a rule is broken. With `QUORATE_BUGS` set, [`Setup::run`]
-    /// checks this claim instead of running the scenario on correct code.
+    /// Declares that the scenario fails if a rule is broken. With `QUORATE_BUGS` set,
+    /// [`Setup::run`] checks this claim instead of running the scenario on correct code.
     pub fn detects<R: Copy + std::fmt::Debug + Send + Sync + 'static>(mut self, rule: R) -> Setup {
         let with_bug = move |code: Box<dyn FnOnce() + '_>| quorate_base::rules::broken(rule, code);
         self.bugs.push((format!("{rule:?}"), Arc::new(with_bug)));
         self
     }
 
-    /// Runs `story` on a new cluster, and then the final checks. A test may call this several times.
+    /// Runs `story` on a new cluster, and then the final checks. A test may call this several
+    /// times.
     ///
-    /// The run takes a child process, because libraries keep state in statics. `QUORATE_SEED` changes
-    /// the delays of packets, threads and disks. A scenario must pass with any seed, or the next change
-    /// to the code would break it.
+    /// The run takes a child process, because libraries keep state in statics. `QUORATE_SEED`
+    /// changes the delays of packets, threads and disks. A scenario must pass with any seed, or the
+    /// next change to the code would break it.
     #[track_caller]
     pub fn run(&self, story: impl FnOnce(&Cluster) + Send) {
         thread_local! {
@@ -223,8 +225,8 @@ fn test_name() -> String {
     std::thread::current().name().expect("a test's thread").to_owned()
 }
 
-/// Runs the current test again in a child process, which performs the run with the given number. Returns
-/// whether it has passed, and its output.
+/// Runs the current test again in a child process, which performs the run with the given number.
+/// Returns whether it has passed, and its output.
 fn run_child(number: &str, broken_rule: &str) -> (bool, String) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", &test_name(), "--include-ignored", "--nocapture", "--quiet"]);

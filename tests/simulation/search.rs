@@ -17,8 +17,8 @@ type Instant = std::time::Instant;
 /// The number of seeds whose traces [`verify`] compares.
 const COMPARED_SEEDS: u64 = 2;
 
-/// The share of requests in percent that a search of at least `JUDGED_SEEDS` must execute despite the
-/// faults. A cluster that rejected everything would pass all checks of safety.
+/// The share of requests in percent that a search of at least `JUDGED_SEEDS` must execute despite
+/// the faults. A cluster that rejected everything would pass all checks of safety.
 const EXECUTED_PERCENT_MIN: u64 = 80;
 const JUDGED_SEEDS: u64 = 50;
 

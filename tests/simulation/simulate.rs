@@ -18,8 +18,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_macros)]
 #![allow(unreachable_pub, missing_docs)]
-// Only the scenarios use some parts of the shared modules. The test build includes both kinds of caller,
-// and reports code that neither uses.
+// Only the scenarios use some parts of the shared modules. The test build includes both kinds of
+// caller, and reports code that neither uses.
 #![cfg_attr(not(test), allow(dead_code))]
 
 #[macro_use]

@@ -19,8 +19,8 @@ pub struct Line {
 }
 
 impl Line {
-    /// Returns whether the line belongs to a scenario's story: a step of the scenario, the start or end
-    /// of a process, or an error that a node has logged.
+    /// Returns whether the line belongs to a scenario's story: a step of the scenario, the start or
+    /// end of a process, or an error that a node has logged.
     fn is_prominent(&self) -> bool {
         let is_routine = ["INFO", "WARN", "DEBUG", "the process has"];
         let is_background = self.subject == "http" || self.subject.starts_with("writer");

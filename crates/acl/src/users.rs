@@ -280,9 +280,9 @@ impl Users {
         self.ensure_default();
     }
 
-    /// Records the declarations of a node that joins with an empty disk, without changing any user. Its
-    /// file may be an old copy, which must not restore revoked passwords. Does nothing if the cluster has
-    /// no declarations.
+    /// Records the declarations of a node that joins with an empty disk, without changing any user.
+    /// Its file may be an old copy, which must not restore revoked passwords. Does nothing if the
+    /// cluster has no declarations.
     pub(super) fn admit(&mut self, node: NodeId, declared: &UserMap) {
         if let Some(latest) = self.declared.get(&LATEST).cloned() {
             self.already_applied.remove(&node);
@@ -319,8 +319,9 @@ impl Users {
         self.declared.retain(|_, declared| !declared.is_empty());
     }
 
-    /// Adopts the users of a standby's primary. A user that the two clusters' files declare differently stays, so each site can have its
-    /// own operators. If only one cluster's default user needs a password, that one applies.
+    /// Adopts the users of a standby's primary. A user that the two clusters' files declare
+    /// differently stays, so each site can have its own operators. If only one cluster's default
+    /// user needs a password, that one applies.
     pub(super) fn follow(&mut self, primary: &Users) {
         let declaration =
             |users: &Users, name: &[u8]| users.declared.get(&LATEST)?.get(name).copied();

@@ -355,9 +355,9 @@ struct LogWriter<'a> {
     runs: PackedRuns,
     /// The partitions that may have lost entries, each with the time of the first sign.
     behind: BTreeMap<PartitionId, Instant>,
-    /// The chains that have skipped entries, each with its last index if it was restorable. The warning
-    /// waits until the segment is stored, because a deposed archiver also misses the entries that its
-    /// successor has released.
+    /// The chains that have skipped entries, each with its last index if it was restorable. The
+    /// warning waits until the segment is stored, because a deposed archiver also misses the
+    /// entries that its successor has released.
     skipped: BTreeMap<PartitionId, Option<u64>>,
     /// The partitions of the last cut, or none if the chains have moved on since.
     scope: Scope,

@@ -88,7 +88,8 @@ fn decompress(mut body: &[u8]) -> Option<Vec<u8>> {
             bytes,
         ));
     }
-    // At this crate's optimisation level, `Vec::resize` would be 15 times as slow as the decompression.
+    // At this crate's optimisation level, `Vec::resize` would be 15 times as slow as the
+    // decompression.
     let mut content = vec![0; blocks.iter().map(|(_, bytes)| bytes).sum()];
     let mut rest = &mut content[..];
     for (block, bytes) in blocks {

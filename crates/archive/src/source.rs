@@ -57,8 +57,8 @@ pub enum Response {
 }
 
 impl Response {
-    /// Encodes the response as its entries or chunk, its other fields, and the offset of those fields.
-    /// In this order, neither side copies the bulk of the bytes.
+    /// Encodes the response as its entries or chunk, its other fields, and the offset of those
+    /// fields. In this order, neither side copies the bulk of the bytes.
     pub fn encode(mut self) -> Vec<u8> {
         let mut bytes = self.bulk().map(std::mem::take).unwrap_or_default();
         let fields = [&encode(&self)[..], &(bytes.len() as u64).to_le_bytes()].concat();

@@ -1,4 +1,5 @@
-//! A cluster's role for its archive, and the state of that archive as `/status`, the metrics and the console show it.
+//! A cluster's role for its archive, and the state of that archive as `/status`, the metrics and
+//! the console show it.
 
 use crate::ids::Millis;
 use serde::{Deserialize, Serialize};
@@ -8,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct ArchiveStatus {
     /// Whether this node writes or follows the archive. The other fields are empty otherwise.
     pub is_active: bool,
-    /// The latest time whose state can be restored. It advances on an idle cluster too. A standby gives
-    /// the last time at which it had applied every cut that was due.
+    /// The latest time whose state can be restored. It advances on an idle cluster too. A standby
+    /// gives the last time at which it had applied every cut that was due.
     pub newest: Option<Millis>,
     /// The number of gaps since the archive began.
     pub gaps: u64,
@@ -46,7 +47,8 @@ pub enum ClusterRole {
     Standby,
     /// It applies the rest of the archive, and becomes its writer.
     Promoting,
-    /// It waits for `admin promote` to restore the eventual tables, which a standby does not follow.
+    /// It waits for `admin promote` to restore the eventual tables, which a standby does not
+    /// follow.
     Restoring,
 }
 
@@ -55,9 +57,11 @@ pub enum ClusterRole {
 pub struct RoleState {
     /// The role.
     pub role: ClusterRole,
-    /// The number of changes so far. It lets the cluster ignore a node that still acts on an earlier role.
+    /// The number of changes so far. It lets the cluster ignore a node that still acts on an
+    /// earlier role.
     pub epoch: u32,
-    /// Whether the operator has accepted a loss of data. A forced primary has yet to take over the archive.
+    /// Whether the operator has accepted a loss of data. A forced primary has yet to take over the
+    /// archive.
     pub is_forced: bool,
     /// The result of the promotion that has led to this role.
     pub promotion: Option<Promotion>,
@@ -70,7 +74,8 @@ pub struct Promotion {
     pub time: Option<Millis>,
     /// The id of that cut's archive, and a checksum of its URL.
     pub source: Option<(u64, u32)>,
-    /// The time of the promotion. It decides which of two promoted clusters is fenced, and neither loses its data.
+    /// The time of the promotion. It decides which of two promoted clusters is fenced, and neither
+    /// loses its data.
     pub promoted_at: Millis,
     /// Whether the old primary had stopped its writes before that cut.
     pub is_lossless: bool,

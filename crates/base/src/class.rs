@@ -184,7 +184,8 @@ impl Class {
         !self.is_eventual() && self.is_logged()
     }
 
-    /// Returns whether the class's partitions split and merge, as those of strong, replicated tables do.
+    /// Returns whether the class's partitions split and merge, as those of strong, replicated
+    /// tables do.
     pub fn is_elastic(self) -> bool {
         self.mode == TableMode::Strong && self.replicas > 1
     }

@@ -14,8 +14,9 @@ use crate::ids::NodeId;
 use std::path::PathBuf;
 use std::{fmt, io};
 
-/// Declares an error that consists of a description. It converts to a `String` for the command line,
-/// but not to the other errors, so `?` cannot turn a peer's bad message into a reason to stop.
+/// Declares an error that consists of a description. It converts to a `String` for the command
+/// line, but not to the other errors, so `?` cannot turn a peer's bad message into a reason to
+/// stop.
 macro_rules! described_error {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

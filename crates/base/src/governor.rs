@@ -31,8 +31,8 @@ const UNKNOWN_CLIENTS_BYTES: usize = 2 << 30;
 /// The last 1/n of any shared slots is a reserve, so that one user cannot lock out the others.
 const RESERVE_PART: usize = 8;
 
-/// The time in ms for which overhead must persist to reduce the capacity. Freed buffers are overhead until
-/// the kernel has them back, and must not make a cache evict.
+/// The time in ms for which overhead must persist to reduce the capacity. Freed buffers are
+/// overhead until the kernel has them back, and must not make a cache evict.
 const SETTLING_MS: u64 = 1_000;
 
 /// The memory of a process or a node, in bytes. The value 0 means unknown, and imposes no limits.
@@ -65,8 +65,9 @@ impl Memory {
         free.saturating_sub(self.percent(HIGH_PERCENT - LOW_PERCENT))
     }
 
-    /// Returns the bytes that all clients may hold, if they hold `held` bytes now. They keep a minimum, so
-    /// that an operator can connect to a full node. The maximum leaves the tables time to grow.
+    /// Returns the bytes that all clients may hold, if they hold `held` bytes now. They keep a
+    /// minimum, so that an operator can connect to a full node. The maximum leaves the tables time
+    /// to grow.
     pub fn clients_max(self, held: usize, free: isize) -> usize {
         if self.0 == 0 {
             return UNKNOWN_CLIENTS_BYTES;
@@ -90,8 +91,9 @@ impl SharedSlots {
     /// Returns whether a user may take more of the supply. `held` returns how many units the user
     /// would then have on this thread.
     ///
-    /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, a further one is
-    /// admitted only if its user has at most 125 on this thread. One user can therefore take only half of the reserve.
+    /// For example, any user may take the first 8,750 of 10,000 connections. With 5 threads, a
+    /// further one is admitted only if its user has at most 125 on this thread. One user can
+    /// therefore take only half of the reserve.
     pub fn admit(self, held: impl FnOnce() -> usize) -> bool {
         let reserve = self.max / RESERVE_PART;
         self.used <= self.max - reserve
@@ -99,8 +101,9 @@ impl SharedSlots {
     }
 }
 
-/// Returns connections in the order in which to close them: each step finds the user with the most bytes, and takes
-/// that user's highest-ranked connection. Each candidate is a user, a rank, a size and the connection.
+/// Returns connections in the order in which to close them: each step finds the user with the most
+/// bytes, and takes that user's highest-ranked connection. Each candidate is a user, a rank, a size
+/// and the connection.
 pub fn victims<U: Ord, R: Ord, C>(
     mut candidates: Vec<(U, R, usize, C)>,
 ) -> impl Iterator<Item = (usize, C)> {
@@ -173,8 +176,8 @@ impl Governor {
         Governor { memory, lowest: [usize::MAX; 2], period: 0 }
     }
 
-    /// Returns whether the allocator should return its free pages to the kernel. Doing so all the time
-    /// would cost a busy node up to half of its CPU time.
+    /// Returns whether the allocator should return its free pages to the kernel. Doing so all the
+    /// time would cost a busy node up to half of its CPU time.
     pub fn should_release(&self, resident: usize, heap: usize, mono: u64) -> bool {
         let grown = resident.saturating_sub(heap).saturating_sub(self.lowest[1]);
         resident > self.memory.part(2)

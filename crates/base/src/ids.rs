@@ -181,17 +181,18 @@ pub struct Slot(pub u16);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Term(pub u64);
 
-/// The id of a partition: a range of slots that is replicated as a unit. A split or merge creates new
-/// partitions, and ids are never reused, so an id always stands for the same slots.
+/// The id of a partition: a range of slots that is replicated as a unit. A split or merge creates
+/// new partitions, and ids are never reused, so an id always stands for the same slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u32);
 
 impl PartitionId {
-    /// An id that no partition has. While a table changes its storage class, its requests are addressed
-    /// to this id, and are rejected.
+    /// An id that no partition has. While a table changes its storage class, its requests are
+    /// addressed to this id, and are rejected.
     pub const CLOSED: PartitionId = PartitionId(u32::MAX);
 
-    /// The number of [indexes](PartitionId::index), and so the most partitions that can exist at once.
+    /// The number of [indexes](PartitionId::index), and so the most partitions that can exist at
+    /// once.
     pub const INDEXES: usize = 1 << 14;
 
     /// Returns whether the id stands for a table that is changing its storage class.
@@ -445,8 +446,8 @@ pub struct AnnouncedReplica {
 }
 
 impl AnnouncedReplica {
-    /// The value of `since` that announces the number of a writer id instead of a replica. Other nodes
-    /// only record that the number is used.
+    /// The value of `since` that announces the number of a writer id instead of a replica. Other
+    /// nodes only record that the number is used.
     pub const WRITER: u64 = u64::MAX;
 }
 

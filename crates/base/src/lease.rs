@@ -18,8 +18,8 @@
 
 use crate::ids::Now;
 
-/// The freshness that a kind of state needs. A short term costs more renewals, and a long one delays
-/// changes while a node is down.
+/// The freshness that a kind of state needs. A short term costs more renewals, and a long one
+/// delays changes while a node is down.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseTerm {
     /// The length of a lease.
@@ -27,7 +27,8 @@ pub struct LeaseTerm {
 }
 
 impl LeaseTerm {
-    /// Returns the end of a lease that was requested at this time. Without one, that is in the past.
+    /// Returns the end of a lease that was requested at this time. Without one, that is in the
+    /// past.
     #[inline]
     pub fn end(self, requested: Option<Now>) -> Now {
         requested.map_or(Now::default(), |at| at.plus(self.ms))
@@ -39,7 +40,8 @@ impl LeaseTerm {
         !now.may_be_past(self.end(requested))
     }
 
-    /// Returns the time after which every earlier lease has expired, even if clock rates differ by 10%.
+    /// Returns the time after which every earlier lease has expired, even if clock rates differ by
+    /// 10%.
     pub const fn expiry_wait_ms(self) -> u64 {
         self.ms + self.ms / 4
     }

@@ -33,8 +33,9 @@ pub const SMALL_REPLY_BYTES: usize = 4 << 10;
 static HEAP: AtomicIsize = AtomicIsize::new(0);
 static HEAP_MAX: AtomicIsize = AtomicIsize::new(isize::MAX);
 
-/// The bytes that may be allocated before the resident memory could pass the high watermark. New blocks do not
-/// always reuse the pages of freed ones, so it can grow between two samples although the heap does not.
+/// The bytes that may be allocated before the resident memory could pass the high watermark. New
+/// blocks do not always reuse the pages of freed ones, so it can grow between two samples although
+/// the heap does not.
 static UNTIL_RELEASE: AtomicIsize = AtomicIsize::new(isize::MAX);
 
 /// The bytes of the kernel's socket buffers, if the process's control group counts them.
@@ -81,8 +82,8 @@ pub enum Work {
     Read,
     /// A write or script, for which each follower may need as much memory as the leader.
     Write,
-    /// A write that builds nothing large, such as `ZREM` of many members. Its memory is mostly the old blocks
-    /// in the undo log, which exist only once, so it may use half of the free memory.
+    /// A write that builds nothing large, such as `ZREM` of many members. Its memory is mostly the
+    /// old blocks in the undo log, which exist only once, so it may use half of the free memory.
     Edit,
 }
 
@@ -126,8 +127,8 @@ impl RequestLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exhausted;
 
-/// Counts an allocated block. Only the allocator calls this. If the result is true, it must first return its
-/// free pages to the kernel.
+/// Counts an allocated block. Only the allocator calls this. If the result is true, it must first
+/// return its free pages to the kernel.
 #[inline(always)]
 pub fn on_allocate(bytes: usize) -> bool {
     METER.with(|meter| {
@@ -179,7 +180,8 @@ pub fn heap() -> usize {
     HEAP.load(Relaxed).max(0) as usize
 }
 
-/// Sets the size of the heap in bytes at which no memory is [`free`], after a sample of the resident memory.
+/// Sets the size of the heap in bytes at which no memory is [`free`], after a sample of the
+/// resident memory.
 pub fn set_heap_max(bytes: isize) {
     HEAP_MAX.store(bytes, Relaxed);
     postpone_release();
@@ -206,14 +208,14 @@ pub fn free() -> isize {
     HEAP_MAX.load(Relaxed).saturating_sub(HEAP.load(Relaxed))
 }
 
-/// Returns whether the node is about to run out of memory, although it refuses all large requests. It must then
-/// give up work of its own, such as a snapshot.
+/// Returns whether the node is about to run out of memory, although it refuses all large requests.
+/// It must then give up work of its own, such as a snapshot.
 pub fn is_critical() -> bool {
     free() <= limits().critical
 }
 
-/// Returns the bytes that this thread has ever allocated, modulo 2^64. The tables cannot have grown by more
-/// than the difference between two readings.
+/// Returns the bytes that this thread has ever allocated, modulo 2^64. The tables cannot have grown
+/// by more than the difference between two readings.
 #[inline]
 pub fn volume() -> usize {
     METER.with(|meter| meter.volume.get())
@@ -277,7 +279,8 @@ pub fn has_room() -> bool {
     METER.with(|meter| meter.request.get() != RequestState::Exhausted)
 }
 
-/// Returns whether the running request, if any, may allocate this many more bytes. If not, it is exhausted.
+/// Returns whether the running request, if any, may allocate this many more bytes. If not, it is
+/// exhausted.
 pub fn reserve(bytes: usize) -> bool {
     METER.with(|meter| {
         let charge = meter.charge.get().max(0);
@@ -291,8 +294,8 @@ pub fn reserve(bytes: usize) -> bool {
     has_room()
 }
 
-/// Returns whether there is room for a reply of this size to wait for a commit or for the network. Unlike a
-/// request's other memory, the replies of thousands of clients can exist at once.
+/// Returns whether there is room for a reply of this size to wait for a commit or for the network.
+/// Unlike a request's other memory, the replies of thousands of clients can exist at once.
 #[inline]
 pub fn can_keep(reply_bytes: usize) -> bool {
     reply_bytes <= SMALL_REPLY_BYTES
@@ -302,15 +305,15 @@ pub fn can_keep(reply_bytes: usize) -> bool {
             )
 }
 
-/// Like [`can_keep`], for a reply that has waited for its turn, or for a script that may be needed to drain a
-/// queue. These may use half of the memory between the high and the critical watermark. Turns alone are no
-/// bound, because they expire while a leader is busy.
+/// Like [`can_keep`], for a reply that has waited for its turn, or for a script that may be needed
+/// to drain a queue. These may use half of the memory between the high and the critical watermark.
+/// Turns alone are no bound, because they expire while a leader is busy.
 pub fn can_keep_admitted(reply_bytes: usize) -> bool {
     can_keep(reply_bytes) || free() > limits().critical / 2
 }
 
-/// The room for a reply that is built later, when it can no longer be refused. Other replies cannot take that room
-/// until this value is dropped.
+/// The room for a reply that is built later, when it can no longer be refused. Other replies cannot
+/// take that room until this value is dropped.
 #[derive(Debug, Default)]
 pub struct ReplyReservation(isize);
 

@@ -154,7 +154,8 @@ rules! {
 
     // Execution ahead of the commit.
 
-    /// A reply that depends on an uncommitted write waits for its commit, even if it changes nothing.
+    /// A reply that depends on an uncommitted write waits for its commit, even if it changes
+    /// nothing.
     RepliesWaitForEarlierWrites,
     /// A command on a whole table, such as `DBSIZE`, waits for the uncommitted writes of all keys.
     ScansWaitForEarlierWrites,
@@ -170,7 +171,8 @@ rules! {
 CancelledSealsFail,
 /// A sealed partition rejects all requests for keys.
 SealedPartitionsReject,
-/// A node keeps a sealed partition's keys on disk until its replicas of the children have snapshots.
+/// A node keeps a sealed partition's keys on disk until its replicas of the children have
+/// snapshots.
 ParentsOutliveChildSnapshots,
 /// A new partition starts at the latest time of its parents.
 ChildrenInheritClocks,
@@ -180,13 +182,16 @@ SealedPartitionsKeepOutcomes,
     DeposedLeadersUndo,
     /// A leader undoes the writes of an entry that raft has not accepted.
     RejectedEntriesAreUndone,
-    /// A leader undoes the writes of a script that it abandons, for example at a key of another partition.
+    /// A leader undoes the writes of a script that it abandons, for example at a key of another
+    /// partition.
     AbandonedScriptsAreUndone,
 
     // The archive.
-    /// A cut is not restorable while it needs a split or merged partition whose last entries are missing.
+    /// A cut is not restorable while it needs a split or merged partition whose last entries are
+    /// missing.
     CutsExcludeFormerPartitions,
-    /// A demoted cluster's partitions reject writes, even from a node that does not know of the demotion yet.
+    /// A demoted cluster's partitions reject writes, even from a node that does not know of the
+    /// demotion yet.
     ClosedPartitionsReject,
     /// A standby applies a batch only on top of the checkpoint from which it was computed.
     ReplaysNeedTheirCheckpoint,
@@ -206,9 +211,11 @@ SealedPartitionsKeepOutcomes,
     LostLinksKeepLeases,
     /// A node sends its current subscriptions to a node that reconnects.
     SubscriptionsAreResent,
-    /// A node that has just started serving holds pub/sub commands until its peers' subscriptions arrive.
+    /// A node that has just started serving holds pub/sub commands until its peers' subscriptions
+    /// arrive.
     NewNodesAwaitSubscriptions,
-    /// A catch-up waits for each thread of a peer, because one thread's reply can overtake another's updates.
+    /// A catch-up waits for each thread of a peer, because one thread's reply can overtake
+    /// another's updates.
     EveryThreadAnswersAProbe,
     /// A thread that may have missed subscriptions holds keyspace events until it has fetched them.
     EventsWaitForTheCatchUp,

@@ -38,7 +38,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// The tables of a cluster, and the partitions that store them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
-    /// The fixed number of partitions for the tables without a named placement, if the operator has set one.
+    /// The fixed number of partitions for the tables without a named placement, if the operator has
+    /// set one.
     pub partitions: Option<u16>,
     ranges: Vec<IdRange>,
     /// The number of partitions with which each range was created.
@@ -81,7 +82,8 @@ pub struct TableOptions {
     pub eviction: Option<EvictionPolicy>,
     /// The memory budget on each node, or 0 bytes for none.
     pub memory: Size,
-    /// The name of the table's placement. Tables of one class share partitions if their names are equal.
+    /// The name of the table's placement. Tables of one class share partitions if their names are
+    /// equal.
     pub placement: Option<String>,
     /// The fixed number of partitions of the named placement, if the operator has set one.
     pub partitions: Option<u16>,
@@ -129,8 +131,8 @@ fn can_share(one: &(Class, TableOptions), other: &(Class, TableOptions)) -> bool
 }
 
 impl Schema {
-    /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal classes
-    /// and placements share their partitions. The virtual ranges come last.
+    /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal
+    /// classes and placements share their partitions. The virtual ranges come last.
     pub fn new(partitions: Option<u16>, tables: &[(Class, TableOptions)]) -> Schema {
         let mut schema = Schema { partitions, ..Schema::default() };
         for table in tables {
@@ -144,8 +146,8 @@ impl Schema {
         schema
     }
 
-    /// Returns the schema with new definitions of all tables. Table 0 and the `occupied` tables keep
-    /// their partitions. Any other table moves to the class that fits it, which may be new.
+    /// Returns the schema with new definitions of all tables. Table 0 and the `occupied` tables
+    /// keep their partitions. Any other table moves to the class that fits it, which may be new.
     ///
     /// # Errors
     /// When a table must keep its partitions, and they cannot take its settings.
@@ -284,7 +286,8 @@ impl Schema {
             && earlier.ranges.iter().zip(&self.ranges).all(keeps)
     }
 
-    /// Sets the number of replicas of each class that [uses Raft](Class::uses_raft), given its index.
+    /// Sets the number of replicas of each class that [uses Raft](Class::uses_raft), given its
+    /// index.
     pub fn set_replicas(&mut self, replicas_of: impl Fn(usize) -> u8) {
         for (index, range) in self.ranges.iter_mut().enumerate() {
             if let IdRange::Stored(class) = range

@@ -13,8 +13,8 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A node's available memory as a multiple of the largest record of an eventual table. A merge copies the
-/// record about 16 times, also while the tables are full.
+/// A node's available memory as a multiple of the largest record of an eventual table. A merge
+/// copies the record about 16 times, also while the tables are full.
 pub const MEMORY_PER_RECORD: usize = 64;
 
 /// The memory in bytes that an argument of a request needs in addition to its own length.

@@ -126,8 +126,8 @@ impl SlotRange {
         (first <= last).then_some(SlotRange { first, last })
     }
 
-    /// Divides the range so that each of the ascending `cuts` begins a part. For example, 0-99 with the
-    /// cut 40 becomes 0-39 and 40-99. Cuts that would leave an empty part are ignored.
+    /// Divides the range so that each of the ascending `cuts` begins a part. For example, 0-99 with
+    /// the cut 40 becomes 0-39 and 40-99. Cuts that would leave an empty part are ignored.
     pub fn cut(mut self, cuts: impl IntoIterator<Item = u16>) -> Vec<SlotRange> {
         let mut parts = Vec::new();
         for cut in cuts {

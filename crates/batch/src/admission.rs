@@ -38,8 +38,8 @@ const PIPELINE_REPLY_BYTES: usize = 512 << 10;
 /// The smallest allowance in bytes. Requests and replies up to this size never wait.
 const ALLOWANCE_BYTES_MIN: usize = 4 << 10;
 
-/// The smallest allowance in bytes of one part of a transaction. The part's request and locks already
-/// need about as much memory.
+/// The smallest allowance in bytes of one part of a transaction. The part's request and locks
+/// already need about as much memory.
 const PART_BYTES_MIN: u32 = 256;
 
 /// The factor by which one part's reply may exceed the average, because parts differ in size.
@@ -180,7 +180,8 @@ impl ClientAllowance {
         Some(ShareSize { preferred: required.max(pipelined), required })
     }
 
-    /// Returns the reply allowance in bytes of each of this many `parts` of concurrent transactions.
+    /// Returns the reply allowance in bytes of each of this many `parts` of concurrent
+    /// transactions.
     pub fn reply_per_part(&self, parts: usize) -> u32 {
         let part = (self.reply as usize).saturating_mul(PART_SKEW) / parts.max(1);
         (part.min(self.reply as usize) as u32).max(PART_BYTES_MIN)

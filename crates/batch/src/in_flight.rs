@@ -200,8 +200,8 @@ impl InFlight {
         self.immediate.get(self.immediate.len() - 1)
     }
 
-    /// Removes the command that [`InFlight::end_immediate`] has just appended, and returns its reply.
-    /// Returns `None` if the last command is of another kind.
+    /// Removes the command that [`InFlight::end_immediate`] has just appended, and returns its
+    /// reply. Returns `None` if the last command is of another kind.
     pub fn take_last_immediate(&mut self) -> Option<Vec<u8>> {
         self.order.pop_if(|last| *last == IMMEDIATE)?;
         self.immediate.ends.pop();
@@ -209,8 +209,8 @@ impl InFlight {
         Some(self.immediate.bytes.split_off(start))
     }
 
-    /// Removes all commands and passes them to `take`, if they are operations of one lane that satisfy
-    /// `is_wanted`, and none is muted. Otherwise does nothing.
+    /// Removes all commands and passes them to `take`, if they are operations of one lane that
+    /// satisfy `is_wanted`, and none is muted. Otherwise does nothing.
     pub fn take_ops(&mut self, is_wanted: impl Fn(OpHead) -> bool, take: impl FnMut(Op<'_>)) {
         let first = self.order.first().and_then(|queue| self.queues.get_mut(usize::from(*queue)));
         if let Some(DestinationQueue { batch, .. }) = first
@@ -270,7 +270,8 @@ impl InFlight {
         self.queues.iter().any(|queue| queue.granted > 0)
     }
 
-    /// Returns the size in bytes that the next reply needs, if its lane or transaction is suspended.
+    /// Returns the size in bytes that the next reply needs, if its lane or transaction is
+    /// suspended.
     #[inline]
     pub fn needed(&self) -> Option<u32> {
         if self.suspended == 0 {

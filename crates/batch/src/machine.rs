@@ -79,7 +79,8 @@ pub trait StateMachine: 'static {
         op.head.table
     }
 
-    /// Returns whether the operation is a client's command, which may be aborted for lack of memory.
+    /// Returns whether the operation is a client's command, which may be aborted for lack of
+    /// memory.
     fn is_metered(_: OpCode) -> bool {
         false
     }
@@ -89,7 +90,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether a write may need much memory. A leader then takes a savepoint, so that it can abort the write.
+    /// Returns whether a write may need much memory. A leader then takes a savepoint, so that it
+    /// can abort the write.
     fn is_heavy(_: &Op<'_>) -> bool {
         false
     }
@@ -113,8 +115,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether a read must not be repeated merely because its reply is large. That would bias the choice
-    /// of `SRANDMEMBER`, and register a `WATCH` twice.
+    /// Returns whether a read must not be repeated merely because its reply is large. That would
+    /// bias the choice of `SRANDMEMBER`, and register a `WATCH` twice.
     fn must_run_once(_: OpCode) -> bool {
         false
     }
@@ -125,8 +127,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether a read's reply is only a hint, which no client sees. It then need not wait for the
-    /// uncommitted writes that it reflects.
+    /// Returns whether a read's reply is only a hint, which no client sees. It then need not wait
+    /// for the uncommitted writes that it reflects.
     fn is_hint(_: &Op<'_>, _reply: &[u8]) -> bool {
         false
     }
@@ -136,12 +138,14 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether a transaction's read asks for the end of the partition's log, instead of for any key.
+    /// Returns whether a transaction's read asks for the end of the partition's log, instead of for
+    /// any key.
     fn reads_log_end(_: OpCode) -> bool {
         false
     }
 
-    /// Returns whether a sealed partition still runs an operation, because it needs no client's key.
+    /// Returns whether a sealed partition still runs an operation, because it needs no client's
+    /// key.
     fn ignores_seal(_: OpCode) -> bool {
         false
     }
@@ -151,12 +155,14 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns the number of changes of another cluster that the operation replays, or `None` for any other operation.
+    /// Returns the number of changes of another cluster that the operation replays, or `None` for
+    /// any other operation.
     fn replayed_changes(_: &Op<'_>) -> Option<usize> {
         None
     }
 
-    /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the changes of its catalog.
+    /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the
+    /// changes of its catalog.
     fn record(_: CommittedWrite<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}
 
     /// Returns the two tables whose contents the operation exchanges, if it does so.
@@ -195,8 +201,8 @@ pub trait StateMachine: 'static {
         usual
     }
 
-    /// Returns whether a write on an eventual table carries a whole record, with the values that all
-    /// replicas have written.
+    /// Returns whether a write on an eventual table carries a whole record, with the values that
+    /// all replicas have written.
     fn merges_record(_: OpCode) -> bool {
         false
     }
@@ -258,8 +264,8 @@ pub struct Answered<'a> {
     pub reply: &'a [u8],
 }
 
-/// The most bytes that a transaction's operations may process, create and return, excluding the largest
-/// item. It limits time, because each participant does this work without yielding.
+/// The most bytes that a transaction's operations may process, create and return, excluding the
+/// largest item. It limits time, because each participant does this work without yielding.
 pub const TXN_COST_MAX: usize = 128 << 20;
 
 /// The maximum total number of elements in the collections that a partition sends to another node
@@ -302,11 +308,12 @@ impl TxnCost {
         self.add(replies.get(replies.len() - 1).len())
     }
 
-    /// Adds a participant's replies and the sizes of its `values`. A Coordinator keeps them until the last round,
-    /// which a busy leader can delay for seconds.
+    /// Adds a participant's replies and the sizes of its `values`. A Coordinator keeps them until
+    /// the last round, which a busy leader can delay for seconds.
     ///
     /// # Errors
-    /// Fails at the limit, or if the node has no room for the total. Up to `allowance` bytes always fit.
+    /// Fails at the limit, or if the node has no room for the total. Up to `allowance` bytes always
+    /// fit.
     pub fn keep(
         &mut self,
         replies: &Replies,
@@ -322,7 +329,8 @@ impl TxnCost {
     /// Runs an operation after [`Tables::begin`], and adds its work and its reply.
     ///
     /// # Errors
-    /// Fails at the limit, or if the request has run out of memory. The caller must undo the transaction.
+    /// Fails at the limit, or if the request has run out of memory. The caller must undo the
+    /// transaction.
     pub fn run<M: StateMachine>(
         &mut self,
         op: &Op<'_>,
@@ -351,7 +359,8 @@ pub fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     bytes
 }
 
-/// Returns whether an operation only reads keys, so that a large reply may be dropped and requested again.
+/// Returns whether an operation only reads keys, so that a large reply may be dropped and requested
+/// again.
 pub fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
     M::access(head.code) == Access::Read
         && M::scope(head.code) == Scope::Keys

@@ -48,8 +48,8 @@ pub enum Refusal {
     Exhausted,
     /// The nodes that store the table are about to run out of disk space.
     DiskAlarm,
-    /// A split or merge has replaced one of the partitions. The request was not executed, and must be
-    /// planned again.
+    /// A split or merge has replaced one of the partitions. The request was not executed, and must
+    /// be planned again.
     Replaced,
     /// The write was not executed, because the cluster is not the primary.
     ReadOnly,

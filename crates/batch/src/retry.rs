@@ -17,9 +17,9 @@ use std::time::Duration;
 /// The delay before an operation is resent for the second time, and for each time after that.
 const RESEND_DELAY: Duration = Duration::from_millis(5);
 
-/// The most that one resend counts towards the deadline. A node that is not the leader replies within
-/// a round trip, which is shorter than this even between continents. A longer attempt was waiting
-/// for a busy leader.
+/// The most that one resend counts towards the deadline. A node that is not the leader replies
+/// within a round trip, which is shorter than this even between continents. A longer attempt was
+/// waiting for a busy leader.
 const RESEND_CHARGE_MAX: Duration = Duration::from_millis(500);
 
 /// The wait of a transaction that holds up other clients, and that is retried after a refusal.
@@ -43,7 +43,8 @@ impl WaitLimits {
     /// that the other calls do not wait for the keys of one.
     pub const FAIL_FAST: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: SHORT_WAIT };
 
-    /// The limits of the seal of a split or merge. They include the time to log it, on a slow disk too.
+    /// The limits of the seal of a split or merge. They include the time to log it, on a slow disk
+    /// too.
     pub const SEAL: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::from_secs(1) };
 
     /// The limits of one attempt of a blocking command, such as `BLPOP`. The wait for a leader is

@@ -89,11 +89,12 @@ impl Redirect {
         self.pending.iter().all(|index| batch.head(*index as usize).partition.is_closed())
     }
 
-    /// Takes pending operations and groups them by destination. Each group has the original indices and a batch
-    /// of the operations.
+    /// Takes pending operations and groups them by destination. Each group has the original indices
+    /// and a batch of the operations.
     ///
-    /// `route` returns an operation's destination and its current head. It returns `None` for an operation that no single
-    /// partition can run any more. That operation and all later ones stay pending, so that none overtakes it.
+    /// `route` returns an operation's destination and its current head. It returns `None` for an
+    /// operation that no single partition can run any more. That operation and all later ones stay
+    /// pending, so that none overtakes it.
     pub fn take_by_destination(
         &mut self,
         batch: &Batch,
@@ -112,8 +113,8 @@ impl Redirect {
         parts
     }
 
-    /// Takes the first pending operation, which the caller must [answer](Redirect::take). If an earlier one has been
-    /// deferred, defers all pending operations instead.
+    /// Takes the first pending operation, which the caller must [answer](Redirect::take). If an
+    /// earlier one has been deferred, defers all pending operations instead.
     pub fn take_first(&mut self) -> Option<u32> {
         if self.results.values().any(|result| matches!(result, RedirectResult::Deferred)) {
             self.results

@@ -37,8 +37,8 @@ pub trait KeySource {
     /// source does not cover the key, which ends the run.
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis>;
 
-    /// Returns a partition's own tables, if the source undoes the changes of an abandoned run. Commands on
-    /// opened keys then run on these tables instead of on copies.
+    /// Returns a partition's own tables, if the source undoes the changes of an abandoned run.
+    /// Commands on opened keys then run on these tables instead of on copies.
     fn tables(&mut self, _: PartitionId) -> Option<&mut Tables> {
         None
     }
@@ -56,7 +56,8 @@ pub trait KeySource {
         false
     }
 
-    /// Returns the reason why a table accepts no more data, as far as this is known before the commit.
+    /// Returns the reason why a table accepts no more data, as far as this is known before the
+    /// commit.
     fn memory_refusal(&self, _: TableIndex) -> Option<Refusal> {
         None
     }

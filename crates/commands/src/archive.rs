@@ -22,7 +22,8 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: scripts::doc("7.0.0", "Returns a replica's entries or snapshot.", ""), ..PLAIN },
 ];
 
-/// Returns the read that locks these partitions, which must be in order, and finds the ends of their logs.
+/// Returns the read that locks these partitions, which must be in order, and finds the ends of
+/// their logs.
 pub fn cut(partitions: &[PartitionId]) -> TxnRequest {
     let part = |id: &PartitionId| {
         let mut batch = Batch::new();

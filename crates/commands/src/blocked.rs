@@ -473,8 +473,9 @@ impl BlockedCall {
         }
     }
 
-    /// Moves the keys whose partitions have been split or merged to the new ones, where the client rejoins the queues
-    /// at its old places. Keys with a request in flight are skipped: call this again after the reply.
+    /// Moves the keys whose partitions have been split or merged to the new ones, where the client
+    /// rejoins the queues at its old places. Keys with a request in flight are skipped: call this
+    /// again after the reply.
     pub fn follow_partitions(&mut self, slot_map: &SlotMap) {
         let follow = |head: &mut OpHead| {
             let current = slot_map.partition_of(head.table, Slot(slot_in(head.hash)));
@@ -630,8 +631,9 @@ impl BlockedCall {
         }
     }
 
-    /// Returns a batch that takes the turn, runs the command if the first `guarded` keys are empty, and
-    /// leaves the partition's queues. The leader can then pass the turn on before the command is committed.
+    /// Returns a batch that takes the turn, runs the command if the first `guarded` keys are empty,
+    /// and leaves the partition's queues. The leader can then pass the turn on before the command
+    /// is committed.
     fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>, guarded: usize) -> Pop {
         let (mut batch, mut leaves) = (Batch::new(), Batch::new());
         for (index, key) in self.keys.iter().enumerate() {

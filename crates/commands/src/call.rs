@@ -37,7 +37,8 @@ pub struct Call<'a> {
 /// the same key. These commands read the value again for each occurrence.
 const KEY_REPEATS_MAX: usize = 16;
 
-/// Fails unless the request may allocate this many bytes. A command calls this before it allocates them in one piece.
+/// Fails unless the request may allocate this many bytes. A command calls this before it allocates
+/// them in one piece.
 pub(crate) fn reserve(bytes: usize) -> CommandResult {
     match meter::reserve(bytes) {
         true => Ok(()),

@@ -47,7 +47,8 @@ const EVALUATED: &[u8] = b"evaluated";
 const SCRIPTS_BYTES: &[u8] = b"bytes";
 const FLUSHES: &[u8] = b"flushes";
 
-/// The key of the space that all loaded scripts take. With the digest of a name appended, it is that user's part.
+/// The key of the space that all loaded scripts take. With the digest of a name appended, it is
+/// that user's part.
 const LOADED: &[u8] = b"loaded";
 /// The key of the digest of the libraries.
 const VERSION: &[u8] = b"version";
@@ -109,7 +110,8 @@ impl RecordStamp {
 pub enum CatalogQuery<'a> {
     /// Returns a record if its revision is newer than this one.
     Get(CatalogRecord, u64),
-    /// Replaces a record, unless it has already reached the stamp's revision. The reply has no content.
+    /// Replaces a record, unless it has already reached the stamp's revision. The reply has no
+    /// content.
     ///
     /// If the third field is set, the stored stamp's `writer` must equal it. Nodes keep the users
     /// and the map on their own disks, and pass `None` for both, so that they can refill a catalog
@@ -120,8 +122,8 @@ pub enum CatalogQuery<'a> {
     /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
     /// otherwise 0.
     Exists(&'a [u8]),
-    /// Stores a script until the next flush, for the user with this name. The reply has content only if all scripts
-    /// fit in the given number of bytes, and the user has left room for others.
+    /// Stores a script until the next flush, for the user with this name. The reply has content
+    /// only if all scripts fit in the given number of bytes, and the user has left room for others.
     Load(Sha, &'a [u8], usize, &'a [u8]),
     /// Caches a script from `EVAL`. Unlike a loaded script, it may be evicted later. The reply has
     /// content only if all scripts fit in
@@ -130,7 +132,8 @@ pub enum CatalogQuery<'a> {
     /// Deletes all scripts.
     Flush,
 
-    /// Records the archiver's new token, if its previous one is 0 or is still recorded. Only then has the reply content.
+    /// Records the archiver's new token, if its previous one is 0 or is still recorded. Only then
+    /// has the reply content.
     AddToken(u64, &'a [u8; 8]),
 }
 
@@ -242,7 +245,8 @@ fn change(call: &mut Call<'_>) -> CommandResult {
             let (previous, stored) = (number(digest).to_le_bytes(), catalog.get(TOKENS));
             is_done = previous == [0; 8] || stored.chunks(8).any(|token| token == previous);
             if is_done {
-                // The previous token stays near the front, because the upload of the new one may fail.
+                // The previous token stays near the front, because the upload of the new one may
+                // fail.
                 let older = stored.chunks(8).filter(|token| *token != previous);
                 let tokens: Vec<_> =
                     [content, &previous].into_iter().chain(older).take(TOKENS_MAX).collect();
@@ -309,8 +313,8 @@ impl Catalog<'_> {
         if !is_loaded && self.has(digest) {
             return true;
         }
-        // Only scripts count. Transactions write other keys of this table, such as checkpoints, and the
-        // leader may apply them at another moment than its followers.
+        // Only scripts count. Transactions write other keys of this table, such as checkpoints, and
+        // the leader may apply them at another moment than its followers.
         let size = |source: &[u8]| source.len() + SCRIPT_OVERHEAD_BYTES;
         let listed = self.get(EVALUATED).to_vec();
         let mut evaluated: Vec<&[u8]> = listed.chunks(DIGEST_BYTES).collect();
@@ -358,7 +362,8 @@ impl Catalog<'_> {
         }
         self.put(record.key(), content);
         self.put(&record.stamp_key(), &stamp.to_bytes());
-        // Caches compare digests, because an in-memory catalog repeats its revisions after a restart.
+        // Caches compare digests, because an in-memory catalog repeats its revisions after a
+        // restart.
         if record == CatalogRecord::Libraries {
             self.put(VERSION, &Sha::of(content).0);
         }

@@ -340,8 +340,8 @@ fn nodes(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", text.as_bytes());
 }
 
-/// Implements `CLUSTER SLOTS`. Like `CLUSTER SHARDS`, it omits the followers: clients give each address
-/// one role, and would skip a master in `SCAN` after seeing it listed as a replica.
+/// Implements `CLUSTER SLOTS`. Like `CLUSTER SHARDS`, it omits the followers: clients give each
+/// address one role, and would skip a master in `SCAN` after seeing it listed as a replica.
 fn slots(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let mut ranges: Vec<((u16, u16), &NodeInfo)> = Vec::new();
     for node in &stats.cluster {

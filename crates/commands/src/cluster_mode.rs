@@ -77,9 +77,9 @@ impl Reach {
 
 /// The redirects that one connection has received.
 ///
-/// A client repeats a redirected command at another node, so no later command on the same key may run
-/// here first. The node cannot know when the client has done so, because the rest of a pipeline can
-/// arrive arbitrarily late. A connection therefore never serves a slot that it has redirected.
+/// A client repeats a redirected command at another node, so no later command on the same key may
+/// run here first. The node cannot know when the client has done so, because the rest of a pipeline
+/// can arrive arbitrarily late. A connection therefore never serves a slot that it has redirected.
 ///
 /// Usually the later commands get the same redirect. One that cannot be redirected is rejected too,
 /// and so is every command after it. The connection then closes, and the client repeats them on a
@@ -98,8 +98,8 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// Returns whether a command may run here. `is_foreign` tells whether another node leads its slot, and
-    /// `is_in_transaction` whether the client has sent `MULTI` or `WATCH`.
+    /// Returns whether a command may run here. `is_foreign` tells whether another node leads its
+    /// slot, and `is_in_transaction` whether the client has sent `MULTI` or `WATCH`.
     pub fn admit(
         &mut self,
         spec: &Spec,
@@ -107,9 +107,10 @@ impl Redirects {
         is_foreign: bool,
         is_in_transaction: bool,
     ) -> bool {
-        // This node can run a transaction wherever its keys are, and a redirect would abort it. After a
-        // `WATCH`, the client would even continue on a connection that watches nothing. `WATCH` therefore
-        // needs a connection without redirects, on which nothing can be rejected later.
+        // This node can run a transaction wherever its keys are, and a redirect would abort it.
+        // After a `WATCH`, the client would even continue on a connection that watches nothing.
+        // `WATCH` therefore needs a connection without redirects, on which nothing can be rejected
+        // later.
         let is_watch = matches!(spec.run, Run::Control(Control::Watch(_)));
         let overtakes = match reach {
             Reach::Nothing => return true,
@@ -137,10 +138,11 @@ pub fn moved(slot: Slot, leader: &NodeInfo) -> Option<String> {
     Some(format!("MOVED {} {}:{}", slot.0, leader.host, leader.cluster_port?))
 }
 
-/// Returns an unreachable one of a partition's `replicas`, if this node reaches no majority of them.
+/// Returns an unreachable one of a partition's `replicas`, if this node reaches no majority of
+/// them.
 ///
-/// The majority may have elected a leader that this node cannot know. Some clients reload their slot
-/// map only after a redirect, so they are sent to the returned node.
+/// The majority may have elected a leader that this node cannot know. Some clients reload their
+/// slot map only after a redirect, so they are sent to the returned node.
 pub fn beyond_cut(replicas: &[NodeId], reaches: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let mut lost = replicas.iter().copied().filter(|node| !reaches(*node));
     let is_cut_off = replicas.len() > 1 && 2 * lost.clone().count() >= replicas.len();
@@ -184,8 +186,8 @@ impl NodeShare {
         }
     }
 
-    /// Returns whether the node covers a partition with these slots. Other tables may be divided differently from
-    /// table 0, so the first slot decides.
+    /// Returns whether the node covers a partition with these slots. Other tables may be divided
+    /// differently from table 0, so the first slot decides.
     pub(super) fn covers(&self, slots: SlotRange) -> bool {
         let at = self.covers.partition_point(|covered| covered.last < slots.first);
         self.covers.get(at).is_some_and(|covered| covered.contains(slots.first))

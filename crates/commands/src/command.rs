@@ -48,7 +48,8 @@ pub struct Spec {
     pub run: Run,
     /// The user-facing documentation.
     pub doc: Doc,
-    /// The access to each key. By default, a write updates all its keys and a read returns their data.
+    /// The access to each key. By default, a write updates all its keys and a read returns their
+    /// data.
     pub(crate) key_specs: &'static [KeySpec],
     /// Returns the access to the key, if it depends on the options.
     pub(crate) key_flags: Option<fn(Argv<'_>) -> KeyFlags>,
@@ -70,7 +71,8 @@ pub struct Spec {
     pub(crate) proof: ChangeProof,
     /// Returns the expiry that the command sets.
     pub(crate) expiry: fn(Args<'_>) -> Option<ExpiryArgument<'_>>,
-    /// With [`GROWS_VALUES`], returns the length in bytes to which the command may extend its value.
+    /// With [`GROWS_VALUES`], returns the length in bytes to which the command may extend its
+    /// value.
     pub(crate) padded_len: Option<fn(Args<'_>) -> usize>,
     /// With [`SCANS_VALUES`], returns the cost in bytes. The default is the size of the values.
     pub(crate) scan_cost: ScanCostFn,
@@ -208,7 +210,8 @@ pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
 /// Only the cluster port accepts the command.
 pub const CLUSTER_MODE: Flags = 1 << 26;
-/// The command moves an element between keys. Unlike Redis, a full node accepts it, so that a queue can drain.
+/// The command moves an element between keys. Unlike Redis, a full node accepts it, so that a queue
+/// can drain.
 pub(crate) const MOVES_ELEMENT: Flags = 1 << 27;
 /// The write may copy much of a large value, although its arguments and reply are short.
 pub(crate) const COPIES_VALUE: Flags = 1 << 28;

@@ -129,7 +129,8 @@ fn select(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The longest name of a client or its library. The slow log and `ACL LOG` keep copies after the client has gone.
+/// The longest name of a client or its library. The slow log and `ACL LOG` keep copies after the
+/// client has gone.
 const NAME_BYTES_MAX: usize = 8 << 10;
 
 const INVALID_NAME: CommandError =

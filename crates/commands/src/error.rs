@@ -192,8 +192,8 @@ Refusal::Loading => "LOADING the standby is loading from the archive".into(),
 
 const REPLACED: &str = "TRYAGAIN the partition was split or merged: the command was not executed";
 
-/// Returns whether an encoded reply is the error for [`Refusal::Replaced`]. The client rarely gets that
-/// error, because its Session plans the command again.
+/// Returns whether an encoded reply is the error for [`Refusal::Replaced`]. The client rarely gets
+/// that error, because its Session plans the command again.
 pub fn is_replaced(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").is_some_and(|text| text.starts_with(REPLACED.as_bytes()))
 }

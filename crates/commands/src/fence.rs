@@ -120,7 +120,8 @@ pub(super) fn setrange_args(args: Args<'_>) -> Option<Args<'_>> {
 /// Checks the epoch in the first argument.
 #[inline]
 fn check(call: &Call<'_>) -> CommandResult {
-    // Only a standby's replay reaches a restricted partition, and the primary has accepted that write.
+    // Only a standby's replay reaches a restricted partition, and the primary has accepted that
+    // write.
     if call.tables.restrictions.limit_clients() {
         Ok(())
     } else {

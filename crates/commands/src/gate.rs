@@ -119,8 +119,8 @@ pub fn check(
     if spec.flags & CLUSTER_MODE != 0 && !client.is_cluster_mode {
         return Err(Rejection::NoClusterMode);
     }
-    // `SUBSCRIBE` stays allowed, because clients that resubscribe after a reconnection do not expect
-    // it to fail, and would not repeat it.
+    // `SUBSCRIBE` stays allowed, because clients that resubscribe after a reconnection do not
+    // expect it to fail, and would not repeat it.
     let needs_peers =
         has_keys || matches!(spec.run, Run::PubSub(PubSubCall::Publish(_) | PubSubCall::Query(_)));
     match readiness {
@@ -132,8 +132,8 @@ pub fn check(
     }
 }
 
-/// Returns whether a command may change keys or functions. Administrative commands without keys, such
-/// as `CLUSTER UNHOLD`, have the `WRITE` flag only because they are logged.
+/// Returns whether a command may change keys or functions. Administrative commands without keys,
+/// such as `CLUSTER UNHOLD`, have the `WRITE` flag only because they are logged.
 pub fn changes_data(spec: &Spec) -> bool {
     let is_maintenance = spec.flags & ADMIN != 0 && spec.keys.first == 0;
     spec.flags & WRITE != 0 && !is_maintenance || spec.callee().is_some() && spec.may_write()

@@ -436,8 +436,9 @@ enum FieldSyntax {
     Set,
 }
 
-/// Returns the argument indexes of the fields and their values. Calls `option` with the index of each
-/// option. That returns the number of arguments which the option occupies, or `None` if it is unknown.
+/// Returns the argument indexes of the fields and their values. Calls `option` with the index of
+/// each option. That returns the number of arguments which the option occupies, or `None` if it is
+/// unknown.
 fn parse_options(
     args: Args<'_>,
     syntax: FieldSyntax,
@@ -474,8 +475,8 @@ fn parse_options(
     fields.ok_or_else(|| "ERR missing FIELDS argument".into())
 }
 
-/// Returns the unit and the unparsed time of the expiry option of `HGETEX` or `HSETEX`. A field or value
-/// named `EX` does not count.
+/// Returns the unit and the unparsed time of the expiry option of `HGETEX` or `HSETEX`. A field or
+/// value named `EX` does not count.
 fn expiry_option(syntax: FieldSyntax, args: Args<'_>) -> Option<(Unit, &[u8])> {
     let mut found = None;
     let parsed = parse_options(args, syntax, |at| {
@@ -486,7 +487,8 @@ fn expiry_option(syntax: FieldSyntax, args: Args<'_>) -> Option<(Unit, &[u8])> {
     parsed.ok().and(found)
 }
 
-/// Returns the event for the expiry of fields, if the command sets one. A time in the past deletes them.
+/// Returns the event for the expiry of fields, if the command sets one. A time in the past deletes
+/// them.
 fn expiry_events(change: &ChangedKey<'_>) -> KeyEvents {
     let Some((unit, time)) = change.expiry else { return events![] };
     match moment(time, unit, change.now, "").is_ok_and(|at| at <= change.cutoff) {

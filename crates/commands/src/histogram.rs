@@ -51,8 +51,8 @@ impl LatencyHistogram {
     pub(super) fn write(&self, reply: &mut Reply<'_>) {
         let mut steps: Vec<(u64, u64)> = Vec::new();
         for (nanos, calls) in self.cumulative() {
-            // Redis rounds each bound up by 1/128, as in 16, 33, 66, 132. Using the same labels lets
-            // a dashboard add up the histograms of both.
+            // Redis rounds each bound up by 1/128, as in 16, 33, 66, 132. Using the same labels
+            // lets a dashboard add up the histograms of both.
             let bound = (nanos + 1).next_power_of_two().max(1024);
             let micros = (bound + bound / 128 - 1) / 1000;
             steps.pop_if(|(last, _)| *last == micros);

@@ -191,11 +191,13 @@ fn persistence(stats: &NodeStats, section: &mut InfoSection) {
 }
 
 fn replication(stats: &NodeStats, section: &mut InfoSection) {
-    // To clients, the cluster appears as a single server. Load balancers find the primary by this field.
+    // To clients, the cluster appears as a single server. Load balancers find the primary by this
+    // field.
     section.field("role", if stats.role.role == ClusterRole::Primary { "master" } else { "slave" });
     section.field("quorate_role_epoch", stats.role.epoch);
     section.field("quorate_archives_caches", u8::from(stats.archives_caches));
-    // There are no `slaveN` fields, because clients such as Predis would send reads to their addresses.
+    // There are no `slaveN` fields, because clients such as Predis would send reads to their
+    // addresses.
     section.field("connected_slaves", stats.reported_replicas().count());
     section.field("master_repl_offset", stats.applied_entries);
     let Some(class) = stats.classes.first() else { return };

@@ -66,10 +66,12 @@ pub enum Plan {
 }
 
 impl Plan {
-    /// Returns the plan of a data command as a transaction, for a command that is planned again after a split or merge.
+    /// Returns the plan of a data command as a transaction, for a command that is planned again
+    /// after a split or merge.
     ///
     /// # Errors
-    /// The command's error if it is rejected, or [`Refusal::Replaced`] if no transaction can run it.
+    /// The command's error if it is rejected, or [`Refusal::Replaced`] if no transaction can run
+    /// it.
     pub fn into_transaction(
         self,
         spec: &Spec,

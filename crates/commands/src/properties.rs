@@ -94,7 +94,8 @@ pub(crate) enum EventualUse {
     CrdtCounter,
     /// Likewise, and every `step`th argument names a member that is added even if it is present.
     CrdtAdd { step: usize },
-    /// The command handles siblings itself. `READ n` or `WRITE n` may follow at this argument index.
+    /// The command handles siblings itself. `READ n` or `WRITE n` may follow at this argument
+    /// index.
     Versioned { quorum_at: usize },
 }
 

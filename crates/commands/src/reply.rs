@@ -266,7 +266,8 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(encoded);
     }
 
-    /// Makes room for more bytes. Returns false if the request is exhausted, so that its reply is not needed.
+    /// Makes room for more bytes. Returns false if the request is exhausted, so that its reply is
+    /// not needed.
     #[inline(always)]
     fn make_room(&mut self, bytes: usize) -> bool {
         self.out.capacity() - self.out.len() >= bytes || self.grow(bytes)

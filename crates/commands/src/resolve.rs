@@ -7,8 +7,8 @@ use super::reply::Reply;
 use super::{spec, unsupported};
 
 /// Returns the spec of a request's command or subcommand. If the name is unknown or the arity is
-/// wrong, writes the error and returns `None`. `is_cluster_mode` is whether the client is on the cluster
-/// port.
+/// wrong, writes the error and returns `None`. `is_cluster_mode` is whether the client is on the
+/// cluster port.
 #[inline(always)]
 pub fn resolve(
     argv: Argv<'_>,

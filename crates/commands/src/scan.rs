@@ -45,8 +45,8 @@ const DIGESTS: u64 = (1 << (f64::MANTISSA_DIGITS - CURSOR_BITS)) - 1;
 #[derive(Debug)]
 pub struct ClusterScan {
     table: TableIndex,
-    /// The digest in the client's cursor and, after [`ClusterScan::restrict`], in the next one. It is 0 if the
-    /// scan covers all ranges.
+    /// The digest in the client's cursor and, after [`ClusterScan::restrict`], in the next one. It
+    /// is 0 if the scan covers all ranges.
     digest: u64,
     partitions: Partitions,
     /// The slot ranges to visit, or `None` for all.

@@ -1,5 +1,6 @@
-//! The operations that seal partitions for a split or merge, and that cancel a seal. Only the cluster's
-//! controller sends them. [`Tables::try_seal`](quorate_store::tables::Tables::try_seal) has their effect.
+//! The operations that seal partitions for a split or merge, and that cancel a seal. Only the
+//! cluster's controller sends them. [`Tables::try_seal`](quorate_store::tables::Tables::try_seal)
+//! has their effect.
 
 use super::call::Call;
 use super::command::{Merge, PLAIN, Spec, Split, TableScope, WRITE, data_with_keys};
@@ -36,7 +37,8 @@ pub fn transaction(parents: &[PartitionId], attempt: u64) -> TxnRequest {
     }
 }
 
-/// Returns the operation that an unsafe recovery logs for a parent, because its survivor may have missed the seal.
+/// Returns the operation that an unsafe recovery logs for a parent, because its survivor may have
+/// missed the seal.
 pub fn forced(parent: PartitionId, attempt: u64) -> Batch {
     let mut batch = Batch::new();
     batch.push(OpHead::without_keys(codes::SEAL, parent), [&attempt.to_le_bytes()[..], b"forced"]);
@@ -45,12 +47,14 @@ pub fn forced(parent: PartitionId, attempt: u64) -> Batch {
 
 /// Returns the request that ends an attempt at one of its parents. Pass its reply to [`is_sealed`].
 ///
-/// The request locks only the seal's key. It thus waits for a seal that is in doubt, but not for clients' keys.
+/// The request locks only the seal's key. It thus waits for a seal that is in doubt, but not for
+/// clients' keys.
 pub fn cancellation(parent: PartitionId, attempt: u64) -> Batch {
     batch(codes::CANCEL_SEAL, parent, attempt)
 }
 
-/// Returns whether the seal has preceded its [`cancellation`], or `None` if that request has failed.
+/// Returns whether the seal has preceded its [`cancellation`], or `None` if that request has
+/// failed.
 pub fn is_sealed(reply: &[u8]) -> Option<bool> {
     match reply {
         b"+SEALED\r\n" => Some(true),

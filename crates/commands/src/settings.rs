@@ -65,8 +65,8 @@ const ADAPTIVE: &str = "eviction tunes itself: set only maxmemory and maxmemory-
 const NO_HZ: &str = "background tasks have fixed timers: leave this setting unchanged";
 const LAZY_FREE: &str = "large values are always freed in the background: use yes";
 
-/// The values of `maxmemory-policy.N`: `default`, which follows `maxmemory-policy`, and then Redis's
-/// eviction policies.
+/// The values of `maxmemory-policy.N`: `default`, which follows `maxmemory-policy`, and then
+/// Redis's eviction policies.
 const TABLE_POLICIES: &[&str] = &[
     "default",
     "volatile-lru",

@@ -116,7 +116,8 @@ pub fn by_code(code: OpCode) -> Option<(&'static Spec, &'static Data)> {
     Some((spec, data))
 }
 
-/// The properties of an operation that a Bucket checks each time, in a table that stays in the cache.
+/// The properties of an operation that a Bucket checks each time, in a table that stays in the
+/// cache.
 #[derive(Clone, Copy)]
 struct Traits {
     flags: Flags,

@@ -54,7 +54,8 @@ pub struct NodeStats {
     pub memory_peak: u64,
     /// The resident memory of the whole process, in bytes.
     pub memory_resident: Option<u64>,
-    /// The memory available to the process in bytes, which defaults to that of its cgroup or machine.
+    /// The memory available to the process in bytes, which defaults to that of its cgroup or
+    /// machine.
     pub memory_system: Option<u64>,
     /// Where the node's memory is.
     pub memory_uses: quorate_base::governor::MemoryUses,

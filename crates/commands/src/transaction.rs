@@ -75,8 +75,8 @@ struct PendingWatch {
 }
 
 impl WatchedKeys {
-    /// Returns the bytes for which the client is charged. The clients of all `nodes` can watch keys of the same
-    /// leader, so each watch counts that many times.
+    /// Returns the bytes for which the client is charged. The clients of all `nodes` can watch keys
+    /// of the same leader, so each watch counts that many times.
     pub fn memory(&self, nodes: usize) -> usize {
         self.bytes + self.keys.len() * WATCH_BYTES * nodes
     }
@@ -134,11 +134,12 @@ impl WatchedKeys {
         self.pending.is_some()
     }
 
-    /// Returns whether a request may be sent together with the pending `WATCH`, as in `WATCH a b` and `MGET a b`.
+    /// Returns whether a request may be sent together with the pending `WATCH`, as in `WATCH a b`
+    /// and `MGET a b`.
     ///
-    /// A read that overtook the `WATCH` could miss a change that `EXEC` does not notice either. The read must
-    /// therefore have exactly the same keys. `GET c` could go to another node, and `GET a` could run while the
-    /// `WATCH` waits for a lock on `b`.
+    /// A read that overtook the `WATCH` could miss a change that `EXEC` does not notice either. The
+    /// read must therefore have exactly the same keys. `GET c` could go to another node, and
+    /// `GET a` could run while the `WATCH` waits for a lock on `b`.
     pub fn may_accompany(&self, argv: Argv<'_>) -> bool {
         let is_read = |spec: &&Spec| {
             matches!(spec.run, Run::Data(data) if data.visit_keys.is_none())
@@ -154,8 +155,8 @@ impl WatchedKeys {
         )
     }
 
-    /// Returns the client's reply for the command at `position`. That is `reply` itself, unless it has the versions
-    /// for the pending `WATCH`.
+    /// Returns the client's reply for the command at `position`. That is `reply` itself, unless it
+    /// has the versions for the pending `WATCH`.
     pub fn on_reply<'a>(&mut self, position: usize, reply: &'a [u8]) -> &'a [u8] {
         let Some(watch) = self.pending.take_if(|watch| watch.position == position) else {
             return reply;
@@ -170,8 +171,9 @@ impl WatchedKeys {
         b"+OK\r\n"
     }
 
-    /// Makes `EXEC` fail if a watched table has been closed since the first `WATCH`, because its keys
-    /// may now be written in other partitions. `closed_at` has the last such revision of each table.
+    /// Makes `EXEC` fail if a watched table has been closed since the first `WATCH`, because its
+    /// keys may now be written in other partitions. `closed_at` has the last such revision of each
+    /// table.
     pub fn invalidate_closed(&mut self, closed_at: &[u64]) {
         for ((table, _), (_, version)) in &mut self.keys {
             if closed_at[table.index()] >= self.revision.max(1) {
@@ -451,8 +453,8 @@ struct KeyCountTracker {
     /// The tables that a queued `DBSIZE` has counted since their last flush. The next `DBSIZE` on
     /// such a table starts from the previous result.
     counted: BTreeSet<TableIndex>,
-    /// The tables of the queued `SWAPDB` commands. Any later `DBSIZE` runs after the commit, because
-    /// its count cannot be corrected.
+    /// The tables of the queued `SWAPDB` commands. Any later `DBSIZE` runs after the commit,
+    /// because its count cannot be corrected.
     swapped: BTreeSet<TableIndex>,
 }
 
@@ -747,8 +749,8 @@ impl ExecBuilder {
     }
 }
 
-/// Returns the lock requests that a key needs in a transaction that swaps tables. If its table is one of
-/// them, its name may refer to the key of any other.
+/// Returns the lock requests that a key needs in a transaction that swaps tables. If its table is
+/// one of them, its name may refer to the key of any other.
 fn in_swapped_tables(
     request: LockRequest,
     swapped: &BTreeSet<TableIndex>,

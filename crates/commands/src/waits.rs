@@ -231,7 +231,8 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
                 _ => {}
             }
             // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
-            // error. It gets no place, so it is still a first-time waiter if a split makes it join again.
+            // error. It gets no place, so it is still a first-time waiter if a split makes it join
+            // again.
             let is_wrong = place == 0 && try_available(call.tables, target).is_none();
             let place = if is_wrong {
                 Some(0)
@@ -303,8 +304,8 @@ fn guard(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Returns whether the reply to a wait operation decides only who goes next. A report of an empty key
-/// does not, because it can become the client's nil. Nor does the last ID of a stream.
+/// Returns whether the reply to a wait operation decides only who goes next. A report of an empty
+/// key does not, because it can become the client's nil. Nor does the last ID of a stream.
 pub(super) fn is_hint(argument: &[u8], reply: &[u8]) -> bool {
     let is_next =
         argument.get(HEAD_BYTES..).and_then(decode_condition) == Some(WaitCondition::Next);

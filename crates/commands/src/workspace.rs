@@ -37,7 +37,8 @@ use quorate_store::tables::{Access, KeyHasher, KeyRef, Overlay};
 /// access.
 pub const SCRIPT_KEYS_MAX: usize = 1 << 18;
 
-/// The capacity of the buffers, in bytes, above which a workspace is reallocated when it is cleared.
+/// The capacity of the buffers, in bytes, above which a workspace is reallocated when it is
+/// cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 const EVENTUAL: CommandError = CommandError::new(

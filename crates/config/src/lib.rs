@@ -112,8 +112,8 @@ pub struct Config {
     pub archive: Option<ArchiveConfig>,
     /// The settings for automatic splits and merges.
     pub splits: SplitPolicy,
-    /// The hosts and peer ports of the nodes that an empty node contacts to join the cluster. Only the
-    /// command line sets this.
+    /// The hosts and peer ports of the nodes that an empty node contacts to join the cluster. Only
+    /// the command line sets this.
     pub join: Vec<(String, u16)>,
     /// Whether the process runs all nodes of the cluster.
     pub is_local: bool,
@@ -379,7 +379,8 @@ impl Config {
     /// determine which partition holds each key.
     ///
     /// The durability of a whole class may change, except to or from `none`. So may the replica
-    /// count of a strong class, which the comparison ignores. The result is empty if no class is stored on disk.
+    /// count of a strong class, which the comparison ignores. The result is empty if no class is
+    /// stored on disk.
     ///
     /// The text is part of the on-disk format, so it is spelled out here.
     pub fn layout(&self) -> Vec<(&'static str, String)> {

@@ -28,15 +28,16 @@ pub fn cgroup(read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
     mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read)).min()
 }
 
-/// Returns the bytes of the socket buffers that count against a control group. Version 1 counts them only once they
-/// have a limit of their own.
+/// Returns the bytes of the socket buffers that count against a control group. Version 1 counts
+/// them only once they have a limit of their own.
 pub fn socket_bytes(group: &Path, read: ReadFile<'_>) -> Option<u64> {
     [("memory.kmem.tcp.usage_in_bytes", ""), ("memory.stat", "sock ")]
         .into_iter()
         .find_map(|(file, name)| field(&read(&group.join(file))?, name))
 }
 
-/// Returns the process's lowest limit and its group in the hierarchy that a line of `mountinfo` describes.
+/// Returns the process's lowest limit and its group in the hierarchy that a line of `mountinfo`
+/// describes.
 fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
     let (place, filesystem) = mount.split_once(" - ")?;
     // Version 2 has one hierarchy, whose list of controllers is empty.

@@ -24,8 +24,8 @@ impl Config {
         self.used_ranges().filter_map(|range| self.schema.class(range)).collect()
     }
 
-    /// Returns the serving partitions of [`Config::classes`], followed by the catalog's partition if that has
-    /// no slots.
+    /// Returns the serving partitions of [`Config::classes`], followed by the catalog's partition
+    /// if that has no slots.
     pub fn used_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let catalog = self.catalog.filter(|id| self.schema.is_in(*id, Stage::Sealed));
         self.used_ranges().flat_map(|range| self.schema.ids_of(range)).chain(catalog)
@@ -49,7 +49,8 @@ impl Config {
         self.schema.ids_of(self.class_of_table(TableIndex::default())).len() as u16
     }
 
-    /// Returns the settings that determine a new cluster's partitions, such as `auto, table 2 in queues: 1`.
+    /// Returns the settings that determine a new cluster's partitions, such as
+    /// `auto, table 2 in queues: 1`.
     pub(super) fn partition_settings(&self) -> String {
         let count = |count: Option<u16>| count.map_or("auto".to_owned(), |count| count.to_string());
         let own = |table: &Table| {

@@ -20,8 +20,8 @@ impl Config {
         addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
-    /// Returns whether clients need credentials for full access, but peers need none. A peer receives all
-    /// data, so this matters on loopback too. `insecure: true` disables the check.
+    /// Returns whether clients need credentials for full access, but peers need none. A peer
+    /// receives all data, so this matters on loopback too. `insecure: true` disables the check.
     pub fn has_back_door(&self, node: &Node, users: &UserMap) -> bool {
         let security = &self.security;
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_everything();
@@ -57,8 +57,8 @@ impl Config {
     }
 
     /// Rejects a node that would listen beyond loopback while peers, or clients with administrative
-    /// rights, need no authentication. Also rejects a node with a [back door](Config::has_back_door).
-    /// `insecure: true` disables the check.
+    /// rights, need no authentication. Also rejects a node with a
+    /// [back door](Config::has_back_door). `insecure: true` disables the check.
     ///
     /// # Errors
     /// The error lists the settings to add.

@@ -613,7 +613,8 @@ fn splits(field: Field<'_>) -> Result<SplitPolicy, YamlError> {
     Ok(policy)
 }
 
-/// Reads the name of a table's placement and its fixed count. `others` are the tables that have been read.
+/// Reads the name of a table's placement and its fixed count. `others` are the tables that have
+/// been read.
 fn placement(
     section: &Section<'_>,
     class: Class,

@@ -28,8 +28,8 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Shrinks the log sizes that are not configured, for a node with less than 2 GiB of `memory`. A starting
-    /// node reads a whole segment into memory.
+    /// Shrinks the log sizes that are not configured, for a node with less than 2 GiB of `memory`.
+    /// A starting node reads a whole segment into memory.
     pub(crate) fn fitted_to(mut self, memory: u64) -> Replication {
         let (default, mebibytes) = (
             Replication::default(),

@@ -120,7 +120,8 @@ fn digests_cover_only_shared_settings() {
         [config.shared_settings(), config.founding_settings()].map(|of| digest(&of))
     };
     let [shared, founding] = digests(&local(3));
-    // Nodes running different builds compare the digests, so they may change only with the protocol.
+    // Nodes running different builds compare the digests, so they may change only with the
+    // protocol.
     assert_eq!([shared, founding], [2_127_508_422_973_795_095, 13_549_236_321_435_548_713]);
 
     let same = Config {

@@ -1197,8 +1197,8 @@ fn append_conflicting_with_committed_entry_is_rejected() {
     assert_eq!(step(&mut cluster, 2, &probe), Ok(()));
 }
 
-/// Sends replica `to` a heartbeat of a new term from `leader`, and then an append that conflicts with
-/// its last committed entry. Returns whether the replica asks to be rebuilt.
+/// Sends replica `to` a heartbeat of a new term from `leader`, and then an append that conflicts
+/// with its last committed entry. Returns whether the replica asks to be rebuilt.
 fn diverges_from(cluster: &mut Cluster, to: u16, leader: ReplicaId) -> bool {
     let (term, end) = (cluster[to].term() + 1, cluster[to].commit_index());
     let mut heartbeat = message(MessageType::MsgHeartbeat, 0, to, term);

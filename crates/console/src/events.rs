@@ -68,7 +68,8 @@ pub enum NodeEvent {
     UsersChanged(u64),
     /// A backup has finished. The number identifies the backup.
     BackedUp(u64),
-    /// The controller has decided on a split, a merge or a leader, in this revision of the cluster map.
+    /// The controller has decided on a split, a merge or a leader, in this revision of the cluster
+    /// map.
     Decided(u64, String),
 }
 

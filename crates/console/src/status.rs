@@ -119,8 +119,8 @@ pub struct ReplicaStatus {
     /// Whether the replica has not reached its leader's commit index since the node started.
     #[serde(skip)]
     pub is_behind: bool,
-    /// Whether no quorum counts on this node, because the replica has left its group or is a learner
-    /// that replaces no voter.
+    /// Whether no quorum counts on this node, because the replica has left its group or is a
+    /// learner that replaces no voter.
     #[serde(skip)]
     pub is_spare: bool,
     /// Whether a split or merge has replaced the partition, which will soon be deleted.
@@ -203,7 +203,8 @@ pub struct FollowerStatus {
     pub active: bool,
     /// Whether the follower is waiting for a snapshot.
     pub awaits_snapshot: bool,
-    /// Whether the follower has acknowledged no entry to this leader, so that their logs may differ.
+    /// Whether the follower has acknowledged no entry to this leader, so that their logs may
+    /// differ.
     pub is_unmatched: bool,
 }
 
@@ -221,8 +222,9 @@ pub enum ReplicaRole {
 }
 
 impl NodeStatus {
-    /// Returns the node's most serious problem. Problems that put replicas out of service come first:
-    /// a starting node with an expired certificate is `Starting`, so that no quorum counts on it.
+    /// Returns the node's most serious problem. Problems that put replicas out of service come
+    /// first: a starting node with an expired certificate is `Starting`, so that no quorum counts
+    /// on it.
     pub fn condition(&self) -> NodeCondition {
         match self.health {
             HealthSummary::Stopping => NodeCondition::Stopping,

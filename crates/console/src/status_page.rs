@@ -149,8 +149,8 @@ impl StatusPage {
         pages.max_by_key(|page| (page.own.formed, page.map.as_ref().map(|map| map.revision)))
     }
 
-    /// Judges a cluster by the page of each member, which is `None` if the member has not responded.
-    /// Returns `None` if no member has.
+    /// Judges a cluster by the page of each member, which is `None` if the member has not
+    /// responded. Returns `None` if no member has.
     pub fn assess(members: &[(u16, Option<&StatusPage>)]) -> Option<ClusterHealth> {
         let latest = StatusPage::latest(members.iter().filter_map(|(_, page)| *page))?;
         let nodes =

@@ -70,8 +70,8 @@ struct CompiledChunk {
 }
 
 impl Interpreter {
-    /// Creates an interpreter whose runs may each use `memory_max` bytes, capped at 1 GiB and at the
-    /// [grant](meter::grant) of a request.
+    /// Creates an interpreter whose runs may each use `memory_max` bytes, capped at 1 GiB and at
+    /// the [grant](meter::grant) of a request.
     ///
     /// `hash_seed` must be unpredictable to clients. It determines the iteration order of large
     /// tables.

@@ -1,7 +1,8 @@
 //! Decides when a worker thread's subscription table is complete enough to publish.
 //!
 //! `SUBSCRIBE` waits only for the nodes that are connected and responsive. A thread can therefore
-//! miss a confirmed subscription. Publishing pauses in these two cases, but not after a broken link:
+//! miss a confirmed subscription. Publishing pauses in these two cases, but not after a broken
+//! link:
 //!
 //! - It has stalled. For example, node 2 is paused for a second, and node 1 confirms a subscription
 //!   without it. When node 2 resumes, it may read a client's `PUBLISH` before node 1's subscription
@@ -23,12 +24,12 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_store::events::KeyEvent;
 use std::collections::{BTreeMap, VecDeque};
 
-/// A thread that has not run for this many ms may have missed subscription updates. This is shorter than
-/// the time for which senders wait for its acknowledgement.
+/// A thread that has not run for this many ms may have missed subscription updates. This is shorter
+/// than the time for which senders wait for its acknowledgement.
 const STALL_MS: u64 = 200;
 
-/// How long a node that has started serving waits for its remaining links, in ms. A peer that takes longer
-/// is probably down.
+/// How long a node that has started serving waits for its remaining links, in ms. A peer that takes
+/// longer is probably down.
 const LINK_WAIT_MS: u64 = 500;
 
 /// The longest duration of a catch-up, in ms.
@@ -42,7 +43,8 @@ const HELD_BYTES_MAX: usize = 4 << 20;
 pub struct CatchUps {
     /// The time of the last call of [`CatchUps::advance`].
     awake_at: u64,
-    /// The number of the catch-up that covers all stalls so far, and of the last one that has ended.
+    /// The number of the catch-up that covers all stalls so far, and of the last one that has
+    /// ended.
     required: u64,
     completed: u64,
     /// The number and the deadline of the running catch-up.
@@ -51,8 +53,8 @@ pub struct CatchUps {
     links_until: u64,
     /// The newest revision of the cluster map that a peer has reported.
     map_revision: u64,
-    /// The linked nodes. This node is included: its reply passes through the thread's mailbox, behind the
-    /// updates of its other threads.
+    /// The linked nodes. This node is included: its reply passes through the thread's mailbox,
+    /// behind the updates of its other threads.
     peers: BTreeMap<NodeId, LinkedNode>,
 }
 
@@ -95,8 +97,8 @@ impl CatchUps {
         }
     }
 
-    /// Records a new link to a node, each of whose `workers` threads sends a full sync. Returns the number of
-    /// the running catch-up's probe, which the caller must send to that node.
+    /// Records a new link to a node, each of whose `workers` threads sends a full sync. Returns the
+    /// number of the running catch-up's probe, which the caller must send to that node.
     #[must_use]
     pub fn on_link_up(&mut self, node: NodeId, workers: u16) -> Option<u64> {
         let peer = LinkedNode { workers, unsynced: workers, unanswered: 0, is_suspected: false };
@@ -111,8 +113,8 @@ impl CatchUps {
         self.peers.remove(&node);
     }
 
-    /// Returns whether [`CatchUps::on_link_up`] has reported a node. Probing a node earlier would make it
-    /// reply twice.
+    /// Returns whether [`CatchUps::on_link_up`] has reported a node. Probing a node earlier would
+    /// make it reply twice.
     pub fn is_linked(&self, node: NodeId) -> bool {
         self.peers.contains_key(&node)
     }
@@ -137,11 +139,12 @@ impl CatchUps {
         }
     }
 
-    /// Ends and starts catch-ups. Returns the number of a probe that the caller must send to all linked peers,
-    /// and to its own mailbox. `map` returns the revision and the other members of this node's cluster map.
+    /// Ends and starts catch-ups. Returns the number of a probe that the caller must send to all
+    /// linked peers, and to its own mailbox. `map` returns the revision and the other members of
+    /// this node's cluster map.
     ///
-    /// A gap of more than 200 ms between two calls counts as a stall, so the thread must also call this on
-    /// a timer.
+    /// A gap of more than 200 ms between two calls counts as a stall, so the thread must also call
+    /// this on a timer.
     pub fn advance<I: Iterator<Item = NodeId>>(
         &mut self,
         now: u64,
@@ -190,7 +193,8 @@ impl CatchUps {
 
 /// The keyspace events that wait for catch-ups, oldest first.
 ///
-/// A `PUBLISH` waits in its client's connection. An event cannot, because its write has already happened.
+/// A `PUBLISH` waits in its client's connection. An event cannot, because its write has already
+/// happened.
 #[derive(Debug, Default)]
 pub struct HeldEvents {
     /// Each event, with the number of its catch-up.
@@ -205,8 +209,8 @@ impl HeldEvents {
         self.events.push_back((number, event));
     }
 
-    /// Removes the oldest event if its catch-up is not after `completed`, or if more than 4 MiB are held. In
-    /// the second case the event reaches only the subscribers that are known so far.
+    /// Removes the oldest event if its catch-up is not after `completed`, or if more than 4 MiB are
+    /// held. In the second case the event reaches only the subscribers that are known so far.
     pub fn pop_due(&mut self, completed: u64) -> Option<KeyEvent> {
         let is_full = self.bytes > HELD_BYTES_MAX;
         let (_, event) = self.events.pop_front_if(|(number, _)| is_full || *number <= completed)?;
@@ -285,7 +289,8 @@ mod tests {
         }
     }
 
-    /// The node's map lists only `PEER`. Only the reply to a probe shows that another node has joined.
+    /// The node's map lists only `PEER`. Only the reply to a probe shows that another node has
+    /// joined.
     #[test]
     fn node_that_serves_before_its_first_link_probes_that_link() {
         let mut catch_ups = CatchUps::new(OWN, 0);

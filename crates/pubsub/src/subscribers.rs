@@ -1,4 +1,5 @@
-//! The subscribers of one channel or pattern: local clients, and counts for the other worker threads.
+//! The subscribers of one channel or pattern: local clients, and counts for the other worker
+//! threads.
 
 use crate::{MessageRule, WorkerId};
 use quorate_base::rules::enabled;

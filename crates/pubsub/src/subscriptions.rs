@@ -65,8 +65,9 @@ impl Subscriptions {
         self.counts
     }
 
-    /// Checks that the client may add these topics. `all_patterns` is the cost of the patterns on all `threads` of the
-    /// cluster, and `of_user` returns that of the user's patterns on this thread.
+    /// Checks that the client may add these topics. `all_patterns` is the cost of the patterns on
+    /// all `threads` of the cluster, and `of_user` returns that of the user's patterns on this
+    /// thread.
     ///
     /// # Errors
     /// Returns the error reply for the client if a limit would be exceeded.
@@ -112,8 +113,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Returns whether the client's topics stay below 4 KiB with these added. So few topics need less
-    /// memory than the connection itself.
+    /// Returns whether the client's topics stay below 4 KiB with these added. So few topics need
+    /// less memory than the connection itself.
     pub fn stay_few<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> bool {
         self.bytes + names.map(|name| name.len() + TOPIC_BYTES).sum::<usize>() <= FEW_BYTES_MAX
     }

@@ -241,8 +241,8 @@ impl RequestParser {
         if self.missing == 0 { Ok(true) } else { self.read_any_args(buf, limits) }
     }
 
-    /// Parses complete arguments whose lengths have one or two digits, and stops at any other input.
-    /// Most requests have no other arguments.
+    /// Parses complete arguments whose lengths have one or two digits, and stops at any other
+    /// input. Most requests have no other arguments.
     #[inline(always)]
     fn read_short_args(&mut self, buf: &[u8], limits: &Limits) {
         if self.arg_len.is_some() {

@@ -125,7 +125,8 @@ impl ReplyReader {
         self.scan(buf, |_| {})
     }
 
-    /// Like [`ReplyReader::next`], and reports the errors, strings and nils at any depth, each once.
+    /// Like [`ReplyReader::next`], and reports the errors, strings and nils at any depth, each
+    /// once.
     pub fn scan(
         &mut self,
         buf: &[u8],

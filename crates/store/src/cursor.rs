@@ -1,4 +1,5 @@
-//! Scan cursors of sorted sets. They give the same guarantees as the cursors of a [table](crate::table).
+//! Scan cursors of sorted sets. They give the same guarantees as the cursors of a
+//! [table](crate::table).
 
 /// The maximum number of hash bits that the directory uses. This suffices for about three billion
 /// items, after which segments grow instead. More bits would make cursors too large for clients

@@ -288,7 +288,8 @@ impl KeyEventLog {
         events.iter().for_each(|event| self.record(table, key, *event));
     }
 
-    /// Turns the current operation's `expired` events into unnamed changes, as an eventual table needs.
+    /// Turns the current operation's `expired` events into unnamed changes, as an eventual table
+    /// needs.
     pub fn unname_expiries(&mut self) {
         let own = self.events.iter_mut().skip(self.begun);
         own.filter(|one| one.event == EXPIRED).for_each(|one| one.event = CHANGED);

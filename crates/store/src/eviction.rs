@@ -54,7 +54,8 @@ const BARREN_STEPS_MAX: usize = 256;
 /// The number of steps that such a sweep still takes for each key from the probation queue.
 const BARREN_STEPS_PER_KEY: usize = 4;
 
-/// A node's report of its memory. A follower cannot refuse or evict, so its leaders do that on its behalf.
+/// A node's report of its memory. A follower cannot refuse or evict, so its leaders do that on its
+/// behalf.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryReport {
     /// The bytes by which the node's tables may grow. Negative if they exceed its capacity.

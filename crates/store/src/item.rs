@@ -309,7 +309,8 @@ impl Item {
         }
     }
 
-    /// Returns the memory usage in bytes of an item with a key of `key` bytes, this value and this expiry.
+    /// Returns the memory usage in bytes of an item with a key of `key` bytes, this value and this
+    /// expiry.
     pub fn bytes_for(key: usize, value: Value<'_>, expires: Option<Millis>) -> usize {
         let (inline, outside) = match value {
             Value::Encoded(_, content) => (content.len(), 0),

@@ -48,8 +48,8 @@ impl KeyHasher {
     }
 }
 
-/// The position of the slot in a key's hash. Keys with one hash tag still differ in the highest and the
-/// lowest bits, which other hash tables use.
+/// The position of the slot in a key's hash. Keys with one hash tag still differ in the highest and
+/// the lowest bits, which other hash tables use.
 const SLOT_SHIFT: u32 = 32;
 
 /// Returns the slot of the key with this [hash](KeyHasher::hash).

@@ -68,8 +68,9 @@ const DIRECTORY_SLACK: usize = 8;
 /// The number of bits of a slot.
 const SLOT_BITS: u32 = SLOTS.ilog2();
 
-/// The most hash bits that a nested directory uses. They suffice for about 200 million items, after which
-/// segments grow instead. More bits would make cursors too large for clients that store them as doubles.
+/// The most hash bits that a nested directory uses. They suffice for about 200 million items, after
+/// which segments grow instead. More bits would make cursors too large for clients that store them
+/// as doubles.
 const PREFIX_BITS: u32 = 18;
 
 /// The slot directory's entry for the first nested directory. Lower entries are segments.
@@ -144,8 +145,8 @@ pub(crate) struct Table {
     /// See [`Table::flat`].
     is_flat: bool,
     segments: Vec<Segment>,
-    /// The totals of each segment, so that a split need not count. Reads do not need them, so they stay out
-    /// of the segment headers.
+    /// The totals of each segment, so that a split need not count. Reads do not need them, so they
+    /// stay out of the segment headers.
     totals: Vec<Totals>,
     total: Totals,
     /// The total number of cells in all segments.

@@ -588,8 +588,8 @@ impl Tables {
         }
     }
 
-    /// Like [`Tables::lookup`], but asserts that the current operation may write. The caller must record
-    /// its change in the returned log.
+    /// Like [`Tables::lookup`], but asserts that the current operation may write. The caller must
+    /// record its change in the returned log.
     #[inline]
     fn live_mut(
         &mut self,
@@ -686,8 +686,8 @@ impl Tables {
         Expiries::of(self.stored(table, key), now)
     }
 
-    /// Runs one step of active expiry: visits about `budget` cells, and records the expired keys for
-    /// [`ExpiryTracker::take_expired`].
+    /// Runs one step of active expiry: visits about `budget` cells, and records the expired keys
+    /// for [`ExpiryTracker::take_expired`].
     pub fn sweep(&mut self, table: TableIndex, cursor: u64, budget: usize) -> u64 {
         if self.keyspace.volatile(table) == 0 || self.expiry.is_held() {
             return 0;
@@ -702,7 +702,8 @@ impl Tables {
 
 /// `WATCH` and blocked clients.
 impl Tables {
-    /// Adds a watcher to the key and returns the key's version, or `None` if the node has no memory for it.
+    /// Adds a watcher to the key and returns the key's version, or `None` if the node has no memory
+    /// for it.
     pub fn watch(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<u64> {
         let watches = &mut self.observers.watches;
         if quorate_base::meter::is_critical() && watches.version(table, hash).is_none() {
@@ -797,8 +798,9 @@ impl Tables {
         self.garbage.free_some() || self.keyspace.free_some(&mut self.garbage)
     }
 
-    /// Frees as much deleted data as this thread has allocated since its [volume](quorate_base::meter::volume) was
-    /// `before`. A replay could otherwise refill a flushed table before its old keys are freed.
+    /// Frees as much deleted data as this thread has allocated since its
+    /// [volume](quorate_base::meter::volume) was `before`. A replay could otherwise refill a
+    /// flushed table before its old keys are freed.
     #[inline]
     pub fn free_for_allocations(&mut self, before: usize) {
         let _ = garbage::steps_since(before).all(|_| self.free_some());

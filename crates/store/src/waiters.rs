@@ -275,8 +275,8 @@ impl Waiters {
         self.bytes + self.count * WAITER_BYTES
     }
 
-    /// Queues a client, at its existing place if it has one. Returns the place, or `None` if the node
-    /// has no memory for it.
+    /// Queues a client, at its existing place if it has one. Returns the place, or `None` if the
+    /// node has no memory for it.
     pub fn wait(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) -> Option<u64> {
         if quorate_base::meter::is_critical() {
             return None;

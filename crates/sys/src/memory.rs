@@ -81,7 +81,8 @@ fn count(bytes: usize) {
     }
 }
 
-// SAFETY: each method forwards its arguments to `Allocator`. The meter neither allocates nor panics.
+// SAFETY: each method forwards its arguments to `Allocator`. The meter neither allocates nor
+// panics.
 unsafe impl GlobalAlloc for MeteredAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -28,7 +28,8 @@ pub fn raise_open_files_limit() -> Option<usize> {
     Some(usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
 }
 
-/// Returns the number of bytes in a socket's send queue, or `None` if the system does not report it.
+/// Returns the number of bytes in a socket's send queue, or `None` if the system does not report
+/// it.
 pub fn send_queue_bytes(socket: RawFd) -> Option<i32> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: this request writes only to `bytes`, whatever the descriptor refers to.
@@ -43,7 +44,8 @@ pub fn queued_bytes(socket: RawFd) -> usize {
     unread.max(0) as usize + send_queue_bytes(socket).unwrap_or(0).max(0) as usize
 }
 
-/// Makes the kernel drop a socket's queues when it is closed, instead of trying to deliver them for minutes.
+/// Makes the kernel drop a socket's queues when it is closed, instead of trying to deliver them for
+/// minutes.
 pub fn reset_on_close(socket: RawFd) {
     let (linger, bytes) =
         (libc::linger { l_onoff: 1, l_linger: 0 }, size_of::<libc::linger>() as u32);

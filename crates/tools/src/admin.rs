@@ -222,8 +222,8 @@ impl Admin {
     }
 }
 
-/// Returns the parser of an argument that names a local file. It rejects a URL, which would otherwise
-/// be a relative path: an export to `s3://bucket` would silently stay on this machine.
+/// Returns the parser of an argument that names a local file. It rejects a URL, which would
+/// otherwise be a relative path: an export to `s3://bucket` would silently stay on this machine.
 fn local_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path.to_string_lossy().split_once(":/") {
         Some((scheme, _)) if !scheme.contains('/') => {

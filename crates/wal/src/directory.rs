@@ -143,8 +143,8 @@ const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
 /// The file that stores the node's latest known revision of the users and settings.
 pub const USERS: &str = "users";
-/// An empty file that accompanies a new [`USERS`] file until that file records the users that the node
-/// declares.
+/// An empty file that accompanies a new [`USERS`] file until that file records the users that the
+/// node declares.
 pub const JOINING: &str = "joining";
 /// The file that stores the node's latest revision of the cluster map.
 pub const MAP: &str = "map";
@@ -313,7 +313,8 @@ impl<D: Disk> Directory<D> {
         self.change(|record| record.ready = true)
     }
 
-    /// Returns the version of the cluster's first map, which is the `newest` that the node supports.
+    /// Returns the version of the cluster's first map, which is the `newest` that the node
+    /// supports.
     ///
     /// Once the node is ready, the stored version takes precedence. The node may crash before it
     /// stores the map, and restart with another release.
@@ -340,7 +341,8 @@ impl<D: Disk> Directory<D> {
         crate::reserve::release(&self.disk, &self.path)
     }
 
-    /// Returns the directory's own generation, which differs from that of the node's earlier directories.
+    /// Returns the directory's own generation, which differs from that of the node's earlier
+    /// directories.
     pub fn generation(&self) -> u32 {
         self.record.replica
     }
@@ -350,7 +352,8 @@ impl<D: Disk> Directory<D> {
         let held = self.record.held.get(&partition);
         match (self.record.replaced.get(&partition), held.map(|held| &held.founders[..])) {
             (Some(replaced), _) => self.record.replica.max(*replaced),
-            // A sole founder must keep its generation, because no other voter could admit a new one.
+            // A sole founder must keep its generation, because no other voter could admit a new
+            // one.
             (None, Some([only])) => only.generation(),
             (None, _) => self.record.replica,
         }
@@ -366,8 +369,9 @@ impl<D: Disk> Directory<D> {
         self.change(|record| record.held = held)
     }
 
-    /// Persists that the replicas of these partitions are deleted. Their generations stay on record,
-    /// so that they are never used again. The caller must then remove their records and snapshots.
+    /// Persists that the replicas of these partitions are deleted. Their generations stay on
+    /// record, so that they are never used again. The caller must then remove their records and
+    /// snapshots.
     pub fn release(&mut self, partitions: &[PartitionId]) -> Result<()> {
         let mut next = self.record.clone();
         for partition in partitions {
@@ -379,17 +383,18 @@ impl<D: Disk> Directory<D> {
         self.change(|record| *record = next)
     }
 
-    /// Forgets the generations of released partitions that no longer exist, so that splits and merges do not grow
-    /// the file. The highest generation stays on record. The next change persists this.
+    /// Forgets the generations of released partitions that no longer exist, so that splits and
+    /// merges do not grow the file. The highest generation stays on record. The next change
+    /// persists this.
     pub fn forget(&mut self, is_deleted: impl Fn(PartitionId) -> bool) {
         let IdentityFile { replaced, held, .. } = &mut self.record;
         let highest = replaced.iter().max_by_key(|(_, generation)| **generation).map(|(id, _)| *id);
         replaced.retain(|id, _| !is_deleted(*id) || held.contains_key(id) || Some(*id) == highest);
     }
 
-    /// Persists new, empty replicas, each with a generation that its partition has never had on this
-    /// node, and returns them with these generations. `describe` returns a replica, given its index
-    /// in `partitions` and its generation. `second` is the wall clock, as for
+    /// Persists new, empty replicas, each with a generation that its partition has never had on
+    /// this node, and returns them with these generations. `describe` returns a replica, given its
+    /// index in `partitions` and its generation. `second` is the wall clock, as for
     /// [`Directory::reset_replicas`].
     pub fn acquire(
         &mut self,
@@ -423,8 +428,8 @@ impl<D: Disk> Directory<D> {
         replaced.values().chain(writers.values()).copied().fold(self.record.replica, u32::max)
     }
 
-    /// Forgets all replicas, and returns the generation of the next ones. Used when a node is new in
-    /// a formed cluster, or has lost its data.
+    /// Forgets all replicas, and returns the generation of the next ones. Used when a node is new
+    /// in a formed cluster, or has lost its data.
     ///
     /// The lost directory's generation is unknown, so the new one is chosen above `seen`, the
     /// highest that other nodes know. It is also at least `second`, the wall clock in Unix seconds,
@@ -631,7 +636,8 @@ impl<D: Disk> Directory<D> {
 /// passes, and is left to [`Directory::open`].
 ///
 /// # Errors
-/// [`Error::Directory`] with the remedy, if a development build or a later release wrote the directory.
+/// [`Error::Directory`] with the remedy, if a development build or a later release wrote the
+/// directory.
 pub fn check_format<D: Disk>(disk: &D, path: &Path) -> Result<()> {
     let bytes = read_identity(disk, path).unwrap_or_default();
     let (text, shown) = (String::from_utf8_lossy(&bytes), path.display());

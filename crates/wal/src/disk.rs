@@ -87,7 +87,8 @@ pub trait File {
     fn sync_data(&self) -> io::Result<()>;
     /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Shortens the file to `length` bytes. Fails if it has another hard link, which may be an operator's copy.
+    /// Shortens the file to `length` bytes. Fails if it has another hard link, which may be an
+    /// operator's copy.
     fn truncate(&self, length: u64) -> io::Result<()>;
 
     /// Extends the file with zeros, so that later writes to the range allocate nothing and cannot
@@ -104,8 +105,8 @@ pub trait File {
         Ok(())
     }
 
-    /// Extends the file, so that later writes to the range cannot hit a full disk. The range reads as zeros, but
-    /// they need not be written.
+    /// Extends the file, so that later writes to the range cannot hit a full disk. The range reads
+    /// as zeros, but they need not be written.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()> {
         self.preallocate(from, to)
     }

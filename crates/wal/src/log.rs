@@ -123,8 +123,9 @@ pub struct SegmentLog<D: Disk = NodeDisk> {
     usage: Usage,
 }
 
-/// The size in bytes from which a batch extends its segment without writing zeros first. On ext4, a sync of 4 KiB
-/// took up to twice as long without the zeros, and a sync of 256 KiB took a third less.
+/// The size in bytes from which a batch extends its segment without writing zeros first. On ext4, a
+/// sync of 4 KiB took up to twice as long without the zeros, and a sync of 256 KiB took a third
+/// less.
 const LARGE_BATCH_BYTES: u64 = 32 << 10;
 
 /// The current segment becomes eligible for collection once it holds the segment size divided by
@@ -231,7 +232,8 @@ impl<D: Disk> SegmentLog<D> {
     }
 
     /// Like [`SegmentLog::write`], but skips the `written` batches of an earlier attempt, and adds
-    /// to their number. A repeated batch could append an entry that its own later record has covered.
+    /// to their number. A repeated batch could append an entry that its own later record has
+    /// covered.
     pub fn write_rest(&mut self, records: &Records, written: &mut usize) -> Result<()> {
         self.usable()?;
         for (body, count) in records.chunks(BATCH_BYTES_TARGET).skip(*written) {
@@ -294,9 +296,10 @@ impl<D: Disk> SegmentLog<D> {
         self.usage().written > self.long_bytes()
     }
 
-    /// Limits the log to half of the `bytes` that are free before a disk alarm. The snapshots that replace a log
-    /// can be as large as the log, so a longer one might never be released. The limit includes the segments that are
-    /// retained for followers, which could otherwise keep the alarm raised after keys have been deleted.
+    /// Limits the log to half of the `bytes` that are free before a disk alarm. The snapshots that
+    /// replace a log can be as large as the log, so a longer one might never be released. The limit
+    /// includes the segments that are retained for followers, which could otherwise keep the alarm
+    /// raised after keys have been deleted.
     pub fn set_free_space(&mut self, bytes: u64) {
         self.free_bytes = bytes;
     }
@@ -345,7 +348,8 @@ impl<D: Disk> SegmentLog<D> {
         let Some((&number, oldest)) = self.segments.first_key_value() else { return Ok(collected) };
         let is_current = number == self.current;
         let short_bytes = self.options.segment_bytes / CURRENT_SEGMENT_DIVISOR;
-        // A full disk needs the space of a spare or a reused file back, and accepts no writes that would fill it.
+        // A full disk needs the space of a spare or a reused file back, and accepts no writes that
+        // would fill it.
         let is_disk_full = self.free_bytes < self.options.segment_bytes;
         let wastes_space =
             self.has_spare || oldest.length > short_bytes + 2 * self.options.step_bytes;

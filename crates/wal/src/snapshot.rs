@@ -182,8 +182,8 @@ pub struct DiscardedSnapshot<D: Disk = NodeDisk> {
 }
 
 impl<D: Disk> DiscardedSnapshot<D> {
-    /// Frees the last 4 MiB, even if a reader has the file open. Returns false if the file is smaller, or
-    /// after an error.
+    /// Frees the last 4 MiB, even if a reader has the file open. Returns false if the file is
+    /// smaller, or after an error.
     pub fn shrink(&mut self) -> bool {
         let left = self.snapshot.bytes.saturating_sub(limit(4 << 20, 32 << 10) as u64);
         self.snapshot.bytes = left;

@@ -164,7 +164,8 @@ pub enum Packet {
     Available(AvailabilityReport),
     /// The sender's memory. Sent once a second, and ten times as often while it is short.
     Memory(MemoryReport),
-    /// A request for the data of the web console, or its response. Sent only while a console is open.
+    /// A request for the data of the web console, or its response. Sent only while a console is
+    /// open.
     Console(ConsoleMessage),
     /// The first packet of a data connection, instead of a `Hello`. The receiver accepts the
     /// connection with a `Keepalive`.
@@ -229,7 +230,8 @@ pub enum JoinResponse {
 pub struct Attach {
     /// The sender.
     pub node: NodeId,
-    /// The nonce of the receiver's dial, which identifies the link and proves the sender's identity.
+    /// The nonce of the receiver's dial, which identifies the link and proves the sender's
+    /// identity.
     pub nonce: u64,
     /// The index of the connection. On each node, this index modulo the number of workers is the
     /// worker that serves the connection.
@@ -291,8 +293,8 @@ const TIME_MAX: u64 = 1 << 62;
 /// The cluster layout against which an incoming packet is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketBounds {
-    /// The lowest partition id that is invalid. The sender may know partitions that the receiver has not
-    /// created yet.
+    /// The lowest partition id that is invalid. The sender may know partitions that the receiver
+    /// has not created yet.
     pub partitions: u32,
 }
 

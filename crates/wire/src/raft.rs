@@ -12,10 +12,12 @@ const SHORT_BYTES: usize = 48;
 /// Raft messages in the order sent, each with its partition.
 pub type RaftMessages = SmallVec<[(PartitionId, RaftMessage); 1]>;
 
-/// One raft message. Both variants are encoded as a byte string, and compare equal if their bytes do.
+/// One raft message. Both variants are encoded as a byte string, and compare equal if their bytes
+/// do.
 #[derive(Clone, Debug, Eq)]
 pub enum RaftMessage {
-    /// A short message that was decoded without an allocation. Nearly all messages to a leader are short.
+    /// A short message that was decoded without an allocation. Nearly all messages to a leader are
+    /// short.
     Short(SmallVec<[u8; SHORT_BYTES]>),
     /// A message whose entries can stay in its buffer.
     Shared(Bytes),
@@ -60,7 +62,8 @@ impl<'de> Deserialize<'de> for RaftMessage {
     }
 }
 
-/// Decodes the messages of a packet. `SmallVec`'s own decoder would reserve as many as the sender claims.
+/// Decodes the messages of a packet. `SmallVec`'s own decoder would reserve as many as the sender
+/// claims.
 pub(super) fn deserialize_messages<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<RaftMessages, D::Error> {

@@ -162,7 +162,8 @@ fn lost_site_is_restored_and_the_new_cluster_cannot_write_to_the_archive() {
     });
 }
 
-/// The store is down during the changes, so no partition but the last ones ever gets a snapshot into it.
+/// The store is down during the changes, so no partition but the last ones ever gets a snapshot
+/// into it.
 #[test]
 fn moments_amid_splits_and_merges_have_all_keys() {
     for is_down in [false, true] {

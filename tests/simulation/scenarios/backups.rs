@@ -345,8 +345,8 @@ fn restore_checks_the_memory_before_it_deletes_and_reports_evictions() {
     });
 }
 
-/// Small keys spend most of their memory on headers and hash table cells. A value just above one of the
-/// allocator's size classes wastes a fifth of the next.
+/// Small keys spend most of their memory on headers and hash table cells. A value just above one of
+/// the allocator's size classes wastes a fifth of the next.
 #[test]
 fn restore_does_not_underestimate_the_memory_of_a_backup() {
     for (keys, bytes) in [(20_000, 4), (300, 8_200)] {
@@ -386,8 +386,8 @@ fn restore_does_not_underestimate_the_memory_of_an_eventual_table() {
     });
 }
 
-/// The backup has a file for each replica. Each node has written a third of the 3 MB while it was cut off, so no
-/// file has all keys.
+/// The backup has a file for each replica. Each node has written a third of the 3 MB while it was
+/// cut off, so no file has all keys.
 #[test]
 fn restore_checks_the_memory_of_merged_eventual_replicas() {
     let table = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 1 }]";
@@ -408,7 +408,8 @@ fn restore_checks_the_memory_of_merged_eventual_replicas() {
     });
 }
 
-/// `FLUSHALL` frees memory in the background, so the cluster is still full when the first key arrives.
+/// `FLUSHALL` frees memory in the background, so the cluster is still full when the first key
+/// arrives.
 #[test]
 fn restore_into_a_full_cluster_waits_for_the_deleted_keys_to_be_freed() {
     setup().nodes(1).run(|cluster| {

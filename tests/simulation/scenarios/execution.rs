@@ -8,7 +8,8 @@ fn setup() -> Setup {
     Setup::new().with("partitions: 1")
 }
 
-/// Hangs the followers' disks, and lets node 1 execute writes that cannot commit. Its lease stays valid.
+/// Hangs the followers' disks, and lets node 1 execute writes that cannot commit. Its lease stays
+/// valid.
 fn write_without_commit(cluster: &Cluster, writes: &[&str]) -> Client {
     let mut writer = cluster.connect(1);
     [2, 3].into_iter().for_each(|id| cluster.impose(id, Condition::HungDisk));
@@ -225,7 +226,8 @@ fn pipeline_of_scripts_and_commands_needs_one_round() {
     }
 }
 
-/// If the script ran while the `APPEND` before it waits, it would run again when that is redirected.
+/// If the script ran while the `APPEND` before it waits, it would run again when that is
+/// redirected.
 #[test]
 fn script_behind_a_command_that_waits_for_a_lock_takes_effect_once() {
     Setup::new().with("partitions: 3").run(|cluster| {
@@ -266,7 +268,8 @@ fn mixed_pipeline_takes_effect_once_and_in_order_during_transfers() {
     });
 }
 
-/// The second transaction is guarded by `WATCH`, and so runs on copies. An error keeps the earlier writes.
+/// The second transaction is guarded by `WATCH`, and so runs on copies. An error keeps the earlier
+/// writes.
 #[test]
 fn transaction_with_scripts_takes_no_lock_and_no_further_round() {
     for node in [1, 2] {
@@ -412,7 +415,8 @@ fn transaction_with_scripts_and_select_takes_no_lock() {
     });
 }
 
-/// The reply to `WATCH` is held behind an uncommitted write, but the read does not wait for that reply.
+/// The reply to `WATCH` is held behind an uncommitted write, but the read does not wait for that
+/// reply.
 #[test]
 fn read_of_the_watched_keys_travels_with_its_watch() {
     setup().run(|cluster| {
@@ -443,7 +447,8 @@ fn read_of_another_key_does_not_overtake_a_watch() {
     });
 }
 
-/// Each follower hangs in turn, so the leader has to fall back on the spare one. Heartbeats would take 100 ms.
+/// Each follower hangs in turn, so the leader has to fall back on the spare one. Heartbeats would
+/// take 100 ms.
 #[test]
 fn write_hardly_waits_when_the_follower_in_the_quorum_hangs() {
     let setup = setup().timing(|timing| (timing.latency, timing.disk_ms) = (ms(1), 0));
@@ -464,7 +469,8 @@ fn write_hardly_waits_when_the_follower_in_the_quorum_hangs() {
     });
 }
 
-/// The transactions before the `WATCH` leave little room for its reply. A repeated `WATCH` would count twice.
+/// The transactions before the `WATCH` leave little room for its reply. A repeated `WATCH` would
+/// count twice.
 #[test]
 fn watch_with_a_large_reply_is_released_by_one_unwatch() {
     Setup::new().nodes(1).with("partitions: 3").with("process_memory: 128MiB").run(|cluster| {

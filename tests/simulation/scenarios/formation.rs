@@ -130,8 +130,9 @@ fn partition_count_mismatch_is_rejected_and_both_sides_log_why() {
     assert_mismatched_node_is_rejected("partitions: 12", "partitions: 24", &words);
 }
 
-/// A replica of an eventual table is refilled once it has completed a round with each other replica. It
-/// must recognise the rounds of a node that has restarted before it stored its first cluster map.
+/// A replica of an eventual table is refilled once it has completed a round with each other
+/// replica. It must recognise the rounds of a node that has restarted before it stored its first
+/// cluster map.
 #[test]
 fn eventual_replica_is_refilled_by_a_node_that_crashed_during_formation() {
     for point in [Point::FormPending, Point::FormPersisted] {

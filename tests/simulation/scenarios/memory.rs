@@ -1,5 +1,5 @@
-//! Requests at the memory limits. The simulator does not meter allocations, so these scenarios cover
-//! reservations and the growth of tables. `tests/cluster/memory.rs` attacks real processes.
+//! Requests at the memory limits. The simulator does not meter allocations, so these scenarios
+//! cover reservations and the growth of tables. `tests/cluster/memory.rs` attacks real processes.
 
 use crate::scripted::{Cluster, Setup};
 use std::time::Duration;

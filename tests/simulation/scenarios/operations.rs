@@ -96,7 +96,8 @@ fn status_reports_full_tables_but_not_a_full_cache() {
     });
 }
 
-/// Node 2 forgets the transfer in its restart and returns the partition to node 1, which remembers it.
+/// Node 2 forgets the transfer in its restart and returns the partition to node 1, which remembers
+/// it.
 #[test]
 fn leadership_settles_when_nodes_disagree_about_a_transfer() {
     Setup::new().with("partitions: 1").run(|cluster| {

@@ -191,8 +191,8 @@ fn paused_node_holds_keyspace_events_until_it_has_caught_up() {
     });
 }
 
-/// Each thread of node 3 has a subscriber. The second thread answers node 2's probe while the update of the
-/// first is still on its way.
+/// Each thread of node 3 has a subscriber. The second thread answers node 2's probe while the
+/// update of the first is still on its way.
 #[test]
 fn paused_node_waits_for_the_subscriptions_of_every_thread() {
     Setup::new().class(IN_MEMORY).detects(Rule::EveryThreadAnswersAProbe).run(|cluster| {

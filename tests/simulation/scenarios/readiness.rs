@@ -1,4 +1,5 @@
-//! Whether "ready" and "healthy" are true: after a lost disk, after lost writes, and on a full disk.
+//! Whether "ready" and "healthy" are true: after a lost disk, after lost writes, and on a full
+//! disk.
 
 use super::membership::{few_partitions, file, held, wait_healthy};
 use super::moves::{fill_with_large_values, stored_keys};
@@ -146,7 +147,8 @@ fn nearly_full_disks_reject_growth_but_not_reads_or_deletions() {
     });
 }
 
-/// The only partition has no snapshot yet, and its first one needs more than the alarm's usual margin.
+/// The only partition has no snapshot yet, and its first one needs more than the alarm's usual
+/// margin.
 #[test]
 fn deleting_keys_ends_a_disk_alarm() {
     Setup::elastic().nodes(1).with("partitions: 1").run(|cluster| {
@@ -163,7 +165,8 @@ fn deleting_keys_ends_a_disk_alarm() {
     });
 }
 
-/// The disk has room for the next snapshot and for a short log, but not for a log as large as the data.
+/// The disk has room for the next snapshot and for a short log, but not for a log as large as the
+/// data.
 #[test]
 fn overwrites_of_a_large_partition_raise_no_disk_alarm() {
     Setup::elastic().nodes(1).with("partitions: 1\nreplication: { segment: 1MiB }").run(

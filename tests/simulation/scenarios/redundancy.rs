@@ -1,5 +1,5 @@
-//! Changes of the replica count and repairs. None may leave a partition weaker than both its old and
-//! its new configuration.
+//! Changes of the replica count and repairs. None may leave a partition weaker than both its old
+//! and its new configuration.
 
 use super::membership::{few_partitions, file, map, parse_map, wait_balanced, wait_healthy};
 use super::moves::fill_with_large_values;
@@ -7,7 +7,8 @@ use super::traffic::{Traffic, assert_filled, fill};
 use crate::scripted::{Cluster, Condition, Setup, TIMEOUT, ms, seconds};
 use quorate_base::ids::NodeId;
 
-/// Calls `check` with the voters of each partition every 20 ms, until all partitions have `replicas`.
+/// Calls `check` with the voters of each partition every 20 ms, until all partitions have
+/// `replicas`.
 #[track_caller]
 fn watch_growth(cluster: &Cluster, replicas: usize, check: impl Fn(&[NodeId])) {
     let deadline = cluster.now() + TIMEOUT;

@@ -1,4 +1,5 @@
-//! Faults during splits and merges. Most of these stories lost data in TiKV, CockroachDB or YugabyteDB.
+//! Faults during splits and merges. Most of these stories lost data in TiKV, CockroachDB or
+//! YugabyteDB.
 //!
 //! Node 1 leads the catalog's partition, so it runs the controller and sends the seal.
 
@@ -132,7 +133,8 @@ fn power_loss_of_all_nodes_after_the_seal_loses_nothing() {
     }
 }
 
-/// A snapshot of the sealed parent would replace the only files from which the children can be rebuilt.
+/// A snapshot of the sealed parent would replace the only files from which the children can be
+/// rebuilt.
 #[test]
 fn sealed_parent_keeps_its_files_until_the_children_have_snapshots() {
     Setup::elastic().detects(Rule::ParentsOutliveChildSnapshots).run(|cluster| {

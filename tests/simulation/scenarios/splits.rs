@@ -48,7 +48,8 @@ pub(super) fn fill(cluster: &Cluster, count: usize, bytes: usize) -> Vec<String>
     keys
 }
 
-/// Sends `rate` numbered commands per second to a node until the result is set. None of them may fail.
+/// Sends `rate` numbered commands per second to a node until the result is set. None of them may
+/// fail.
 fn start_traffic(
     cluster: &Cluster,
     node: u16,

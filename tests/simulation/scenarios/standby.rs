@@ -66,7 +66,8 @@ impl<'a> Site<'a> {
         self.connect().call(line)
     }
 
-    /// Waits until the node that works on the archive reports a matching status, and returns that node.
+    /// Waits until the node that works on the archive reports a matching status, and returns that
+    /// node.
     #[track_caller]
     fn wait_status(&self, matches: impl Fn(&ArchiveStatus) -> bool) -> u16 {
         let status = |id| {
@@ -135,7 +136,8 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Writes whose results depend on the time, on chance, on other keys or on whole tables. Each `#` becomes a digit.
+/// Writes whose results depend on the time, on chance, on other keys or on whole tables. Each `#`
+/// becomes a digit.
 #[rustfmt::skip]
 const WRITES: &[&str] = &[
     "INCR n#", "INCR n#", "SET n# # PX 3#", "PEXPIRE n# 1#", "PERSIST n#", "EXPIRE l# 999#", "MSET n# # n# #", "MSETNX n# # n# #",
@@ -226,7 +228,8 @@ fn both_sites_split_and_merge_without_another_load() {
     });
 }
 
-/// The archive has no cut from before the splits, and the primary is lost before partition 4 has a snapshot.
+/// The archive has no cut from before the splits, and the primary is lost before partition 4 has a
+/// snapshot.
 #[test]
 fn standby_loads_a_cut_in_which_only_some_children_have_snapshots() {
     Setup::elastic().with(ARCHIVE).unstarted().run(|cluster| {

@@ -1,7 +1,7 @@
 //! Runs the real `admin` tool against a scenario's cluster.
 //!
-//! The tool's sockets and sleeps are simulated, but its files are real. Commands that start threads,
-//! such as `follow`, and `recover`, which opens a data directory, need a process test.
+//! The tool's sockets and sleeps are simulated, but its files are real. Commands that start
+//! threads, such as `follow`, and `recover`, which opens a data directory, need a process test.
 
 use super::Cluster;
 use crate::trace;
@@ -12,8 +12,8 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::process::ExitCode;
 
 impl Cluster {
-    /// Runs `quorate admin` with the shared `cluster.yaml` and arguments that are separated by spaces.
-    /// Returns its output, as an error if the exit code is not 0.
+    /// Runs `quorate admin` with the shared `cluster.yaml` and arguments that are separated by
+    /// spaces. Returns its output, as an error if the exit code is not 0.
     pub fn try_admin(&self, arguments: &str) -> Result<String, String> {
         trace!("admin", "{arguments}");
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -42,8 +42,8 @@ impl Cluster {
         output
     }
 
-    /// Runs `quorate admin`, and cuts it off for good after it has sent `requests` requests. For the
-    /// cluster, that equals killing the tool.
+    /// Runs `quorate admin`, and cuts it off for good after it has sent `requests` requests. For
+    /// the cluster, that equals killing the tool.
     pub fn interrupt_admin(&self, arguments: &str, requests: u64) -> Result<String, String> {
         WRITES_LEFT.set(requests);
         let result = self.try_admin(arguments);

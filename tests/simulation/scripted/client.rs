@@ -54,8 +54,8 @@ impl Cluster {
 }
 
 impl Client {
-    /// Sends a command whose arguments are separated by spaces, and returns its reply as [`show`] formats
-    /// it. A broken connection or a missing reply gives text in parentheses.
+    /// Sends a command whose arguments are separated by spaces, and returns its reply as [`show`]
+    /// formats it. A broken connection or a missing reply gives text in parentheses.
     pub fn call(&mut self, line: &str) -> String {
         self.call_words(&line.split_whitespace().collect::<Vec<_>>())
     }

@@ -98,7 +98,8 @@ impl Cluster {
         }
     }
 
-    /// Runs the cluster until `query` returns a value. `expectation` is a sentence such as "node 2 leads".
+    /// Runs the cluster until `query` returns a value. `expectation` is a sentence such as "node 2
+    /// leads".
     ///
     /// The condition is evaluated at growing intervals, and once more when `limit` has passed.
     #[track_caller]
@@ -120,8 +121,8 @@ impl Cluster {
         }
     }
 
-    /// Runs `action` once `delay` has passed, in the middle of whichever call then waits. This injects a
-    /// fault while the scenario is blocked in the `admin` tool, for example.
+    /// Runs `action` once `delay` has passed, in the middle of whichever call then waits. This
+    /// injects a fault while the scenario is blocked in the `admin` tool, for example.
     pub fn after(&self, delay: Duration, action: impl FnOnce(&Cluster) + 'static) {
         self.actions.borrow_mut().push((self.now() + delay, Box::new(action)));
     }
@@ -228,8 +229,8 @@ impl Cluster {
         self.launch_with(id, self.config(id));
     }
 
-    /// Starts a node's process with `--join`, and does not wait until it is ready. Unless the node has
-    /// its own file, it gets one with the initial settings that lists all machines.
+    /// Starts a node's process with `--join`, and does not wait until it is ready. Unless the node
+    /// has its own file, it gets one with the initial settings that lists all machines.
     #[track_caller]
     pub fn launch_joining(&self, id: u16, through: u16) {
         self.machine(id);
@@ -291,8 +292,8 @@ impl Cluster {
         self.end(ids, Exit::Crash);
     }
 
-    /// Cuts the power of machines in the same instant. Unsynced writes are lost or torn, connections stay
-    /// open at the other end, and the next process sees a new boot.
+    /// Cuts the power of machines in the same instant. Unsynced writes are lost or torn,
+    /// connections stay open at the other end, and the next process sees a new boot.
     #[track_caller]
     pub fn cut_power(&self, ids: &[u16]) {
         self.end(ids, Exit::PowerLoss);
@@ -337,8 +338,8 @@ impl Cluster {
         self.check_no_exit(id);
     }
 
-    /// Waits until a node exits by itself, and returns its error message or [`super::DECOMMISSIONED`].
-    /// Every other such exit fails the scenario.
+    /// Waits until a node exits by itself, and returns its error message or
+    /// [`super::DECOMMISSIONED`]. Every other such exit fails the scenario.
     #[track_caller]
     pub fn wait_for_exit(&self, id: u16) -> String {
         self.step_until(&format!("node {id} exits"), || !self.is_running(id));
@@ -346,7 +347,8 @@ impl Cluster {
         reason.expect("the node has exited by itself")
     }
 
-    /// Like [`Cluster::wait_for`], for a condition that is cheap enough to evaluate after each step.
+    /// Like [`Cluster::wait_for`], for a condition that is cheap enough to evaluate after each
+    /// step.
     #[track_caller]
     pub fn step_until(&self, expectation: &str, mut holds: impl FnMut() -> bool) {
         let end = self.now() + 2 * TIMEOUT;
@@ -414,8 +416,8 @@ fn check(result: Result<(), Violation>) {
 
 /// Runs a future on the clients' host, and advances the cluster until it is ready.
 fn drive(future: Pin<&mut dyn Future<Output = ()>>) {
-    // SAFETY: this function returns only after the task has finished with the future. It cannot unwind,
-    // because the panic hook exits.
+    // SAFETY: this function returns only after the task has finished with the future. It cannot
+    // unwind, because the panic hook exits.
     let future: Pin<&'static mut dyn Future<Output = ()>> = unsafe { std::mem::transmute(future) };
     let (cluster, is_ready) =
         (CLUSTER.with(|cell| *cell.get().unwrap()), Rc::new(Cell::new(false)));

@@ -14,7 +14,8 @@ use quorate_wire::Packet;
 pub enum LinkKind {
     /// The connections between the worker threads.
     Data,
-    /// The one of them with this index. With equal thread counts, it connects the threads of that index.
+    /// The one of them with this index. With equal thread counts, it connects the threads of that
+    /// index.
     DataOf(u16),
     /// The link's connection that the node with the smaller id dials.
     Snapshot,
@@ -97,8 +98,8 @@ impl Cluster {
         self.repairs.borrow_mut().push(Box::new(repair));
     }
 
-    /// Ends all cuts and stalls, and in the same instant cuts the given paths `(from, to)`. A series
-    /// of calls chooses the order in which messages arrive.
+    /// Ends all cuts and stalls, and in the same instant cuts the given paths `(from, to)`. A
+    /// series of calls chooses the order in which messages arrive.
     pub fn cut_only(&self, paths: &[(u16, u16)]) {
         self.heal();
         paths.iter().for_each(|(from, to)| self.cut_one_way(*from, *to));
@@ -167,8 +168,8 @@ impl Cluster {
         self.repairs.take().into_iter().for_each(|repair| repair());
     }
 
-    /// Makes a node crash when it next reaches a protocol step, after `passes` further passes. Does not
-    /// wait: [`Cluster::wait_stopped`] does.
+    /// Makes a node crash when it next reaches a protocol step, after `passes` further passes. Does
+    /// not wait: [`Cluster::wait_stopped`] does.
     pub fn kill_at(&self, id: u16, point: Point, passes: u32) {
         self.with_script(id, |script| {
             script.trap.set(Some(Trap { point, passes, is_fatal: true }))
@@ -177,8 +178,8 @@ impl Cluster {
 
     /// Runs the cluster until a node reaches a protocol step, and returns with that node paused.
     ///
-    /// The thread that reaches the step finishes its turn, so its messages may be on the wire. A cut
-    /// that follows this call still holds them back.
+    /// The thread that reaches the step finishes its turn, so its messages may be on the wire. A
+    /// cut that follows this call still holds them back.
     #[track_caller]
     pub fn pause_at(&self, id: u16, point: Point) {
         let trap = Trap { point, passes: 0, is_fatal: false };

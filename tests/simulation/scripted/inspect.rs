@@ -9,7 +9,8 @@ use quorate_transport::socket::blocking::block_on;
 use serde_json::Value as Json;
 
 impl Cluster {
-    /// Sends a GET request. Returns the status code and the body, or `None` if there is no response.
+    /// Sends a GET request. Returns the status code and the body, or `None` if there is no
+    /// response.
     pub fn http(&self, id: u16, path: &str) -> Option<(u16, String)> {
         block_on(http(id, "GET", path)).ok()
     }
@@ -52,7 +53,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until a node reports that it is ready, which includes reaching a leader of each partition.
+    /// Waits until a node reports that it is ready, which includes reaching a leader of each
+    /// partition.
     #[track_caller]
     pub fn wait_ready(&self, id: u16) {
         self.wait_for(&format!("node {id} is ready"), TIMEOUT, || {
@@ -108,7 +110,8 @@ impl Cluster {
         self.keys_on(id, prefix, 1).remove(0)
     }
 
-    /// Returns `count` keys of table 0 that a node leads, in as many different partitions as possible.
+    /// Returns `count` keys of table 0 that a node leads, in as many different partitions as
+    /// possible.
     #[track_caller]
     pub fn keys_on(&self, id: u16, prefix: &str, count: usize) -> Vec<String> {
         let ranges = SlotRanges::new(self.partitions());

@@ -1,8 +1,8 @@
 //! Clients that keep writing while a scenario injects faults, and the audit of their writes.
 //!
-//! Each writer stays with one node. It alternates between setting a new key and incrementing its own
-//! counter. An acknowledged write must be present, a rejected write must be absent, and a write with an
-//! unknown outcome may be either.
+//! Each writer stays with one node. It alternates between setting a new key and incrementing its
+//! own counter. An acknowledged write must be present, a rejected write must be absent, and a write
+//! with an unknown outcome may be either.
 
 use super::{Cluster, TIMEOUT, ms, show};
 use crate::client::{REFUSALS, elements, number};
@@ -71,8 +71,8 @@ impl Writers<'_> {
         self.cluster.step_until("the writers make progress", || total() >= goal);
     }
 
-    /// Stops the writers, and checks their writes through every running node. Returns the errors that
-    /// they have received.
+    /// Stops the writers, and checks their writes through every running node. Returns the errors
+    /// that they have received.
     #[track_caller]
     pub fn audit(self) -> Vec<String> {
         let cluster = self.cluster;

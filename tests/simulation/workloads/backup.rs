@@ -3,8 +3,9 @@
 //! Each transfer also creates a receipt key, so an image must have balances that sum to 0 and the
 //! receipts of all earlier transfers.
 //!
-//! The cluster also archives itself to a faulty store. At the end, every retained cut must be a state that the cluster
-//! had: its balances match its receipts, and it has every receipt that was acknowledged before any of them was sent.
+//! The cluster also archives itself to a faulty store. At the end, every retained cut must be a
+//! state that the cluster had: its balances match its receipts, and it has every receipt that was
+//! acknowledged before any of them was sent.
 
 use super::bank::check_total;
 use super::writes::Additions;

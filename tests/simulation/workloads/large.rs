@@ -21,7 +21,8 @@ const FIELDS: usize = 600;
 /// The error for two hashes of one partition. Test builds transfer at most 1,024 elements at once.
 const TOO_LARGE: &[&str] = &["ERR the transaction is too large"];
 
-/// The acknowledged writes to each pair of strings: the times of their calls and replies, by number.
+/// The acknowledged writes to each pair of strings: the times of their calls and replies, by
+/// number.
 type Writes = [BTreeMap<u64, (u64, u64)>; 2];
 
 pub async fn run(context: &Context) -> Checked {

@@ -85,8 +85,8 @@ async fn migrate(context: &Context) -> Checked {
     Ok(())
 }
 
-/// Uses the Sentinel and cluster ports. After the repairs, all Sentinels must name the same node, and
-/// exactly one cluster port must serve a key.
+/// Uses the Sentinel and cluster ports. After the repairs, all Sentinels must name the same node,
+/// and exactly one cluster port must serve a key.
 async fn discover(context: &Context) -> Checked {
     let master = || Request::new("SENTINEL get-master-addr-by-name mymaster");
     let read = || Request::new("GET discovered").allowing(&["MOVED"]);
@@ -97,8 +97,8 @@ async fn discover(context: &Context) -> Checked {
     while pace.proceed().await? {
         subscriber.call(master()).await?;
         router.pipeline(&[read(), Request::new("CLUSTER SLOTS"), Request::new("DBSIZE")]).await?;
-        // A node closes a connection that it has redirected once it leads that slot. Splits and new nodes
-        // move leaders without a fault.
+        // A node closes a connection that it has redirected once it leads that slot. Splits and new
+        // nodes move leaders without a fault.
         if context.plan.workloads.contains(&Workload::Splits) || context.plan.membership.is_resized
         {
             router.disconnect();
@@ -109,7 +109,8 @@ async fn discover(context: &Context) -> Checked {
         for node in 1..=context.plan.shape.nodes {
             masters.push(sentinel().at(node).call(master()).await?.reply().cloned());
         }
-        // These connections come last, because a Sentinel prefers a node to which the host is connected.
+        // These connections come last, because a Sentinel prefers a node to which the host is
+        // connected.
         for node in 1..=context.plan.shape.nodes {
             reads.push(cluster().at(node).call(read()).await?.reply().cloned());
         }

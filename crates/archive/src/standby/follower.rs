@@ -62,8 +62,8 @@ pub struct Follower<'a> {
     shadows: Shadows,
     /// The last cut that the shadows have reached, unless they must be loaded.
     cut: Option<AppliedCut>,
-    /// The new partitions whose parents are not sealed yet, as they first appeared. A later manifest
-    /// may give them a snapshot, and then no longer names the parents.
+    /// The new partitions whose parents are not sealed yet, as they first appeared. A later
+    /// manifest may give them a snapshot, and then no longer names the parents.
     waiting: BTreeMap<PartitionId, Chain>,
     /// The entries of these partitions.
     early: Vec<(PartitionId, LogRun)>,
@@ -412,8 +412,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Loads one of the [`generations`] of a cut. If it `is_later` than the first, its snapshots must
-    /// replace keys.
+    /// Loads one of the [`generations`] of a cut. If it `is_later` than the first, its snapshots
+    /// must replace keys.
     async fn load_chains(
         &mut self,
         cut: &Manifest,
@@ -458,8 +458,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Returns the latest cut up to `goal` whose snapshots follow all moves of tables. A recent move is
-    /// then replayed like a new one.
+    /// Returns the latest cut up to `goal` whose snapshots follow all moves of tables. A recent
+    /// move is then replayed like a new one.
     async fn base_of(&self, goal: &Manifest) -> Result<Manifest> {
         let mut base = goal.clone();
         while let Some(moved) = base.move_after_snapshots() {

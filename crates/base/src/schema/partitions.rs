@@ -8,7 +8,8 @@ use crate::slots::{SLOTS, SlotRange, SlotRanges};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The default number of partitions of a class that cannot split. It divides evenly among 1 to 6 nodes.
+/// The default number of partitions of a class that cannot split. It divides evenly among 1 to 6
+/// nodes.
 pub const FIXED_PARTITIONS: u16 = 60;
 
 /// The maximum number of partitions of one table.
@@ -19,10 +20,11 @@ pub const PARTITIONS_MAX: u16 = 4096;
 pub struct SplitPolicy {
     /// The CPU usage in percent from which a worker thread counts as saturated.
     pub cpu_percent: u8,
-    /// The size above which the tables of one placement spread over all nodes. A percentage is relative to the
-    /// capacity of the smallest node.
+    /// The size above which the tables of one placement spread over all nodes. A percentage is
+    /// relative to the capacity of the smallest node.
     pub spread_above: Size,
-    /// The time in ms for which requests across partitions must be costly before the partitions merge.
+    /// The time in ms for which requests across partitions must be costly before the partitions
+    /// merge.
     pub merge_after_ms: u64,
 }
 
@@ -48,8 +50,8 @@ pub struct Extent {
     pub range: usize,
     /// The partition's slots, which never change.
     pub slots: SlotRange,
-    /// The worker thread of the partition's replicas, modulo each node's number of workers. Nodes with
-    /// equally many workers thus receive a Raft message on the thread that handles it.
+    /// The worker thread of the partition's replicas, modulo each node's number of workers. Nodes
+    /// with equally many workers thus receive a Raft message on the thread that handles it.
     pub thread: u16,
     /// Whether requests are addressed to the partition.
     pub stage: Stage,
@@ -63,8 +65,8 @@ pub enum Stage {
     Planned,
     /// The partition serves its slots.
     Serving,
-    /// The partition has passed its keys on. It still answers for earlier transactions, and keeps the
-    /// catalog if it had it.
+    /// The partition has passed its keys on. It still answers for earlier transactions, and keeps
+    /// the catalog if it had it.
     Sealed,
 }
 
@@ -135,7 +137,8 @@ impl Schema {
         (0..count).map(move |copy| PartitionId(first.wrapping_add(copy * step)))
     }
 
-    /// Returns the position of one of the partitions with which its range was created, and their number.
+    /// Returns the position of one of the partitions with which its range was created, and their
+    /// number.
     pub fn first_position(&self, partition: PartitionId) -> (usize, usize) {
         self.extent(partition).map_or((0, 1), |Extent { range, slots, .. }| {
             let count = usize::from(self.first_counts[range]);
@@ -143,8 +146,8 @@ impl Schema {
         })
     }
 
-    /// Returns these tables with the partitions of `current`, and with new partitions for any further
-    /// ranges. A schema from a file or from a tool does not know the latest splits.
+    /// Returns these tables with the partitions of `current`, and with new partitions for any
+    /// further ranges. A schema from a file or from a tool does not know the latest splits.
     pub fn with_partitions_of(mut self, current: &Schema) -> Schema {
         (self.extents, self.next_id) = (current.extents.clone(), current.next_id);
         self.first_counts.clone_from(&current.first_counts);
@@ -152,8 +155,8 @@ impl Schema {
         self
     }
 
-    /// Adds planned partitions that will replace `parents`, and returns their ids. Returns `None` if
-    /// there would be too many partitions.
+    /// Adds planned partitions that will replace `parents`, and returns their ids. Returns `None`
+    /// if there would be too many partitions.
     pub fn plan_children(
         &mut self,
         parents: &[PartitionId],
@@ -209,8 +212,9 @@ impl Schema {
         }
     }
 
-    /// Returns the thread of a range's first partition. A named placement starts on a thread of its own.
-    /// The ranges of an eventual class must agree, so that a virtual id leads to the thread of its replica.
+    /// Returns the thread of a range's first partition. A named placement starts on a thread of its
+    /// own. The ranges of an eventual class must agree, so that a virtual id leads to the thread of
+    /// its replica.
     fn first_thread(&self, range: usize) -> u16 {
         let is_named =
             self.tables_of(range).iter().any(|table| self.options(table).placement.is_some());

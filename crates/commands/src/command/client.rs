@@ -7,7 +7,8 @@ use quorate_base::ids::{Millis, TableIndex};
 use quorate_pubsub::{TopicCounts, TrackingMode};
 use std::sync::Arc;
 
-/// The number of client ids that each node has. All ids stay below 2^53, so JavaScript reads them exactly.
+/// The number of client ids that each node has. All ids stay below 2^53, so JavaScript reads them
+/// exactly.
 pub const CLIENT_IDS_PER_NODE: u64 = 100_000_000_000;
 
 /// Returns the id of a node's `number`th client, such as 200000000007 for the seventh of node 2.
@@ -312,8 +313,8 @@ impl ClientInfo {
 
     /// Formats the client's line in `CLIENT LIST`, with the fields of Redis 8 and Valkey 9.
     ///
-    /// `argv-mem`, `obl`, `oll` and `omem-shared` are always 0, because arguments and replies use no
-    /// memory beyond the connection's own buffers. `capa` is empty, because `CLIENT CAPA` is not
+    /// `argv-mem`, `obl`, `oll` and `omem-shared` are always 0, because arguments and replies use
+    /// no memory beyond the connection's own buffers. `capa` is empty, because `CLIENT CAPA` is not
     /// supported.
     pub fn describe(&self, now: Millis, full_name: FullNameFn) -> String {
         let seconds_since = |then: Millis| now.0.saturating_sub(then.0) / 1000;

@@ -265,11 +265,13 @@ impl StateMachine for Redis {
     }
 }
 
-/// The limits on a write that needs no savepoint. Each argument can make it copy one block of a collection.
+/// The limits on a write that needs no savepoint. Each argument can make it copy one block of a
+/// collection.
 const LIGHT_ARGUMENTS_MAX: usize = 64;
 const LIGHT_BYTES_MAX: usize = 32 << 10;
 
-/// Returns whether an operation may need more than [`LIGHT_BYTES_MAX`], however short its arguments are.
+/// Returns whether an operation may need more than [`LIGHT_BYTES_MAX`], however short its arguments
+/// are.
 #[inline(never)]
 fn outgrows_arguments(op: &Op<'_>) -> bool {
     match op.head.code {

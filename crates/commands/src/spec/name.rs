@@ -2,7 +2,8 @@
 
 use super::{NAME_SLOTS, Spec};
 
-/// A name's length and its first and last eight bytes, with the ASCII lower-case bit set in each byte.
+/// A name's length and its first and last eight bytes, with the ASCII lower-case bit set in each
+/// byte.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct FoldedName {
     head: u64,

@@ -57,8 +57,8 @@ const TIMELESS: Header = [0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// The size in bytes of the pieces in which a large value is loaded.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The catalog keys of the follower's [checkpoint](crate::checkpoint), and of the state from which it continues. A split passes on
-/// the keys that are numbers.
+/// The catalog keys of the follower's [checkpoint](crate::checkpoint), and of the state from which
+/// it continues. A split passes on the keys that are numbers.
 pub const CHECKPOINT_KEY: &[u8] = b"16383";
 /// See [`CHECKPOINT_KEY`].
 pub const SHADOWS_KEY: &[u8] = b"16384";
@@ -76,8 +76,8 @@ pub enum RangeAction {
     Purge,
 }
 
-/// A change of all keys in some slots. Each partition of the primary logs a `FLUSHDB` for its own slots, and the standby's
-/// partitions may have other boundaries.
+/// A change of all keys in some slots. Each partition of the primary logs a `FLUSHDB` for its own
+/// slots, and the standby's partitions may have other boundaries.
 #[derive(Clone, Debug)]
 pub struct RangeChange {
     /// The kind of change.
@@ -168,7 +168,8 @@ fn head(code: OpCode, table: TableIndex) -> OpHead {
     OpHead { table, ..OpHead::without_keys(code, PartitionId(0)) }
 }
 
-/// Implements [`StateMachine::record`]. A [`RangeChange`] may still name more slots and tables than the partition has.
+/// Implements [`StateMachine::record`]. A [`RangeChange`] may still name more slots and tables than
+/// the partition has.
 pub(super) fn record(
     change: CommittedWrite<'_>,
     tables: &mut Tables,
@@ -311,7 +312,8 @@ pub fn has_dynamic_keys(change: &Op<'_>) -> bool {
     Redis::has_dynamic_keys(&command(change))
 }
 
-/// Returns the primary's time of a change whose work may far exceed its size, such as `ZUNIONSTORE`.
+/// Returns the primary's time of a change whose work may far exceed its size, such as
+/// `ZUNIONSTORE`.
 #[inline]
 pub fn time_if_heavy(change: &Op<'_>) -> Option<Millis> {
     let is_heavy = traits_of(change.head.code).flags & (SCANS_VALUES | COPIES_VALUE) != 0;
@@ -323,7 +325,8 @@ pub fn time_if_heavy(change: &Op<'_>) -> Option<Millis> {
         .map(|time| Millis(u64::from_le_bytes(*time)))
 }
 
-/// Returns whether a change pops from the first key with data. It then has the same effect where its other keys are absent.
+/// Returns whether a change pops from the first key with data. It then has the same effect where
+/// its other keys are absent.
 pub fn is_pop(change: &Op<'_>) -> bool {
     use codes::{BLMPOP, BLPOP, BRPOP, BZMPOP, BZPOPMAX, BZPOPMIN, GUARDED, LMPOP, ZMPOP};
     [BLMPOP, BLPOP, BRPOP, BZMPOP, BZPOPMAX, BZPOPMIN, GUARDED, LMPOP, ZMPOP]
@@ -339,8 +342,8 @@ pub fn expiries(change: &Op<'_>) -> Batch {
     changes
 }
 
-/// Returns changes of one key each with the same effect on `tables`, such as a pop and a push for `LMOVE`. The
-/// [`expiries`] must have been applied.
+/// Returns changes of one key each with the same effect on `tables`, such as a pop and a push for
+/// `LMOVE`. The [`expiries`] must have been applied.
 pub fn steps(change: &Op<'_>, tables: &mut Tables) -> Option<Batch> {
     let (op, mut queries, mut changes) = (command(change), Batch::new(), Batch::new());
     (by_code(op.head.code)?.1.steps?.query)(op.args, &mut |key, code, args| {
@@ -367,7 +370,8 @@ pub fn steps(change: &Op<'_>, tables: &mut Tables) -> Option<Batch> {
     Some(changes)
 }
 
-/// Returns one `XREADGROUP` for each stream of an `XREADGROUP`. They have its effect unless it fails.
+/// Returns one `XREADGROUP` for each stream of an `XREADGROUP`. They have its effect unless it
+/// fails.
 pub fn reads_per_stream(change: &Op<'_>, hasher: KeyHasher) -> Batch {
     let (mut streams, mut reads, args) = (0, Batch::new(), change.args);
     visit_keys(change, &mut |_, _| streams += usize::from(change.head.code == codes::XREADGROUP));
@@ -412,7 +416,8 @@ pub fn apply(change: &Op<'_>, tables: &mut Tables, reply: &mut Vec<u8>) {
     tables.expiry.set_held(was_held);
 }
 
-/// Appends the operation that sets the access of a partition's clients, applies `changes`, and stores any `shadows`.
+/// Appends the operation that sets the access of a partition's clients, applies `changes`, and
+/// stores any `shadows`.
 pub fn push_replay(
     part: &mut Batch,
     partition: PartitionId,
@@ -441,7 +446,8 @@ pub fn push_count(part: &mut Batch, partition: PartitionId, table: TableIndex) {
     part.push(OpHead { partition, ..head(codes::COUNT_KEYS, table) }, []);
 }
 
-/// Implements [`StateMachine::replayed_changes`]. A lone flush does not count, so that a full standby can be emptied.
+/// Implements [`StateMachine::replayed_changes`]. A lone flush does not count, so that a full
+/// standby can be emptied.
 pub(super) fn replayed_changes(op: &Op<'_>) -> usize {
     let is_flush = |changes: &EncodedOps<'_>| {
         changes.len() == 1

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Proposes an entry on node 1, and runs until the cluster is idle. Returns the nodes whose appends were spare.
+/// Proposes an entry on node 1, and runs until the cluster is idle. Returns the nodes whose appends
+/// were spare.
 fn write(cluster: &mut Cluster) -> Vec<u16> {
     cluster[1].propose(Bytes::from_static(b"a")).unwrap();
     cluster.drive_all(1);

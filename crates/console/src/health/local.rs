@@ -54,8 +54,8 @@ impl LocalView<'_> {
         self.schema.copies_of(id).any(|id| self.unavailable_reason(id).is_none())
     }
 
-    /// Returns the partitions that the node cannot serve. Each replica of an eventual table is listed
-    /// separately, even if another replica can serve its keys.
+    /// Returns the partitions that the node cannot serve. Each replica of an eventual table is
+    /// listed separately, even if another replica can serve its keys.
     pub fn unavailable(&self) -> Vec<UnavailablePartition> {
         let describe = |&id: &PartitionId| {
             let mut reason = self.unavailable_reason(id)?;
@@ -98,8 +98,8 @@ impl LocalView<'_> {
         self.schema.class_of(id).unwrap_or(Class::IN_MEMORY)
     }
 
-    /// Returns the reason why this node cannot serve a partition, if any. Either the leader is unknown
-    /// or unreachable, or the leader lacks a majority or is not ready.
+    /// Returns the reason why this node cannot serve a partition, if any. Either the leader is
+    /// unknown or unreachable, or the leader lacks a majority or is not ready.
     fn unavailable_reason(&self, id: PartitionId) -> Option<String> {
         let is_lost = |node: NodeId| node != self.own && !self.linked.contains(&node);
         let at = self.replicas.binary_search_by_key(&id.0, |one| one.id);

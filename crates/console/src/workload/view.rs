@@ -12,9 +12,9 @@ use serde_json::{Value as Json, json};
 /// The number of keys in each panel.
 const KEYS_MAX: usize = 20;
 
-/// The commands that the panels need.
-/// The share of requests across partitions from which they take more than half of a table's work. Each costs
-/// about six times as much as a request to one partition.
+/// The commands that the panels need. The share of requests across partitions from which they take
+/// more than half of a table's work. Each costs about six times as much as a request to one
+/// partition.
 const COSTLY_SHARE: f64 = 0.15;
 
 const INFO: &[&str] = &["info"];

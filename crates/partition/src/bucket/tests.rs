@@ -649,7 +649,8 @@ fn read_that_exceeds_the_allowance_is_deferred_and_reports_its_size() {
     }
 }
 
-/// A read of an uncommitted write is held, but its reply is dropped because it exceeds the allowance.
+/// A read of an uncommitted write is held, but its reply is dropped because it exceeds the
+/// allowance.
 #[test]
 fn batch_completes_although_a_held_reply_is_dropped() {
     let offset = ((4 << 20) - 1).to_string();

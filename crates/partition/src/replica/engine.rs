@@ -77,7 +77,8 @@ impl<M: StateMachine> Engine<M> {
         M::run(op, &mut self.tables, timestamp, reply);
     }
 
-    /// Runs an operation that may write. Unless it is committed, the caller must be able to undo it.
+    /// Runs an operation that may write. Unless it is committed, the caller must be able to undo
+    /// it.
     #[inline(always)]
     pub(crate) fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
         self.tables.begin(timestamp, Access::Write);

@@ -185,8 +185,8 @@ impl ReplicationProgress {
         }
     }
 
-    /// Returns a dot above all writes of each writer that has handed this log over. The replica holds
-    /// all these writes. The dots are final once the writers' nodes have left the Raft group.
+    /// Returns a dot above all writes of each writer that has handed this log over. The replica
+    /// holds all these writes. The dots are final once the writers' nodes have left the Raft group.
     pub fn predecessors(&self) -> impl Iterator<Item = Dot> {
         self.predecessors.iter().copied().map(Dot::last_possible)
     }

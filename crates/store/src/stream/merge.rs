@@ -8,8 +8,8 @@ use super::{ConsumerRef, Delivery, EntryId, GroupMut, PendingEntry, Stream};
 use quorate_base::ids::Millis;
 
 impl Stream {
-    /// Adds the entries, groups, consumers and pending entries of `part`. Entries that do not follow
-    /// the last id are ignored. Merging a part again has no effect, even after later parts.
+    /// Adds the entries, groups, consumers and pending entries of `part`. Entries that do not
+    /// follow the last id are ignored. Merging a part again has no effect, even after later parts.
     pub fn merge(&mut self, part: &Stream) {
         let (log, other) = (&mut self.log, &part.log);
         for entry in other.range(EntryId::MIN, EntryId::MAX) {

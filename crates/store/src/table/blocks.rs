@@ -11,8 +11,8 @@ use super::{NESTED, Nested, PREFIX_BITS, SLOT_BITS, Table, Totals, slot_bits};
 use crate::key::{slot_in, with_slot};
 use quorate_base::slots::{SLOTS, SlotRange};
 
-/// The number of items that a preallocated segment of a nested directory is meant for. It is 80% of the
-/// limit of 1024 cells, so few segments split while the table fills.
+/// The number of items that a preallocated segment of a nested directory is meant for. It is 80% of
+/// the limit of 1024 cells, so few segments split while the table fills.
 const SEGMENT_ITEMS: usize = 650;
 
 /// The number of items that a segment holds before it splits.
@@ -78,8 +78,8 @@ impl Table {
         table
     }
 
-    /// Creates an empty table for about `items` items that ignores slots, and orders its segments by
-    /// hash alone. Eventual tables never split, and their Merkle trees list keys by hash prefix.
+    /// Creates an empty table for about `items` items that ignores slots, and orders its segments
+    /// by hash alone. Eventual tables never split, and their Merkle trees list keys by hash prefix.
     pub(crate) fn flat(items: usize) -> Table {
         Table {
             is_flat: true,
@@ -87,8 +87,8 @@ impl Table {
         }
     }
 
-    /// Creates an empty table with room for the items of a [`Table::layout`]. The layout comes from a
-    /// file, so blocks that no table can have are ignored.
+    /// Creates an empty table with room for the items of a [`Table::layout`]. The layout comes from
+    /// a file, so blocks that no table can have are ignored.
     pub(crate) fn with_layout(layout: &[(SlotRange, u64)]) -> Table {
         let mut next = 0;
         Table::from_blocks(layout.iter().filter_map(|&(slots, items)| {
@@ -113,8 +113,9 @@ impl Table {
         self.blocks().map(|slots| (slots, items(slots))).filter(|(_, items)| *items > 0).collect()
     }
 
-    /// Passes the size of the items to `add`, in parts that each have a slot and a number of bytes. A block
-    /// of at most `precision` bytes counts as its first slot, so that its items need not be read.
+    /// Passes the size of the items to `add`, in parts that each have a slot and a number of bytes.
+    /// A block of at most `precision` bytes counts as its first slot, so that its items need not be
+    /// read.
     pub(crate) fn bytes_by_slot(
         &self,
         precision: usize,
@@ -134,8 +135,8 @@ impl Table {
         }
     }
 
-    /// Returns the blocks that have items, in order. No block extends across one of the `cuts`. Any copy in
-    /// progress is abandoned.
+    /// Returns the blocks that have items, in order. No block extends across one of the `cuts`. Any
+    /// copy in progress is abandoned.
     pub(crate) fn into_blocks(
         mut self,
         cuts: impl Iterator<Item = u16>,

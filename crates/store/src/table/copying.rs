@@ -77,7 +77,8 @@ pub(super) struct TableCopy {
     large: BTreeSet<Vec<u8>>,
     /// The value that is being copied page by page, and the position of its next page.
     open: Option<(Paging, u64)>,
-    /// Whether the old values were dropped for lack of memory. The copy then never completes, and must be abandoned.
+    /// Whether the old values were dropped for lack of memory. The copy then never completes, and
+    /// must be abandoned.
     is_lost: bool,
 }
 
@@ -235,8 +236,8 @@ impl Table {
         (self.segments[segment].epochs ^ self.epochs) & copying.purpose.bit() != 0
     }
 
-    /// Copies an item into the buffer of every copy in progress that still needs it. Called before a write
-    /// changes the item.
+    /// Copies an item into the buffer of every copy in progress that still needs it. Called before
+    /// a write changes the item.
     #[cold]
     pub(super) fn copy_before_write(&mut self, segment: usize, cell: usize) {
         let mut copies = std::mem::take(&mut self.copies);
@@ -303,8 +304,8 @@ impl Table {
 }
 
 impl TableCopy {
-    /// Returns whether dropping the old values could free much memory. Any clone of a collection counts as
-    /// much, because the number of blocks that it no longer shares is unknown.
+    /// Returns whether dropping the old values could free much memory. Any clone of a collection
+    /// counts as much, because the number of blocks that it no longer shares is unknown.
     fn holds_much(&self) -> bool {
         self.ahead_bytes > PAGE_BYTES
             || matches!(self.open, Some((Paging::Large(_), _)))

@@ -1,8 +1,8 @@
 //! The directory of an extendible hash table.
 
-/// An array that the leading bits of a number index. A segment that is shallower than the directory has
-/// several consecutive entries. For example, `[0, 0, 1, 2]` sends the prefix 0 to segment 0, and the
-/// prefixes 10 and 11 to segments 1 and 2.
+/// An array that the leading bits of a number index. A segment that is shallower than the directory
+/// has several consecutive entries. For example, `[0, 0, 1, 2]` sends the prefix 0 to segment 0,
+/// and the prefixes 10 and 11 to segments 1 and 2.
 pub(super) struct Directory {
     pub(super) entries: Vec<u32>,
     /// The number of bits of an index.

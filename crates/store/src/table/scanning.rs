@@ -53,8 +53,8 @@ impl TableCursor {
         (slot + 1 < SLOTS).then(|| TableCursor { slot: slot + 1, ..TableCursor::default() })
     }
 
-    /// Returns the position at which a cluster's scan continues, if a partition that ends with the slot
-    /// `last` has returned this cursor. A table does not know the slots of its partition.
+    /// Returns the position at which a cluster's scan continues, if a partition that ends with the
+    /// slot `last` has returned this cursor. A table does not know the slots of its partition.
     pub fn within(mut self, last: u16) -> Option<TableCursor> {
         if self == TableCursor::default() || self.slot > last {
             return TableCursor::after(last);
@@ -97,8 +97,8 @@ impl TableCursor {
 }
 
 impl Table {
-    /// Visits items from an encoded `cursor` until at least `budget` cells have been examined. Returns
-    /// the next cursor. A cursor of 0 marks both the start and the end.
+    /// Visits items from an encoded `cursor` until at least `budget` cells have been examined.
+    /// Returns the next cursor. A cursor of 0 marks both the start and the end.
     pub(crate) fn scan<'a>(
         &'a self,
         cursor: u64,
@@ -110,7 +110,8 @@ impl Table {
             let (segment, cursor, after) = self.locate(cursor);
             let (examined, tag) = self.segments[segment].scan(cursor.tag, left, visit);
             next = tag.map(|tag| TableCursor { tag, ..cursor }).or(after);
-            // The rest of this segment usually belongs to another partition, which only the caller knows.
+            // The rest of this segment usually belongs to another partition, which only the caller
+            // knows.
             let is_clipped = tag.is_none()
                 && matches!(cursor.interval, Interval::Slots { last } if last < self.block_of(last).last);
             left = if is_clipped { 0 } else { left.saturating_sub(examined) };
@@ -118,11 +119,11 @@ impl Table {
         next.map_or(0, TableCursor::encode)
     }
 
-    /// Like [`Table::scan`], but in an order that is unrelated to slots, so that each call is a fair sample. A scan
-    /// would spend minutes within one large hash tag.
+    /// Like [`Table::scan`], but in an order that is unrelated to slots, so that each call is a
+    /// fair sample. A scan would spend minutes within one large hash tag.
     ///
-    /// A sweep visits a narrow stripe of tags in all segments, and then the next stripe. It may miss an item whose segment
-    /// splits or shrinks meanwhile.
+    /// A sweep visits a narrow stripe of tags in all segments, and then the next stripe. It may
+    /// miss an item whose segment splits or shrinks meanwhile.
     pub(crate) fn sweep<'a>(
         &'a self,
         cursor: u64,
@@ -135,7 +136,8 @@ impl Table {
         let mask = self.segments.len().next_power_of_two() as u32 - 1;
         while left > 0 && stripe < stripes {
             if let Some(segment) = self.segments.get(index as usize) {
-                // A cell of a small segment spans several stripes, and each segment picks another one of them.
+                // A cell of a small segment spans several stripes, and each segment picks another
+                // one of them.
                 let (span, cells) =
                     (stripes.div_ceil(segment.capacity()), segment.capacity().div_ceil(stripes));
                 if (stripe + (index.wrapping_mul(0x9e37_79b9) >> 16) as usize) & (span - 1) == 0 {
@@ -144,11 +146,13 @@ impl Table {
                         items += 1;
                         visit(item);
                     });
-                    // Once the earlier stripes are emptied and the segment has shrunk, a stripe has more items than cells.
+                    // Once the earlier stripes are emptied and the segment has shrunk, a stripe has
+                    // more items than cells.
                     left = left.saturating_sub(cells.max(items + items / 4));
                 }
             }
-            // Counting with reversed bits separates the segments that one hash tag has created in a row.
+            // Counting with reversed bits separates the segments that one hash tag has created in a
+            // row.
             index = (index | !mask).reverse_bits().wrapping_add(1).reverse_bits();
             stripe += usize::from(index == 0);
         }
@@ -191,8 +195,8 @@ impl Table {
         )
     }
 
-    /// Visits all items whose hashes start with the `count`-bit prefix `bits`, and possibly others. Only a
-    /// [flat](Table::flat) table can skip the other segments.
+    /// Visits all items whose hashes start with the `count`-bit prefix `bits`, and possibly others.
+    /// Only a [flat](Table::flat) table can skip the other segments.
     pub(crate) fn for_each_with_prefix<'a>(
         &'a self,
         bits: u64,

@@ -31,7 +31,8 @@ pub(super) struct Segment {
     /// The right shift that maps a tag, aligned to the top of 32 bits, to its home cell. It is 32
     /// minus the number of bits in a cell index.
     shift: u8,
-    /// The number of leading bits that all items share: of the slot or, in a nested directory, of the hash.
+    /// The number of leading bits that all items share: of the slot or, in a nested directory, of
+    /// the hash.
     pub(super) depth: u8,
     /// The segment's copy epoch, one bit per purpose. See [`super::copying`].
     pub(super) epochs: u8,

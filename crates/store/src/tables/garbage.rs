@@ -33,8 +33,8 @@ impl Garbage {
         }
     }
 
-    /// Queues a collection after freeing as much as was built since the last one. A thousand `ZUNIONSTORE`s to the
-    /// same key in one turn would otherwise leave a thousand copies.
+    /// Queues a collection after freeing as much as was built since the last one. A thousand
+    /// `ZUNIONSTORE`s to the same key in one turn would otherwise leave a thousand copies.
     #[cold]
     fn push(&mut self, large: Large) {
         let _ = steps_since(self.volume).all(|_| self.free_some());

@@ -187,8 +187,8 @@ impl Keyspace {
         total.checked_div(keys)
     }
 
-    /// Returns `count - 1` slots that divide the bytes of the client tables into equal parts, as far as
-    /// slots can. A slot that holds several parts appears several times.
+    /// Returns `count - 1` slots that divide the bytes of the client tables into equal parts, as
+    /// far as slots can. A slot that holds several parts appears several times.
     pub fn quantiles(&self, count: usize) -> Vec<u16> {
         let tables = || TableIndex::all().filter_map(|table| self.table(table));
         let (total, mut parts) = (tables().map(Table::item_bytes).sum::<usize>(), Vec::new());
@@ -331,8 +331,8 @@ impl Keyspace {
         self.retire(cleared);
     }
 
-    /// Exchanges the table with the contents that are kept for the undo record at position `at`. The
-    /// first exchange empties the table.
+    /// Exchanges the table with the contents that are kept for the undo record at position `at`.
+    /// The first exchange empties the table.
     pub(super) fn exchange_cleared(&mut self, table: TableIndex, at: u64) {
         let stored = std::mem::replace(&mut self.tables[table.index()], self.cleared.remove(&at));
         self.cleared.extend(stored.map(|stored| (at, stored)));
@@ -408,7 +408,8 @@ impl Keyspace {
         self.all_in_memory_mut().for_each(|table| table.abandon_copy(purpose));
     }
 
-    /// Returns whether a copy has dropped its old values for lack of memory. It makes no more progress.
+    /// Returns whether a copy has dropped its old values for lack of memory. It makes no more
+    /// progress.
     pub fn is_copy_lost(&self, purpose: CopyPurpose) -> bool {
         self.all_in_memory().any(|table| table.is_copy_lost(purpose))
     }

@@ -38,8 +38,9 @@ impl std::fmt::Debug for SlotKeys {
 }
 
 impl Tables {
-    /// Seals the partition. Returns false, and does nothing, if it is sealed or if this attempt or a later one has
-    /// been cancelled. The seal of an unsafe recovery `is_forced`, and overrides cancellations.
+    /// Seals the partition. Returns false, and does nothing, if it is sealed or if this attempt or
+    /// a later one has been cancelled. The seal of an unsafe recovery `is_forced`, and overrides
+    /// cancellations.
     pub fn try_seal(&mut self, attempt: u64, is_forced: bool) -> bool {
         let (latest, timestamp) = latest_attempt(&self.keyspace);
         let is_open = timestamp.is_none()
@@ -53,7 +54,8 @@ impl Tables {
         is_open
     }
 
-    /// Makes all later seals of an attempt fail. Returns false if that attempt has sealed the partition.
+    /// Makes all later seals of an attempt fail. Returns false if that attempt has sealed the
+    /// partition.
     pub fn cancel_seal(&mut self, attempt: u64) -> bool {
         let (latest, timestamp) = latest_attempt(&self.keyspace);
         if timestamp.is_none() && latest < attempt {
@@ -62,8 +64,8 @@ impl Tables {
         timestamp.is_none() || latest != attempt
     }
 
-    /// Removes the keys of a sealed partition, and returns them in these ascending ranges, which must cover
-    /// them. All copies in progress are abandoned.
+    /// Removes the keys of a sealed partition, and returns them in these ascending ranges, which
+    /// must cover them. All copies in progress are abandoned.
     pub fn take_keys(&mut self, ranges: &[SlotRange]) -> Vec<SlotKeys> {
         self.backups.abandon(&mut self.keyspace);
         self.keyspace.abandon_copy(CopyPurpose::Verification);
@@ -96,7 +98,8 @@ impl Tables {
         all
     }
 
-    /// Fills empty tables with the keys of ranges that do not overlap. The order of the ranges does not matter.
+    /// Fills empty tables with the keys of ranges that do not overlap. The order of the ranges does
+    /// not matter.
     pub fn adopt_keys(&mut self, mut all: Vec<SlotKeys>, now: Millis) {
         self.begin(now, Access::Write);
         all.sort_by_key(|keys| keys.slots);

@@ -36,8 +36,8 @@ use std::ops::Range;
 /// The number of records for which an empty log keeps its buffers.
 const RETAINED_RECORDS: usize = 256;
 
-/// The memory in bytes that the clone of a large collection is assumed to keep alive: the block that
-/// the write has replaced.
+/// The memory in bytes that the clone of a large collection is assumed to keep alive: the block
+/// that the write has replaced.
 const CLONE_BYTES: usize = 4 << 10;
 
 /// The size in bytes up to which keeping an item is cheaper than searching for an earlier record.
@@ -56,8 +56,8 @@ pub struct UndoLog {
     first: u64,
     /// The position of the latest savepoint.
     saved: u64,
-    /// While a nested savepoint is open, the savepoint before it. Also the records that only the nested
-    /// one needs, each with the earlier record that has its key's whole state.
+    /// While a nested savepoint is open, the savepoint before it. Also the records that only the
+    /// nested one needs, each with the earlier record that has its key's whole state.
     outer: Option<u64>,
     nested: Vec<(u64, u64)>,
     /// The number of tentative changes so far, including those that needed no record of their own.
@@ -66,7 +66,8 @@ pub struct UndoLog {
     index: RecordIndex,
 }
 
-/// The latest record of each key. It is updated only on demand, so that plain writes do not pay for it.
+/// The latest record of each key. It is updated only on demand, so that plain writes do not pay for
+/// it.
 #[derive(Default)]
 struct RecordIndex {
     /// The position of each key's latest record, by table and hash. Its order is never observable.
@@ -83,8 +84,8 @@ enum UndoRecord {
         hash: u64,
         state: KeyPart,
     },
-    /// The table was cleared. The keyspace holds its contents under the record's position, because a
-    /// snapshot may still be copying them.
+    /// The table was cleared. The keyspace holds its contents under the record's position, because
+    /// a snapshot may still be copying them.
     Cleared(TableIndex),
     Swapped(TableIndex, TableIndex),
     /// Commands on any key may now have other results. See [`UndoLog::affect_all`].
@@ -192,11 +193,12 @@ impl UndoLog {
         }
     }
 
-    /// Saves a copy of a small item whose value is about to be replaced by one of the same length, so that
-    /// it can be overwritten in place. Returns false for other items, which the caller must [keep](Self::keep).
+    /// Saves a copy of a small item whose value is about to be replaced by one of the same length,
+    /// so that it can be overwritten in place. Returns false for other items, which the caller must
+    /// [keep](Self::keep).
     ///
-    /// Keeping the old item would avoid the copy, but would free memory all over the heap. The copies are
-    /// freed in the order of their allocation, from pages that stay in the cache.
+    /// Keeping the old item would avoid the copy, but would free memory all over the heap. The
+    /// copies are freed in the order of their allocation, from pages that stay in the cache.
     #[inline(never)]
     pub(super) fn before_overwrite(
         &mut self,
@@ -223,8 +225,8 @@ impl UndoLog {
         }
     }
 
-    /// Saves the length, the encoding and a range of a string that is about to be edited. The edit must
-    /// not shorten the string, or write outside `range`.
+    /// Saves the length, the encoding and a range of a string that is about to be edited. The edit
+    /// must not shorten the string, or write outside `range`.
     #[inline]
     pub(super) fn before_string_edit(
         &mut self,
@@ -257,15 +259,16 @@ impl UndoLog {
         }
     }
 
-    /// Records that a change [affects](UndoLog::affects) all keys, as that of a hold or a fence does.
+    /// Records that a change [affects](UndoLog::affects) all keys, as that of a hold or a fence
+    /// does.
     pub fn affect_all(&mut self) {
         if self.is_recording {
             self.push(UndoRecord::Whole);
         }
     }
 
-    /// Returns the record that has the key's whole state since the latest savepoint, and so also undoes its
-    /// next change. If there is none, the caller must push a record for that change.
+    /// Returns the record that has the key's whole state since the latest savepoint, and so also
+    /// undoes its next change. If there is none, the caller must push a record for that change.
     #[inline(never)]
     fn covering_record(&mut self, table: TableIndex, hash: u64, name: &[u8]) -> Option<u64> {
         let at = self.latest(table, hash).filter(|at| *at >= self.index.whole_until)?;
@@ -285,8 +288,8 @@ impl UndoLog {
         None
     }
 
-    /// Notes that the item which the record at `at` may have copied is freed. A clone then has all blocks
-    /// to itself, so it must count with its full size, and be freed in steps.
+    /// Notes that the item which the record at `at` may have copied is freed. A clone then has all
+    /// blocks to itself, so it must count with its full size, and be freed in steps.
     fn outlives_original(&mut self, at: u64) {
         self.update(at, |part| match part {
             KeyPart::Copied(item) => KeyPart::Moved(item),
@@ -493,8 +496,8 @@ impl Tables {
         self.undo.release_memory();
     }
 
-    /// Gives up the [nested savepoint](UndoLog::nested_savepoint), and frees the records that only it
-    /// has needed.
+    /// Gives up the [nested savepoint](UndoLog::nested_savepoint), and frees the records that only
+    /// it has needed.
     #[inline]
     pub fn release_nested(&mut self) {
         self.undo.saved = self.undo.outer.take().unwrap_or(self.undo.saved);
@@ -518,7 +521,8 @@ impl Tables {
         }
     }
 
-    /// Undoes the uncommitted changes after a savepoint. The default savepoint precedes all of them.
+    /// Undoes the uncommitted changes after a savepoint. The default savepoint precedes all of
+    /// them.
     ///
     /// The keys stay changed for `WATCH`, which can only abort a transaction needlessly.
     pub fn roll_back(&mut self, Savepoint(end): Savepoint) {
@@ -537,16 +541,16 @@ impl Tables {
         self.reload_catalog();
     }
 
-    /// Undoes one request, and frees its values at once. That takes less time than building them did, and
-    /// aborted requests would otherwise leave garbage faster than it is freed.
+    /// Undoes one request, and frees its values at once. That takes less time than building them
+    /// did, and aborted requests would otherwise leave garbage faster than it is freed.
     pub fn abandon(&mut self, savepoint: Savepoint) {
         let earlier = std::mem::take(&mut self.garbage);
         self.roll_back(savepoint);
         self.garbage = earlier;
     }
 
-    /// Calls `read` with the keyspace as it is without the uncommitted changes. A copy that `read` begins
-    /// therefore contains only committed data.
+    /// Calls `read` with the keyspace as it is without the uncommitted changes. A copy that `read`
+    /// begins therefore contains only committed data.
     pub fn as_committed<T>(&mut self, read: impl FnOnce(&mut Keyspace) -> T) -> T {
         let (UndoLog { records, first, .. }, keyspace) = (&mut self.undo, &mut self.keyspace);
         for (index, record) in records.iter_mut().enumerate().rev() {

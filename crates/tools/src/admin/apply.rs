@@ -112,7 +112,8 @@ pub(super) fn run(
             == (&next, map.catalog);
     let (mut change, mut staged) = (Vec::new(), map.schema.clone());
     if resized != next || !is_implied || !dropped.is_empty() {
-        // The tables change before the new nodes join, so the replicas that need those nodes come later.
+        // The tables change before the new nodes join, so the replicas that need those nodes come
+        // later.
         let nodes = map.members.values().filter(|member| member.may_hold()).count();
         staged = next.clone();
         staged.set_replicas(|range| match map.schema.class(range) {
@@ -169,8 +170,8 @@ impl Claim {
         Ok(map)
     }
 
-    /// Takes a step that is not an edit of the map. The claim is renewed afterwards too, because another
-    /// run may have made its plan during the step.
+    /// Takes a step that is not an edit of the map. The claim is renewed afterwards too, because
+    /// another run may have made its plan during the step.
     fn guard(
         &mut self,
         cluster: &Cluster,
@@ -194,8 +195,8 @@ fn await_earlier_change(cluster: &mut Cluster) -> Result<(), String> {
     })
 }
 
-/// Returns the latest map. Until the map defines the tables, each node reports the tables in its file,
-/// so this prefers a node whose tables differ from `config`.
+/// Returns the latest map. Until the map defines the tables, each node reports the tables in its
+/// file, so this prefers a node whose tables differ from `config`.
 fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, String> {
     let latest = cluster.required_map()?;
     let statuses = cluster.statuses();
@@ -267,8 +268,8 @@ fn check_fixed_settings(
     Ok(())
 }
 
-/// Returns the schema for the file's tables. The cluster checks again that the tables which move are
-/// empty.
+/// Returns the schema for the file's tables. The cluster checks again that the tables which move
+/// are empty.
 fn plan_tables(
     link: &mut Link,
     schema: &Schema,
@@ -362,8 +363,8 @@ fn policy_name(options: &TableOptions) -> &'static str {
     options.eviction.map_or("default", |policy| policy.name())
 }
 
-/// Refuses to change a table while `CONFIG SET` overrides its policy or budget with another value. A lower
-/// budget from the file could otherwise meet a policy that evicts.
+/// Refuses to change a table while `CONFIG SET` overrides its policy or budget with another value.
+/// A lower budget from the file could otherwise meet a policy that evicts.
 fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), String> {
     let mut wanted = Vec::new();
     let mut is_default_used = old.eviction != new.eviction;
@@ -429,8 +430,8 @@ pub(super) fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, St
     }
 }
 
-/// Returns the edits that make the nodes and the move settings of a map match a configuration, and a
-/// description of each difference.
+/// Returns the edits that make the nodes and the move settings of a map match a configuration, and
+/// a description of each difference.
 fn differences(
     cluster: &Cluster,
     map: &ClusterMap,

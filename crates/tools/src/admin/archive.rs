@@ -1,4 +1,5 @@
-//! The tool's access to a backup or an archive: choosing a moment, reading its keys, and listing the history.
+//! The tool's access to a backup or an archive: choosing a moment, reading its keys, and listing
+//! the history.
 
 use super::progress::{Unit, reporter};
 use super::show;
@@ -30,8 +31,8 @@ const LOSSES_SHOWN: usize = 20;
 /// The most ms by which a chosen time may be ahead of this machine's clock.
 const SKEW_MS: u64 = 60_000;
 
-// The place of a backup or an archive. These structs have no doc comments, because clap would use them as the
-// descriptions of the subcommands.
+// The place of a backup or an archive. These structs have no doc comments, because clap would use
+// them as the descriptions of the subcommands.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Location {
     /// Directory, or URL that starts with s3://, gs:// or az://
@@ -47,7 +48,8 @@ pub(super) struct MomentChoice {
     /// Use the state at this time, such as 2027-01-01T12:00:05Z [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text).ok_or("expected a time with a zone, such as 2027-01-01T12:00:05Z"))]
     at: Option<Millis>,
-    /// Use the state just before a landmark: its number in `admin history`, or a command such as flushall if there is only one
+    /// Use the state just before a landmark: its number in `admin history`, or a command such as
+    /// flushall if there is only one
     #[arg(long, value_name = "LANDMARK", conflicts_with = "at")]
     before: Option<String>,
 }
@@ -189,7 +191,8 @@ impl OpenArchive {
         ))
     }
 
-    /// Checks all retained objects. An error names the lost ones, and the last time that needs none of them.
+    /// Checks all retained objects. An error names the lost ones, and the last time that needs none
+    /// of them.
     pub(super) fn check_objects(&self) -> Result<(), String> {
         let Findings { losses, last_restorable } = self.runtime.block_on(async {
             verify(&History::read(&self.archive).await?, &mut reporter("checking", Unit::Objects))

@@ -22,11 +22,12 @@ use quorate_store::item::Item;
 use quorate_store::pages::PagedItem;
 use quorate_store::value::Encoding;
 
-/// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are in use.
+/// The bytes per key of a hash table that has just doubled: a cell has 8, and 40% of the cells are
+/// in use.
 const CELL_BYTES_MAX: usize = 20;
 
-/// The bytes that an eventual table adds to a plain value: a version vector with one entry, the value's dot, its
-/// timestamp and its expiry.
+/// The bytes that an eventual table adds to a plain value: a version vector with one entry, the
+/// value's dot, its timestamp and its expiry.
 const VERSION_BYTES_MAX: usize = 40;
 
 /// The margin for errors of the estimate, in percent.
@@ -42,8 +43,8 @@ pub(super) struct SpaceNeeded {
 /// The size of one replica of a table.
 #[derive(Debug, Default)]
 struct TableSpace {
-    /// The estimated memory of each slot in bytes, in a strong table and in an eventual one. It is empty if the
-    /// table has no keys.
+    /// The estimated memory of each slot in bytes, in a strong table and in an eventual one. It is
+    /// empty if the table has no keys.
     slots: Vec<[u64; 2]>,
     /// The bytes of the largest record from an eventual table, and of the largest other value.
     largest_record: usize,
@@ -72,7 +73,8 @@ impl TableSpace {
         with_margin(held.filter_map(|slot| self.slots.get(usize::from(slot))).map(bytes).sum())
     }
 
-    /// Checks that an eventual table accepts the largest value, on nodes with `available` bytes of memory.
+    /// Checks that an eventual table accepts the largest value, on nodes with `available` bytes of
+    /// memory.
     fn check_records(&self, replicas: usize, available: u64) -> Result<(), String> {
         // A plain value may take only one replica's share of a record.
         let bytes = self.largest_record.max(self.largest_value * replicas);
@@ -101,8 +103,8 @@ impl SpaceNeeded {
         }
     }
 
-    /// Checks the estimate against the cluster's limits. `restored` are the settings that the restore
-    /// will store. If it `keeps_data`, the existing keys need their memory too.
+    /// Checks the estimate against the cluster's limits. `restored` are the settings that the
+    /// restore will store. If it `keeps_data`, the existing keys need their memory too.
     ///
     /// # Errors
     /// Names the limit that is too low, and the remedy.
@@ -160,7 +162,8 @@ impl SpaceNeeded {
                     .or(setting("maxmemory-policy"));
                 let name = format!("maxmemory.{table}");
                 let budget = limit(setting(&name), total.unwrap_or(0));
-                // The `volatile-` policies cannot evict keys without an expiry, and eventual tables never evict.
+                // The `volatile-` policies cannot evict keys without an expiry, and eventual tables
+                // never evict.
                 if !is_eventual && policy.is_some_and(|policy| policy.starts_with("allkeys")) {
                     bytes = bytes.min(budget.or(memory).unwrap_or(u64::MAX));
                 } else {
@@ -184,7 +187,8 @@ fn with_margin(bytes: u64) -> u64 {
     bytes + bytes * MARGIN_PERCENT / 100
 }
 
-/// Parses a number of bytes, or a percentage of `whole`. Returns `None` for 0, which means no limit.
+/// Parses a number of bytes, or a percentage of `whole`. Returns `None` for 0, which means no
+/// limit.
 fn limit(value: Option<&str>, whole: u64) -> Option<u64> {
     Some(Size::parse(value?)?.bytes(whole)).filter(|bytes| (1..1 << 48).contains(bytes))
 }

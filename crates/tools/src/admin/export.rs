@@ -139,7 +139,8 @@ fn convert_archive(backup: &Rebuilt, args: &ExportArgs) -> Result<(Export, Named
         keys: image.keys,
         now_ms: image.time.0,
     });
-    // The offset and the number of each image's last requested part. A request is for that part, or for the next.
+    // The offset and the number of each image's last requested part. A request is for that part, or
+    // for the next.
     let mut cursors = vec![(0, 0); images.len()];
     convert(
         Moment { images: handles.collect(), functions: backup.contents.metadata.functions.clone() },

@@ -188,8 +188,8 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
     show("the cut-over has ended the migration")
 }
 
-/// Leaves the cluster to its clients if the follower has failed before its first load. Otherwise adds the state
-/// of the cluster to the error.
+/// Leaves the cluster to its clients if the follower has failed before its first load. Otherwise
+/// adds the state of the cluster to the error.
 fn give_up(cluster: &Cluster, (owner, shards): (u64, usize), reason: String) -> String {
     let mut target = Target::new(cluster, Duration::ZERO);
     let is_unused = |stored: Vec<Option<Checkpoint>>| {
@@ -245,8 +245,8 @@ fn take_over(
     Err("another follower is running: stop it first".into())
 }
 
-/// Prepares the cluster after [`take_over`]. A resumed migration is read-only already, and must not be
-/// made so again: a cut-over may have ended it in the meantime.
+/// Prepares the cluster after [`take_over`]. A resumed migration is read-only already, and must not
+/// be made so again: a cut-over may have ended it in the meantime.
 fn prepare(target: &mut Target<'_>, is_new: bool, force: bool) -> Result<(), String> {
     target.revoke_loads()?;
     if !is_new {

@@ -28,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time for which a command waits for leaders to reach their preferred nodes, and for a missing node
-/// to return.
+/// The time for which a command waits for leaders to reach their preferred nodes, and for a missing
+/// node to return.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of replicas per node below which a placement counts as coarse. One replica more or
@@ -284,8 +284,8 @@ pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Stri
     show(&done)
 }
 
-/// Runs `admin moves wait`. A leader may stay away from its preferred node for good, for example after
-/// `transfer-leader`, so the wait for leaders is limited.
+/// Runs `admin moves wait`. A leader may stay away from its preferred node for good, for example
+/// after `transfer-leader`, so the wait for leaders is limited.
 fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
     let (mut placed_at, mut blocked_at, mut are_led) = (None, None, false);
     cluster.wait(0, |cluster, map| {
@@ -309,7 +309,8 @@ fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
     })
 }
 
-/// Records in `since` when a condition became true. Returns whether that was [`SETTLE_TIMEOUT`] ago.
+/// Records in `since` when a condition became true. Returns whether that was [`SETTLE_TIMEOUT`]
+/// ago.
 fn has_lasted(since: &mut Option<Instant>, is_true: bool) -> bool {
     *since = is_true.then(|| since.unwrap_or_else(Instant::now));
     since.is_some_and(|at| at.elapsed() > SETTLE_TIMEOUT)

@@ -27,8 +27,8 @@ use quorate_store::value::{Encoding, Value as StoredValue};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The limits on the short strings that are sent together: the bytes of one key and value, the keys that are collected, and the keys of one
-/// command.
+/// The limits on the short strings that are sent together: the bytes of one key and value, the keys
+/// that are collected, and the keys of one command.
 const SHORT_BYTES_MAX: usize = 1 << 10;
 const COLLECTED_KEYS: u64 = 2_048;
 const MSET_KEYS: usize = 30;
@@ -36,8 +36,8 @@ const MSET_KEYS: usize = 30;
 /// The number of keys between two updates of the progress, which read the clock.
 const PROGRESS_KEYS: u64 = 256;
 
-// The arguments of `admin restore`. This is not a doc comment, because clap would use it as the description of the
-// subcommand.
+// The arguments of `admin restore`. This is not a doc comment, because clap would use it as the
+// description of the subcommand.
 #[derive(Debug, Args)]
 #[command(mut_arg("skip_unsupported", |arg| arg.hide(true)))]
 pub(super) struct RestoreArgs {
@@ -163,7 +163,8 @@ impl Verified {
                 None => plain.push(number),
             }
         }
-        // Each replica may lack keys that the others have, so only the merged replicas show the size.
+        // Each replica may lack keys that the others have, so only the merged replicas show the
+        // size.
         let copies: Vec<_> = copies.into_values().collect();
         for group in &copies {
             backup
@@ -212,7 +213,8 @@ impl Verified {
         report_remaining(cluster, self.targets.iter().map(TableIndex::index), expected, timeout)
     }
 
-    /// Makes the last checks, and does everything that precedes the first key. Returns the size of a value's pieces.
+    /// Makes the last checks, and does everything that precedes the first key. Returns the size of
+    /// a value's pieces.
     fn prepare(
         &self,
         cluster: &Cluster,
@@ -225,7 +227,8 @@ impl Verified {
             return Err("the backup contains no users: omit --users".into());
         }
         let held = self.count_existing_keys(client, args)?;
-        // The estimate is high. It must not keep an operator from trying a cluster that has nothing to lose.
+        // The estimate is high. It must not keep an operator from trying a cluster that has nothing
+        // to lose.
         if args.from.is_none() && (!args.force || held > 0) {
             let advice = if is_whole && held == 0 { "; --force tries anyway" } else { "" };
             let restored = if args.settings { settings.clone() } else { BTreeMap::new() };
@@ -253,7 +256,8 @@ impl Verified {
         Ok(piece_bytes)
     }
 
-    /// Returns the number of keys in the way of the restore. Fails unless the options allow for them.
+    /// Returns the number of keys in the way of the restore. Fails unless the options allow for
+    /// them.
     fn count_existing_keys(
         &self,
         client: &mut RetryingClient<'_>,
@@ -393,8 +397,8 @@ struct ItemWriter<'a> {
     skipped: u64,
     /// The short keys and values that wait for others of their table and slot.
     strings: BTreeMap<(TableIndex, u16), ArgvBuf>,
-    /// The number of items read since `strings` was last sent. The writer does not count them yet, because a
-    /// resumed restore would otherwise skip keys that were never written.
+    /// The number of items read since `strings` was last sent. The writer does not count them yet,
+    /// because a resumed restore would otherwise skip keys that were never written.
     unpassed: u64,
     progress: Progress,
     args: &'a RestoreArgs,

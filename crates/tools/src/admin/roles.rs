@@ -1,5 +1,5 @@
-//! `admin promote` and `admin demote`. Each stores the next role in the cluster map, and waits for the cluster to act on it. Running
-//! one again continues an interrupted change.
+//! `admin promote` and `admin demote`. Each stores the next role in the cluster map, and waits for
+//! the cluster to act on it. Running one again continues an interrupted change.
 
 use super::apply::{delete_keys, expect_success};
 use super::archive::{Location, MomentChoice};
@@ -34,7 +34,8 @@ const FENCED: &str = "another cluster has been promoted: `admin demote --force` 
 
 #[derive(Debug, Args)]
 pub(super) struct PromoteArgs {
-    /// Keep the present state, without reading the rest of the archive; this works while the store is unreachable
+    /// Keep the present state, without reading the rest of the archive; this works while the store
+    /// is unreachable
     #[arg(long)]
     force: bool,
     /// Archive from which to restore the eventual tables [default: that of the configuration file]
@@ -202,7 +203,8 @@ fn info(node: &Node, field: &str) -> Option<u32> {
         .find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok())
 }
 
-/// Waits until the responding nodes act on a role. A node that is cut off never does, so the wait is limited.
+/// Waits until the responding nodes act on a role. A node that is cut off never does, so the wait
+/// is limited.
 fn wait_for_nodes(cluster: &Cluster, state: RoleState) {
     let begun = Instant::now();
     while begun.elapsed() < NODE_WAIT
@@ -278,7 +280,8 @@ fn restore_eventual_tables(
         archive.rebuild(&MomentChoice::default(), |_| tables)?,
         &Selection::of(tables),
     )?;
-    // A node closes writable connections when the epoch ends, and the dry run then rejects new ones.
+    // A node closes writable connections when the epoch ends, and the dry run then rejects new
+    // ones.
     let (edits, mut link) =
         (serde_json::json!([MapEdit::SetRole(state)]).to_string(), cluster.any_link()?);
     for request in [&["CLUSTER", "WRITABLE"][..], &["CLUSTER", "RECONFIGURE", &edits, "DRYRUN"]] {

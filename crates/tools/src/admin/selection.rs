@@ -1,4 +1,5 @@
-//! The options that choose which keys of a Redis server or a backup are loaded, and into which tables.
+//! The options that choose which keys of a Redis server or a backup are loaded, and into which
+//! tables.
 
 use clap::Args;
 use quorate_base::ids::{TABLES, TableIndex, TableSet};

@@ -68,8 +68,8 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
     }
 }
 
-/// Returns a line about the archive, if the cluster has one. A lagging archive does not make a restart unsafe, so it does
-/// not affect the health.
+/// Returns a line about the archive, if the cluster has one. A lagging archive does not make a
+/// restart unsafe, so it does not affect the health.
 pub(super) fn describe_archive(cluster: &Cluster) -> Option<String> {
     let reports = cluster.statuses().filter_map(|status| status.own.archive.clone());
     let ArchiveStatus { is_active, newest, gaps, problem, role, applied } =

@@ -243,8 +243,8 @@ impl Failure {
     }
 }
 
-/// Returns whether an error reports a lack of space that can end. After `FLUSHALL`, the nodes need up to
-/// several minutes to free the memory.
+/// Returns whether an error reports a lack of space that can end. After `FLUSHALL`, the nodes need
+/// up to several minutes to free the memory.
 fn is_full(error: &str) -> bool {
     error.starts_with("OOM ")
 }
@@ -300,7 +300,8 @@ impl<'a> Lane<'a> {
         if self.open.bytes.len() <= self.bytes_max {
             return self.settle(table, 1);
         }
-        // The allocator would retain the buffers of a huge element, and may be unable to reuse them.
+        // The allocator would retain the buffers of a huge element, and may be unable to reuse
+        // them.
         quorate_sys::memory::release_free_memory();
         self.settle(table, 0)
     }
@@ -356,8 +357,8 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Connects if necessary, and selects `table`. It waits for the reply, because the writes behind
-    /// a rejected `SELECT` would go to the wrong table.
+    /// Connects if necessary, and selects `table`. It waits for the reply, because the writes
+    /// behind a rejected `SELECT` would go to the wrong table.
     fn select(&mut self, table: TableIndex) -> Result<(), Failure> {
         if self.selected != Some(table) {
             self.call(&[vec!["SELECT".into(), table.to_string().into()]])?;

@@ -1,5 +1,6 @@
-//! A cluster that consists only of its controller. Its nodes finish each step as soon as they are polled,
-//! and their measurements follow from a given load. The tests and `bench/micro.rs` share this file.
+//! A cluster that consists only of its controller. Its nodes finish each step as soon as they are
+//! polled, and their measurements follow from a given load. The tests and `bench/micro.rs` share
+//! this file.
 
 use super::map::sizing::QUANTILES;
 use super::map::{ClusterMap, MovePolicy};
@@ -14,7 +15,8 @@ use quorate_base::schema::{Schema, Stage, TableOptions};
 use quorate_base::slots::{SLOTS, SlotRange};
 use std::collections::BTreeMap;
 
-/// The length of a day in seconds. Like `merge_after`, it is 300 times shorter than in a real cluster.
+/// The length of a day in seconds. Like `merge_after`, it is 300 times shorter than in a real
+/// cluster.
 pub(super) const DAY: u64 = 288;
 
 const THREADS: usize = 8;
@@ -80,7 +82,8 @@ impl SizingModel {
         self.controller.step(&self.map, self.now_ms)
     }
 
-    /// Returns the load of a daily cycle, which peaks at eight threads in a few slots and at one per node elsewhere.
+    /// Returns the load of a daily cycle, which peaks at eight threads in a few slots and at one
+    /// per node elsewhere.
     pub(super) fn daily_demand(&self) -> Demand {
         let level = 0.1 + 1.8 * (self.now_ms / 1_000 % DAY).abs_diff(DAY / 2) as f64 / DAY as f64;
         [

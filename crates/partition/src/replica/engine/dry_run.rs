@@ -67,7 +67,8 @@ impl<M: StateMachine> Engine<M> {
         });
         let growth = self.overlay.growth();
         if whole {
-            // A whole-partition operation may have moved keys between tables, or added a hold or seal.
+            // A whole-partition operation may have moved keys between tables, or added a hold or
+            // seal.
             self.overlay.tables.begin(timestamp, Access::Write);
             TableIndex::all().for_each(|table| self.overlay.tables.clear(table));
             self.overlay.tables.remove_holds(None);

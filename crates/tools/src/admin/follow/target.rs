@@ -186,8 +186,8 @@ impl<'a> Target<'a> {
         tables.try_for_each(|table| self.call(table, &["CLUSTER", verb, HOLD]).map(drop))
     }
 
-    /// Fails if an operator has removed the hold or allowed writes, because the keys may no longer be
-    /// a copy of the source.
+    /// Fails if an operator has removed the hold or allowed writes, because the keys may no longer
+    /// be a copy of the source.
     pub(super) fn check_hold(&mut self) -> Result<(), String> {
         for table in first_tables(self.cluster) {
             let holds = self.call(table, &["CLUSTER", "HOLDS"])?;
