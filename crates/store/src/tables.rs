@@ -710,7 +710,13 @@ impl Tables {
             return None;
         }
         let time = self.expiry.time(self.now);
-        let expired = self.keyspace.item(table, hash, key).is_some_and(|item| item.is_due(time));
+        let due = self.keyspace.item(table, hash, key).filter(|item| item.is_due(time));
+        let expired = due.is_some_and(|item| !expiry::has_live(item, time));
+        // A hash that has lost only some fields can lose more, and the version cannot tell the two
+        // apart. So `EXEC` fails until the expired fields are removed, which this requests.
+        if due.is_some() && !expired {
+            self.expiry.record(table, key);
+        }
         Some(watches.watch(table, hash, expired, self.now))
     }
 

@@ -127,6 +127,32 @@ fn unchanged_watched_key_does_not_abort_exec() {
 }
 
 #[test]
+fn watched_hash_with_an_expired_field_notices_a_further_expiry() {
+    for setup in [Setup::new(), Setup::new().class(IN_MEMORY)] {
+        setup.with("partitions: 1").run(|cluster| {
+            let mut client = cluster.connect(1);
+            (1..=3).for_each(|id| assert_eq!(cluster.call(id, "DEBUG SET-ACTIVE-EXPIRE 0"), "OK"));
+            for later in ["HPEXPIRE h 800 FIELDS 1 b", "PEXPIRE h 800"] {
+                client.pipeline(&[
+                    "DEL h",
+                    "HSET h a 1 b 2 c 3",
+                    "HPEXPIRE h 100 FIELDS 1 a",
+                    later,
+                ]);
+                cluster.advance(ms(300));
+                assert_eq!(client.call("WATCH h"), "OK");
+                cluster.advance(ms(1_000));
+                assert_eq!(multi(&mut client, "HEXISTS h b"), "nil", "{later}");
+                assert_eq!(client.call("HEXISTS h b"), "0");
+                cluster.advance(ms(300));
+                assert_eq!(client.call("WATCH h"), "OK");
+                assert_eq!(multi(&mut client, "HEXISTS h b"), "[0]", "{later}");
+            }
+        });
+    }
+}
+
+#[test]
 fn watched_key_that_expires_aborts_exec() {
     for setup in [Setup::new(), Setup::new().class(IN_MEMORY)] {
         setup.run(|cluster| {
