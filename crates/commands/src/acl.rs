@@ -3,7 +3,8 @@
 
 use super::argv::Argv;
 use super::command::{
-    ADMIN, CommandGroup, Doc, Flags, LOADING, NOSCRIPT, PLAIN, Run, STALE, SessionCall, Spec, help,
+    ADMIN, CommandGroup, Doc, Flags, LOADING, NAMES_KEYS, NOSCRIPT, PLAIN, Run, STALE, SessionCall,
+    Spec, help,
 };
 pub use super::command::{AclCommand, AclQuery};
 use super::error::{CommandResult, SYNTAX, wrong_subcommand};
@@ -50,7 +51,7 @@ const ACL: &[Spec] = &[
         doc: doc("6.0.0", "Lists all users and their rules in ACL file format.", ""), ..PLAIN },
     Spec { name: "load", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Load),
         doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", ""), ..PLAIN },
-    Spec { name: "log", arity: -2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Log),
+    Spec { name: "log", arity: -2, flags: ADMIN | FLAGS | NAMES_KEYS, keys: NO_KEYS, run: Run::Acl(AclCommand::Log),
         doc: doc("6.0.0", "Returns or clears this node's log of denied requests.", "[count | RESET]"), ..PLAIN },
     Spec { name: "save", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Save),
         doc: doc("6.0.0", "Writes the users to this node's ACL file, if configured. Users are durable even without it.", ""), ..PLAIN },

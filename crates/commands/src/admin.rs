@@ -6,9 +6,9 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, ShutdownMode, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, IN_SCRIPT,
-    LOADING, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, READONLY, Run, SENTINEL, STALE, SessionCall,
-    Spec, Split, data, help,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CONNECTION_STATE, CommandGroup, Doc,
+    FAST, IN_SCRIPT, LOADING, MANY_REPLIES, NAMES_KEYS, NO_MULTI, NOSCRIPT, NodeCall, PLAIN,
+    READONLY, Run, SENTINEL, STALE, SessionCall, Spec, Split, data, help,
 };
 use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_subcommand};
 use super::key_spec::{Keys, NO_KEYS};
@@ -26,7 +26,7 @@ const SECOND: Keys = Keys { first: 2, last: 2, step: 1 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(debug),
+    Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE | NAMES_KEYS, keys: NO_KEYS, run: Run::Node(debug),
         doc: doc("1.0.0", "Provides test hooks: SLEEP pauses the connection, and SET-ACTIVE-EXPIRE toggles background removal of expired keys.",
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1"), ..PLAIN },
     Spec { name: "lolwut", arity: -1, flags: READONLY | FAST, keys: NO_KEYS, run: Run::Session(lolwut),
@@ -35,7 +35,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("4.0.0", "Groups the subcommands for memory usage.", ""), ..PLAIN },
     Spec { name: "module", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MODULE, bare: None },
         doc: doc("4.0.0", "Groups the subcommands for modules.", ""), ..PLAIN },
-    Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
+    Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE | MANY_REPLIES, keys: NO_KEYS, run: Run::Node(monitor),
         doc: doc("1.0.0", "Streams the commands that this node receives from clients.", ""), ..PLAIN },
     Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION | SENTINEL, keys: NO_KEYS, run: Run::Session(role),
         doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", ""), ..PLAIN },
@@ -44,9 +44,9 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", ""),
         tips: VARYING, ..PLAIN },
-    Spec { name: "wait", arity: 3, flags: BLOCKING | CONNECTION | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(wait),
+    Spec { name: "wait", arity: 3, flags: BLOCKING | CONNECTION | IN_SCRIPT | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(wait),
         doc: doc("3.0.0", "Returns, without blocking, how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout"), ..PLAIN },
-    Spec { name: "waitaof", arity: 4, flags: BLOCKING | CONNECTION | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(wait_aof),
+    Spec { name: "waitaof", arity: 4, flags: BLOCKING | CONNECTION | IN_SCRIPT | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(wait_aof),
         doc: doc("7.2.0", "Returns lower bounds on the local and replica disk copies of the writes acknowledged so far.", "numlocal numreplicas timeout"), ..PLAIN },
 ];
 

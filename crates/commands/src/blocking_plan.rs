@@ -92,6 +92,12 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
     Some(BlockingArgs { keys, elements, ms })
 }
 
+/// Returns the time in milliseconds for which a request may block, where 0 means no limit. Returns
+/// `None` if the request does not block, or is invalid.
+pub fn blocking_timeout_ms(spec: &Spec, argv: Argv<'_>) -> Option<u64> {
+    spec.accepts_arity(argv.len()).then(|| Some(parse_blocking_args(spec, argv)?.ms))?
+}
+
 /// The exclusive upper limit of a timeout in milliseconds. Redis rejects deadlines that overflow
 /// its clock.
 const MS_MAX: u64 = i64::MAX as u64 - (1 << 42);

@@ -11,9 +11,10 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, AWAITS_COMMITS, CLUSTER_MODE, CONNECTION, CommandGroup, DANGEROUS, Doc, EXPORTS, FAST,
-    Flags, LOADING, Merge, NEEDS_ORDER, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, READONLY, Run,
-    SHOWS_SLOTS, STALE, SessionCall, Spec, Split, TableScope, WRITE, data, data_with_keys, help,
+    ADMIN, AWAITS_COMMITS, CLUSTER_MODE, CONNECTION, CONNECTION_STATE, CommandGroup, DANGEROUS,
+    Doc, EXPORTS, FAST, Flags, LOADING, Merge, NAMES_KEYS, NEEDS_ORDER, NO_MULTI, NOSCRIPT,
+    NodeCall, PLAIN, READONLY, Run, SHOWS_SLOTS, STALE, SessionCall, Spec, Split, TableScope,
+    WRITE, data, data_with_keys, help,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::key_spec::NO_KEYS;
@@ -35,9 +36,9 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "cluster", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLUSTER, bare: None },
         doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", ""), ..PLAIN },
-    Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
+    Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
         doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Has no effect, because only leaders serve reads.", "") }, ..PLAIN },
-    Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
+    Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION | CLUSTER_MODE | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
         doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Reverts READONLY.", "") }, ..PLAIN },
 ];
 
@@ -59,13 +60,13 @@ const CLUSTER: &[Spec] = &[
         doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") }, ..PLAIN },
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
         doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot"), ..PLAIN },
-    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
+    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE | CLUSTER_MODE | NAMES_KEYS, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
         doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count"),
         tips: VARYING, ..PLAIN },
     Spec { name: "backup", arity: -3, flags: BACKUP | EXPORTS, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]"),
         unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
-    Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_IMAGE, image, Split::Partition),
+    Spec { name: "image", arity: 5, flags: BACKUP | NAMES_KEYS, keys: NO_KEYS, run: data(codes::CLUSTER_IMAGE, image, Split::Partition),
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position"),
         unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_RELEASE, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),

@@ -244,7 +244,7 @@ pub const RESETS: Flags = 1 << 40;
 /// Clients use the command to test a connection, even a subscribed one.
 pub const PROBES: Flags = 1 << 41;
 /// The first argument becomes the table of the following commands.
-pub(crate) const SELECTS_TABLE: Flags = 1 << 42;
+pub const SELECTS_TABLE: Flags = 1 << 42;
 /// The command decides whether the reads that follow it are tracked.
 pub(crate) const SETS_CACHING: Flags = 1 << 43;
 /// A script runs the command itself, although it is administrative or belongs to the session.
@@ -261,9 +261,17 @@ pub(crate) const REACHES_DATA: Flags = 1 << 48;
 pub const SHOWS_SLOTS: Flags = 1 << 49;
 /// The Sentinel port accepts the command too.
 pub(crate) const SENTINEL: Flags = 1 << 50;
-
 /// The reply counts the keys of all partitions. A cluster client expects only its node's share.
 pub const COUNTS_KEYS: Flags = 1 << 51;
+/// The command leaves a pending `CLIENT CACHING` for the next one.
+pub const KEEPS_CACHING: Flags = 1 << 52;
+/// The command only sets or uses the state of its connection, as `MULTI` and `WAIT` do.
+pub const CONNECTION_STATE: Flags = 1 << 53;
+/// The command can have several replies, as `SUBSCRIBE` and `MONITOR` do.
+pub const MANY_REPLIES: Flags = 1 << 54;
+/// The reply may name keys that the user's patterns exclude. For example, a script can call `SCAN`,
+/// and the channel of a keyspace notification contains its key.
+pub const NAMES_KEYS: Flags = 1 << 55;
 
 /// The flags that `COMMAND` reports, in reply order.
 const FLAG_NAMES: [(Flags, &str); 17] = [
@@ -765,11 +773,6 @@ impl Spec {
         self.flags & WRITE != 0
             || self.callee().is_some() && self.flags & READONLY == 0
             || self.has(MAY_REPLICATE)
-    }
-
-    /// Returns whether the command is `MULTI`.
-    pub fn begins_transaction(&self) -> bool {
-        matches!(self.run, Run::Control(Control::Multi))
     }
 
     /// Returns whether the command is `EXEC`.

@@ -6,9 +6,9 @@ use super::command::node_query::{
     ClientFilter, ClientType, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, ALLOW_BUSY, AclCommand, CommandGroup, Doc, ENDS_STATE, FAST, Flags, IN_SCRIPT, LOADING,
-    NO_AUTH, NOSCRIPT, NodeCall, PLAIN, PROBES, PubSubCall, RESETS, Run, SELECTS_TABLE, SENTINEL,
-    SETS_CACHING, STALE, SessionCall, Spec, help,
+    ADMIN, ALLOW_BUSY, AclCommand, CONNECTION_STATE, CommandGroup, Doc, ENDS_STATE, FAST, Flags,
+    IN_SCRIPT, KEEPS_CACHING, LOADING, NO_AUTH, NOSCRIPT, NodeCall, PLAIN, PROBES, PubSubCall,
+    RESETS, Run, SELECTS_TABLE, SENTINEL, SETS_CACHING, STALE, SessionCall, Spec, help,
 };
 use super::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text, wrong_subcommand,
@@ -27,35 +27,35 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "auth", arity: -2, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | SENTINEL, keys: NO_KEYS, run: Run::Acl(AclCommand::Auth),
+    Spec { name: "auth", arity: -2, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Acl(AclCommand::Auth),
         doc: doc("1.0.0", "Authenticates the connection as a user.", "[username] password"), ..PLAIN },
     Spec { name: "client", arity: -2, flags: SENTINEL, keys: NO_KEYS, run: Run::Container { subcommands: CLIENT, bare: None },
         doc: doc("2.4.0", "Groups the subcommands for client connections.", ""), ..PLAIN },
     Spec { name: "echo", arity: 2, flags: FAST | LOADING | STALE, keys: NO_KEYS, run: Run::Session(echo),
         doc: doc("1.0.0", "Returns its argument.", "message"), ..PLAIN },
-    Spec { name: "hello", arity: -1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | SENTINEL, keys: NO_KEYS, run: Run::Acl(AclCommand::Hello),
+    Spec { name: "hello", arity: -1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Acl(AclCommand::Hello),
         doc: doc("6.0.0", "Selects the protocol version and returns server details.", "[protover [AUTH username password] [SETNAME clientname]]"), ..PLAIN },
     Spec { name: "ping", arity: -1, flags: FAST | PROBES | SENTINEL, keys: NO_KEYS, run: Run::Session(ping),
         doc: doc("1.0.0", "Returns PONG, or its argument if given.", "[message]"), ..PLAIN },
-    Spec { name: "quit", arity: -1, flags: ALLOW_BUSY | NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ENDS_STATE | SENTINEL, keys: NO_KEYS, run: Run::Session(quit),
+    Spec { name: "quit", arity: -1, flags: ALLOW_BUSY | NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ENDS_STATE | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(quit),
         doc: doc("1.0.0", "Closes the connection.", ""), ..PLAIN },
-    Spec { name: "reset", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | ENDS_STATE | RESETS, keys: NO_KEYS, run: Run::Session(reset),
+    Spec { name: "reset", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY | ENDS_STATE | RESETS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(reset),
         doc: doc("6.2.0", "Restores the connection's initial state.", ""), ..PLAIN },
-    Spec { name: "select", arity: 2, flags: LOADING | STALE | FAST | SELECTS_TABLE | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(select),
+    Spec { name: "select", arity: 2, flags: LOADING | STALE | FAST | SELECTS_TABLE | IN_SCRIPT | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(select),
         doc: doc("1.0.0", "Selects the connection's table.", "index"), ..PLAIN },
 ];
 
-const CLIENT_FLAGS: Flags = NOSCRIPT | LOADING | STALE;
+const CLIENT_FLAGS: Flags = NOSCRIPT | LOADING | STALE | KEEPS_CACHING;
 
 #[rustfmt::skip]
 const CLIENT: &[Spec] = &[
-    Spec { name: "caching", arity: 3, flags: CLIENT_FLAGS | SETS_CACHING, keys: NO_KEYS, run: Run::Session(caching),
+    Spec { name: "caching", arity: 3, flags: CLIENT_FLAGS | SETS_CACHING | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(caching),
         doc: doc("6.0.0", "Controls whether the keys read by the next command are tracked.", "YES | NO"), ..PLAIN },
     Spec { name: "getname", arity: 2, flags: CLIENT_FLAGS | SENTINEL, keys: NO_KEYS, run: Run::Session(client_getname),
         doc: doc("2.6.9", "Returns the connection's name.", ""), ..PLAIN },
     Spec { name: "getredir", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(getredir),
         doc: doc("6.0.0", "Returns the ID of the client that receives this connection's invalidations.", ""), ..PLAIN },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE | KEEPS_CACHING, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "id", arity: 2, flags: CLIENT_FLAGS | SENTINEL, keys: NO_KEYS, run: Run::Session(client_id),
         doc: doc("5.0.0", "Returns the connection's ID.", ""), ..PLAIN },
@@ -67,19 +67,19 @@ const CLIENT: &[Spec] = &[
     Spec { name: "list", arity: -2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_list),
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]"),
         tips: VARYING, ..PLAIN },
-    Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_evict),
+    Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_no_evict),
         doc: doc("7.0.0", "Exempts the connection from maxmemory-clients, and makes it the last to be closed when memory is short.", "ON | OFF"), ..PLAIN },
-    Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_touch),
+    Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_no_touch),
         doc: doc("7.2.0", "Accepts only OFF, because every client's reads count as accesses.", "ON | OFF"), ..PLAIN },
     Spec { name: "pause", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_pause),
         doc: doc("3.0.0", "Delays client commands on this node for the given time.", "timeout [WRITE | ALL]"), ..PLAIN },
-    Spec { name: "reply", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_reply),
+    Spec { name: "reply", arity: 3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_reply),
         doc: doc("3.2.0", "Turns replies on or off, or skips the next reply.", "ON | OFF | SKIP"), ..PLAIN },
-    Spec { name: "setinfo", arity: 4, flags: CLIENT_FLAGS | SENTINEL, keys: NO_KEYS, run: Run::Session(client_setinfo),
+    Spec { name: "setinfo", arity: 4, flags: CLIENT_FLAGS | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_setinfo),
         doc: doc("7.2.0", "Records the name or version of the client library.", "LIB-NAME libname | LIB-VER libver"), ..PLAIN },
-    Spec { name: "setname", arity: 3, flags: CLIENT_FLAGS | SENTINEL, keys: NO_KEYS, run: Run::Session(client_setname),
+    Spec { name: "setname", arity: 3, flags: CLIENT_FLAGS | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_setname),
         doc: doc("2.6.9", "Assigns a name to the connection.", "connection-name"), ..PLAIN },
-    Spec { name: "tracking", arity: -3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Track),
+    Spec { name: "tracking", arity: -3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Track),
         doc: doc("6.0.0", "Turns invalidation messages for client-side caching on or off.", "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]"), ..PLAIN },
     Spec { name: "trackinginfo", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(tracking_info),
         doc: doc("6.2.0", "Returns the connection's tracking settings.", ""), ..PLAIN },

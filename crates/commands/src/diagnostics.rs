@@ -5,7 +5,8 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CommandGroup, Doc, Flags, LOADING, NOSCRIPT, NodeCall, PLAIN, Run, STALE, Spec, help,
+    ADMIN, CommandGroup, Doc, Flags, LOADING, NAMES_KEYS, NOSCRIPT, NodeCall, PLAIN, Run, STALE,
+    Spec, help,
 };
 use super::error::wrong_subcommand;
 use super::key_spec::NO_KEYS;
@@ -55,7 +56,7 @@ const LATENCY: &[Spec] = &[
 
 #[rustfmt::skip]
 const SLOWLOG: &[Spec] = &[
-    Spec { name: "get", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_get),
+    Spec { name: "get", arity: -2, flags: FLAGS | NAMES_KEYS, keys: NO_KEYS, run: Run::Node(slowlog_get),
         doc: doc("2.2.12", "Returns the newest entries of the slow log.", "[count]"),
         tips: &["request_policy:all_nodes", "nondeterministic_output"], ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),

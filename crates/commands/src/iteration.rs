@@ -4,7 +4,7 @@
 use super::argv::integer;
 use super::call::Call;
 use super::codes;
-use super::command::{DANGEROUS, PLAIN, READONLY, Spec, Split, data, doc_of_group};
+use super::command::{DANGEROUS, NAMES_KEYS, PLAIN, READONLY, Spec, Split, data, doc_of_group};
 use super::error::{CommandError, CommandResult, SYNTAX, clip};
 use super::key_spec::NO_KEYS;
 use super::properties::{UNORDERED, VARYING};
@@ -19,13 +19,13 @@ doc_of_group!(Generic);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(codes::KEYS, keys, Split::Iterate),
+    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS | NAMES_KEYS, keys: NO_KEYS, run: data(codes::KEYS, keys, Split::Iterate),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Lists the keys whose names match a pattern.", "pattern"),
         tips: UNORDERED, ..PLAIN },
-    Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(codes::RANDOMKEY, randomkey, Split::Iterate),
+    Spec { name: "randomkey", arity: 1, flags: READONLY | NAMES_KEYS, keys: NO_KEYS, run: data(codes::RANDOMKEY, randomkey, Split::Iterate),
         doc: doc("1.0.0", "O(1)", "Returns a random key from the selected table.", ""),
         tips: VARYING, ..PLAIN },
-    Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(codes::SCAN, scan, Split::Scan),
+    Spec { name: "scan", arity: -2, flags: READONLY | NAMES_KEYS, keys: NO_KEYS, run: data(codes::SCAN, scan, Split::Scan),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan, where N is the number of keys", "Scans the keys of the selected table with a cursor.",
             "cursor [MATCH pattern] [COUNT count] [TYPE type]"),
         tips: VARYING, ..PLAIN },

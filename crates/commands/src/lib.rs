@@ -135,12 +135,13 @@ mod waits;
 mod watch;
 pub mod workspace;
 
+pub use blocking_plan::blocking_timeout_ms;
 pub use call::{Call, DataFn};
 pub use command::{client, node_query, written};
 pub use error::{
     CommandError, CommandResult, NOT_AN_INTEGER, is_replaced, refusal_text, wrong_arity_text,
 };
 pub use hyperloglog::is_same_hyperloglog;
-pub use resolve::{is_exec, is_http, resolve};
+pub use resolve::{is_http, resolve};
 pub use spec::{Redis, effects, standby};
 pub use streams::with_block_size;

@@ -11,8 +11,8 @@ use super::argv::Argv;
 use super::command::client::SyncOptions;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, CommandGroup, Doc, EXPORTS, FAST, LOADING, NO_MULTI,
-    NOSCRIPT, NodeCall, PLAIN, REACHES_DATA, Run, STALE, SessionCall, Spec,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, CONNECTION_STATE, CommandGroup, Doc, EXPORTS, FAST, LOADING,
+    MANY_REPLIES, NO_MULTI, NOSCRIPT, NodeCall, PLAIN, REACHES_DATA, Run, STALE, SessionCall, Spec,
 };
 use super::error::{CommandResult, SYNTAX};
 use super::key_spec::NO_KEYS;
@@ -32,11 +32,11 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
         doc: doc("1.0.0", "Returns the time of this node's last SAVE or BGSAVE, or else its start time.", ""),
         tips: VARYING, ..PLAIN },
-    Spec { name: "replconf", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY, keys: NO_KEYS, run: Run::Session(replconf),
+    Spec { name: "replconf", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(replconf),
         doc: doc("3.0.0", "Sets the options of a later SYNC.", "[CAPA capability] [RDB-ONLY 0 | 1] [RDB-FILTER-ONLY functions]"), ..PLAIN },
     Spec { name: "save", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|call, _| save("OK", call.stats)),
         doc: doc("1.0.0", "Syncs this node's log to disk. It writes no RDB file.", ""), ..PLAIN },
-    Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI | EXPORTS | REACHES_DATA, keys: NO_KEYS, run: Run::Node(sync),
+    Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI | EXPORTS | REACHES_DATA | MANY_REPLIES, keys: NO_KEYS, run: Run::Node(sync),
         doc: Doc { complexity: "O(N), where N is the size of the data", ..doc("1.0.0", "Sends one moment of the whole cluster as an RDB file, for `redis-cli --rdb`. Replicas are refused.", "") },
         unnamed_keys: Some(|_| Some("An export")), ..PLAIN },
 ];

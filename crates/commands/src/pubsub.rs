@@ -5,8 +5,8 @@
 
 use super::argv::Argv;
 use super::command::{
-    ENDS_STATE, FAST, Flags, LOADING, MAY_REPLICATE, NOSCRIPT, PLAIN, PROBES, PUBSUB, Run,
-    SENTINEL, STALE, Spec, doc_of_group, help,
+    ENDS_STATE, FAST, Flags, LOADING, MANY_REPLIES, MAY_REPLICATE, NAMES_KEYS, NOSCRIPT, PLAIN,
+    PROBES, PUBSUB, Run, SENTINEL, STALE, Spec, doc_of_group, help,
 };
 pub use super::command::{PubSubCall, SubscriptionQuery};
 use super::error::wrong_subcommand;
@@ -22,23 +22,23 @@ const FLAGS: Flags = PUBSUB | LOADING | STALE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
+    Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
         doc: doc("2.0.0", "O(N), where N is the number of patterns to subscribe to", "Subscribes to channels by pattern.", "pattern [pattern ...]"), ..PLAIN },
     Spec { name: "publish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Publish(Channel)),
         doc: doc("2.0.0", "O(N+M), where N is the number of subscribers to the channel and M the number of patterns in the cluster that share its prefix", "Sends a message to a channel's subscribers on all nodes.", "channel message"), ..PLAIN },
     Spec { name: "pubsub", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SUBCOMMANDS, bare: None },
         doc: doc("2.8.0", "Depends on subcommand.", "Groups the subcommands for inspecting subscriptions.", ""), ..PLAIN },
-    Spec { name: "punsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Pattern)),
+    Spec { name: "punsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Pattern)),
         doc: doc("2.0.0", "O(N), where N is the number of patterns to unsubscribe", "Unsubscribes from channel patterns.", "[pattern [pattern ...]]"), ..PLAIN },
     Spec { name: "spublish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: KEY, run: Run::PubSub(PubSubCall::Publish(Shard)),
         doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to a shard channel's subscribers on all nodes.", "shardchannel message"), ..PLAIN },
-    Spec { name: "ssubscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
+    Spec { name: "ssubscribe", arity: -2, flags: FLAGS | NOSCRIPT | MANY_REPLIES, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
         doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Subscribes to shard channels.", "shardchannel [shardchannel ...]"), ..PLAIN },
-    Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
+    Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
         doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Subscribes to channels.", "channel [channel ...]"), ..PLAIN },
-    Spec { name: "sunsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Shard)),
+    Spec { name: "sunsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | MANY_REPLIES, keys: KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Shard)),
         doc: doc("7.0.0", "O(N), where N is the number of shard channels to unsubscribe", "Unsubscribes from shard channels.", "[shardchannel [shardchannel ...]]"), ..PLAIN },
-    Spec { name: "unsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Channel)),
+    Spec { name: "unsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Channel)),
         doc: doc("2.0.0", "O(N), where N is the number of channels to unsubscribe", "Unsubscribes from channels.", "[channel [channel ...]]"), ..PLAIN },
 ];
 
@@ -47,7 +47,7 @@ const LISTS: &str = "O(N), where N is the number of active channels";
 
 #[rustfmt::skip]
 const SUBCOMMANDS: &[Spec] = &[
-    Spec { name: "channels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Channel))),
+    Spec { name: "channels", arity: -2, flags: FLAGS | NAMES_KEYS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Channel))),
         doc: doc("2.8.0", LISTS, "Lists the channels of the cluster that have subscribers.", "[pattern]"), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },

@@ -20,7 +20,7 @@ pub fn resolve(
         return None;
     };
     if !spec.accepts_arity(argv.len()) {
-        match is_exec(argv) {
+        match spec.is_exec() {
             // An invalid `EXEC` discards the queued commands.
             true => reply.error(&format!(
                 "EXECABORT Transaction discarded because of: {}",
@@ -45,12 +45,6 @@ pub fn resolve(
         return None;
     }
     Some(sub)
-}
-
-/// Returns whether the request is `EXEC`, which ends the transaction even if [`resolve()`] rejects
-/// it.
-pub fn is_exec(argv: Argv<'_>) -> bool {
-    argv.name().eq_ignore_ascii_case(b"exec")
 }
 
 /// Returns whether the request looks like a line of HTTP. A web page can make a browser send an

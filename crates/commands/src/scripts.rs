@@ -4,9 +4,9 @@ use super::argv::Argv;
 use super::call::Call;
 pub use super::codes::{CALL, KILL, READ_ONLY_CALL, REVOKE};
 use super::command::{
-    ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_MANDATORY_KEYS,
-    NOSCRIPT, PLAIN, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, SessionCall, Spec, Split,
-    WRITE, data, help,
+    ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NAMES_KEYS,
+    NO_MANDATORY_KEYS, NOSCRIPT, PLAIN, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, SessionCall,
+    Spec, Split, WRITE, data, help,
 };
 pub use super::command::{Callee, ScriptCommand};
 use super::error::{CommandResult, NOT_AN_INTEGER, wrong_subcommand};
@@ -22,7 +22,7 @@ pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'st
 }
 
 const ABOUT: Flags = NOSCRIPT | SCRIPTING;
-const CALLS: Flags = ABOUT | STALE | SKIP_MONITOR | NO_MANDATORY_KEYS | MOVABLE_KEYS;
+const CALLS: Flags = ABOUT | STALE | SKIP_MONITOR | NO_MANDATORY_KEYS | MOVABLE_KEYS | NAMES_KEYS;
 
 const fn call(callee: Callee) -> Run {
     Run::Script(ScriptCommand::Call(callee))
@@ -73,7 +73,7 @@ const FUNCTION: &[Spec] = &[
         doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code"), ..PLAIN },
     Spec { name: "restore", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::RestoreLibraries),
         doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]"), ..PLAIN },
-    Spec { name: "stats", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Stats),
+    Spec { name: "stats", arity: 2, flags: ABOUT | ALLOW_BUSY | NAMES_KEYS, keys: NO_KEYS, run: Run::Script(ScriptCommand::Stats),
         doc: doc("7.0.0", "Returns function counts and any long-running function on this node.", ""),
         tips: VARYING, ..PLAIN },
 ];

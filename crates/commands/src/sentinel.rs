@@ -52,7 +52,7 @@
 
 use super::argv::Argv;
 use super::command::client::{Client, SessionAction};
-use super::command::{AclCommand, PubSubCall, Run, SENTINEL};
+use super::command::{AclCommand, NO_AUTH, PubSubCall, Run, SENTINEL};
 use super::error::{ECHOED_BYTES_MAX, clip, wrong_arity_text};
 use super::reply::Reply;
 use super::resolve::{resolve, unknown_command};
@@ -147,12 +147,13 @@ impl SentinelConnection {
     ) -> SentinelAction {
         let is = |name: &&str| argv.name().eq_ignore_ascii_case(name.as_bytes());
         let replicas = stats.reported_replicas().count();
+        let known = lookup(argv.name()).filter(|spec| spec.has(SENTINEL));
         client.last = None;
-        if client.user.is_none() && !["auth", "hello", "quit"].iter().any(is) {
+        if client.user.is_none() && !known.is_some_and(|spec| spec.has(NO_AUTH)) {
             reply.error("NOAUTH Authentication required.");
         } else if is(&"sentinel") {
             return view.answer(client, replicas, argv, reply);
-        } else if !lookup(argv.name()).is_some_and(|spec| spec.has(SENTINEL)) {
+        } else if known.is_none() {
             unknown_command(argv, false, reply);
         } else if let Some(spec) = resolve(argv, false, reply) {
             client.last = Some(spec);

@@ -181,13 +181,6 @@ pub fn full_name(spec: &Spec) -> String {
     }
 }
 
-/// Returns whether this is a subcommand of `CLIENT`. Such a command does not use up a pending
-/// `CLIENT CACHING`.
-pub fn is_client_subcommand(spec: &Spec) -> bool {
-    lookup(b"client")
-        .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, spec)))
-}
-
 /// Returns whether a request of `len` arguments for the command `name` begins with a key.
 pub fn begins_with_key(name: &[u8], len: usize) -> bool {
     lookup(name)

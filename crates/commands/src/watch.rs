@@ -3,8 +3,8 @@
 
 use super::call::Call;
 use super::command::{
-    ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, Flags, LOADING, Merge, NOSCRIPT, PLAIN,
-    Run, SKIP_SLOWLOG, STALE, Spec, Split,
+    ALLOW_BUSY, CONNECTION_STATE, CommandGroup, Control, Data, Doc, FAST, Flags, KEEPS_CACHING,
+    LOADING, Merge, NOSCRIPT, PLAIN, Run, SKIP_SLOWLOG, STALE, Spec, Split,
 };
 use super::error::CommandResult;
 use super::key_spec::{KEYS, NO_KEYS};
@@ -14,15 +14,15 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
     Doc { group: CommandGroup::Transactions, since, complexity: "O(1)", summary, syntax }
 }
 
-const CONTROL: Flags = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
+const CONTROL: Flags = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY | CONNECTION_STATE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "discard", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Discard),
         doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", ""), ..PLAIN },
-    Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG, keys: NO_KEYS, run: Run::Control(Control::Exec),
+    Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG | CONNECTION_STATE, keys: NO_KEYS, run: Run::Control(Control::Exec),
         doc: doc("1.2.0", "Executes the queued commands atomically.", ""), ..PLAIN },
-    Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
+    Spec { name: "multi", arity: 1, flags: CONTROL | KEEPS_CACHING, keys: NO_KEYS, run: Run::Control(Control::Multi),
         doc: doc("1.2.0", "Starts queuing commands for a transaction.", ""), ..PLAIN },
     Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: codes::UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
         doc: doc("2.2.0", "Stops watching all keys.", ""), ..PLAIN },

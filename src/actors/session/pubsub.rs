@@ -77,7 +77,7 @@ pub(super) fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
         }
         None => visit_keys_read(spec, argv, client.table, &mut note),
     }
-    if !spec::is_client_subcommand(spec) && !spec.begins_transaction() {
+    if !spec.has(spec::KEEPS_CACHING) {
         client.tracking.caching = None;
     }
 }

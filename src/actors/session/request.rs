@@ -202,9 +202,11 @@ fn reject_unresolved(
         executor.round.discard_immediate();
         return Some(Next::Close);
     }
-    spec::lookup(argv.name()).into_iter().for_each(|spec| worker.statistics.reject(spec));
+    let spec = spec::lookup(argv.name());
+    spec.into_iter().for_each(|spec| worker.statistics.reject(spec));
     state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
-    if quorate_commands::is_exec(argv) {
+    // Even an invalid `EXEC` ends the transaction.
+    if spec.is_some_and(Spec::is_exec) {
         state.queue = None;
         forget_watched(state, worker);
     }

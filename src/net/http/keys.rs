@@ -341,7 +341,10 @@ async fn run(
     args: Vec<Vec<u8>>,
 ) -> Result<(response::Value, BodyReservation), HttpError> {
     let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
-    let is_read = args.first().is_some_and(|name| name.ends_with(b"GET"));
+    let is_read = args
+        .first()
+        .and_then(|name| quorate_commands::spec::lookup(name))
+        .is_some_and(|spec| !spec.may_write());
     let (reply, replied) = oneshot::channel();
     let command = Command { client, table, args, reply };
     site.node_requests.send(NodeRequest::Command(command)).await.map_err(|_| silent())?;

@@ -11,7 +11,8 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use quorate_acl::rights::Rights;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::spec::{self, BLOCKING};
+use quorate_commands::blocking_timeout_ms;
+use quorate_commands::spec::{self, CONNECTION_STATE, MANY_REPLIES, NAMES_KEYS, SELECTS_TABLE};
 use quorate_console::text::prefix;
 use quorate_resp::request::split_line;
 use quorate_tools::client::format_reply;
@@ -30,66 +31,7 @@ const ELEMENT_BYTES_MIN: usize = 6;
 
 /// The longest timeout of a blocking command, in seconds. The command must end before the request
 /// does, or it could pop an element that nobody receives.
-const BLOCK_SECONDS_MAX: f64 = 10.0;
-
-/// The commands that only affect later commands of their connection.
-const STATEFUL: &[&str] = &[
-    "auth",
-    "client|caching",
-    "client|no-evict",
-    "client|no-touch",
-    "client|reply",
-    "client|setinfo",
-    "client|setname",
-    "client|tracking",
-    "discard",
-    "exec",
-    "hello",
-    "multi",
-    "quit",
-    "readonly",
-    "readwrite",
-    "replconf",
-    "reset",
-    "select",
-    "unwatch",
-    "wait",
-    "waitaof",
-    "watch",
-];
-
-/// The commands that do not have exactly one reply.
-const STREAMING: &[&str] = &[
-    "monitor",
-    "psubscribe",
-    "punsubscribe",
-    "ssubscribe",
-    "subscribe",
-    "sunsubscribe",
-    "sync",
-    "unsubscribe",
-];
-
-/// The commands whose replies may name keys regardless of the user's key patterns. A script can
-/// call some of the others, and the channel of a keyspace notification contains its key.
-const NAMING_KEYS: &[&str] = &[
-    "acl|log",
-    "cluster|getkeysinslot",
-    "cluster|image",
-    "debug",
-    "eval",
-    "eval_ro",
-    "evalsha",
-    "evalsha_ro",
-    "fcall",
-    "fcall_ro",
-    "function|stats",
-    "keys",
-    "pubsub|channels",
-    "randomkey",
-    "scan",
-    "slowlog|get",
-];
+const BLOCK_SECONDS_MAX: u64 = 10;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -165,52 +107,24 @@ fn shorten(reply: &mut Value, budget: &mut usize) -> bool {
 /// Returns the error for a command that the prompt does not run. The Session checks all else.
 fn refusal(argv: Argv<'_>, rights: &Rights) -> Option<String> {
     let spec = spec::find(argv)?;
-    let name = spec::full_name(spec);
-    let shown = name.replace('|', " ").to_uppercase();
-    let (code, reason) = match &*name {
-        "select" => ("ERR", "choose the table beside the prompt".to_owned()),
-        name if STATEFUL.contains(&name) => {
-            ("ERR", "each command has its own connection, so use a Redis client".to_owned())
-        }
-        name if STREAMING.contains(&name) => {
-            ("ERR", "the prompt shows only one reply, so use a Redis client".to_owned())
-        }
-        name if NAMING_KEYS.contains(&name) && !rights.allow_reading_all() => {
-            ("NOPERM", "it could name keys that this user may not read, so use the key browser or a Redis client".to_owned())
-        }
-        _ if spec.flags & BLOCKING != 0
-            && block_seconds(&name, argv).is_some_and(|s| s == 0.0 || s > BLOCK_SECONDS_MAX) =>
-        {
-            ("ERR", format!("give a timeout above 0 and at most {BLOCK_SECONDS_MAX} seconds"))
-        }
-        _ => return None,
+    let is_too_long = |ms| ms == 0 || ms > BLOCK_SECONDS_MAX * 1000;
+    let (code, reason) = if spec.has(SELECTS_TABLE) {
+        ("ERR", "choose the table beside the prompt".to_owned())
+    } else if spec.has(CONNECTION_STATE) {
+        ("ERR", "each command has its own connection, so use a Redis client".to_owned())
+    } else if spec.has(MANY_REPLIES) {
+        ("ERR", "the prompt shows only one reply, so use a Redis client".to_owned())
+    } else if spec.has(NAMES_KEYS) && !rights.allow_reading_all() {
+        let reason = "it could name keys that this user may not read, so use the key browser or a \
+            Redis client";
+        ("NOPERM", reason.to_owned())
+    } else if blocking_timeout_ms(spec, argv).is_some_and(is_too_long) {
+        ("ERR", format!("give a timeout above 0 and at most {BLOCK_SECONDS_MAX} seconds"))
+    } else {
+        return None;
     };
-    Some(format!("{code} the console does not run this {shown} command: {reason}"))
-}
-
-/// Returns the timeout of a blocking command in seconds, or `None` if the command does not block.
-/// A timeout that cannot be parsed here counts as 0, which means no limit.
-fn block_seconds(name: &str, argv: Argv<'_>) -> Option<f64> {
-    let number = |at: usize| {
-        let number = std::str::from_utf8(argv.get(at)).ok().and_then(|text| text.parse().ok());
-        number.unwrap_or(0.0_f64)
-    };
-    match name {
-        "blmpop" | "bzmpop" => Some(number(1)),
-        "xread" | "xreadgroup" => {
-            let (mut at, mut ms) = (1, None);
-            while at < argv.len() {
-                match &argv.get(at).to_ascii_lowercase()[..] {
-                    b"block" => (ms, at) = (Some(number(at + 1)), at + 2),
-                    b"group" => at += 3,
-                    b"streams" => break,
-                    _ => at += 1,
-                }
-            }
-            ms.map(|ms| ms / 1000.0)
-        }
-        _ => Some(number(argv.len() - 1)),
-    }
+    let name = spec::full_name(spec).replace('|', " ").to_uppercase();
+    Some(format!("{code} the console does not run this {name} command: {reason}"))
 }
 
 #[cfg(test)]
@@ -239,11 +153,18 @@ mod tests {
     }
 
     #[test]
-    fn listed_commands_exist() {
-        for name in [STATEFUL, STREAMING, NAMING_KEYS].concat() {
-            let args: ArgvBuf = name.split('|').collect();
-            assert_eq!(spec::find(args.argv()).map(spec::full_name).as_deref(), Some(name));
+    fn commands_that_need_a_lasting_connection_are_refused() {
+        for (line, reason) in [
+            ("select 1", "choose the table"),
+            ("multi", "its own connection"),
+            ("client setname a", "its own connection"),
+            ("wait 1 0", "its own connection"),
+            ("ssubscribe a", "only one reply"),
+            ("monitor", "only one reply"),
+        ] {
+            assert!(refused("~* +@all", line).unwrap().contains(reason), "{line}");
         }
+        assert_eq!(refused("~* +@all", "client id"), None);
     }
 
     #[test]
@@ -253,6 +174,7 @@ mod tests {
             ("blpop a 11", true),
             ("blpop a 0x0", true),
             ("blpop a 0.5", false),
+            ("blmove", false),
             ("blmpop 0 1 a LEFT", true),
             ("blmpop 1 1 a LEFT", false),
             ("xread BLOCK 0 STREAMS a $", true),
