@@ -153,10 +153,20 @@ impl TableSet {
     }
 }
 
+/// A table number that is out of range.
+#[derive(Clone, Copy, Debug)]
+pub struct InvalidTable(u8);
+
+impl fmt::Display for InvalidTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "invalid table {}: must be 0 to 15", self.0)
+    }
+}
+
 impl TryFrom<u8> for TableIndex {
-    type Error = String;
-    fn try_from(index: u8) -> Result<Self, String> {
-        TableIndex::new(index).ok_or_else(|| format!("invalid table {index}: must be 0 to 15"))
+    type Error = InvalidTable;
+    fn try_from(index: u8) -> Result<Self, InvalidTable> {
+        TableIndex::new(index).ok_or(InvalidTable(index))
     }
 }
 

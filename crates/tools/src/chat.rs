@@ -10,7 +10,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_chat::{Access, Load, Settings, TerminalOptions};
-use quorate_config::duration::parse_duration;
+use quorate_config::duration::{parse_duration, parse_timeout};
 use quorate_config::{Config, host_and_port};
 use quorate_sys::clock::wall_clock;
 use std::io::{self, IsTerminal};
@@ -45,9 +45,9 @@ struct Chat {
     /// Approximate limit on requests per second for each user
     #[arg(long, default_value = "50", value_name = "N")]
     calls: NonZeroU32,
-    /// Days until a user has to log in again
-    #[arg(long, default_value_t = 30, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
-    session: u32,
+    /// Time until a user has to log in again
+    #[arg(long, default_value = "30d", value_name = "TIME", value_parser = parse_timeout)]
+    session: Duration,
     /// User name for logging in to the cluster
     #[arg(long, value_name = "NAME")]
     cluster_user: Option<String>,
@@ -216,7 +216,7 @@ fn serve(options: &Chat) -> Result<()> {
         advertise: options.advertise.clone(),
         calls: options.calls,
         connections: options.connections as usize,
-        session: Duration::from_secs(u64::from(options.session) * 86_400),
+        session: options.session,
         ..settings_with_access(options, &config)?
     };
     let listener = quorate_chat::listen(&options.listen).map_err(failed)?;
