@@ -277,6 +277,13 @@ def check_loss_of_serving_node(page, cluster):
     page.expect("#health", "node 1 is down")
 
 
+def test_overview_shows_the_restorable_time(protected, tmp_path):
+    cluster = protected(ADMIN + f"archive: {{ url: {tmp_path}/archive }}\n").start_all()
+    with Console(cluster) as page:
+        page.log_in("admin", PASSWORD)
+        page.expect("#overview-view", "Restorable up to")
+
+
 def test_users_see_only_their_keys_and_keys_are_harmless(protected):
     cluster = protected(
         ADMIN

@@ -112,7 +112,7 @@ fn archive_outlives_kills_splits_and_all_disks() {
         cluster.wait_ready(id);
     }
     let query = ["MGET a b", "LLEN jobs"].map(String::from);
-    let expected = client.pipeline(&query);
+    let archived: usize = client.call("LLEN jobs").parse().expect("a number");
     eventually("the last write is archived", TIMEOUT, || {
         client.call("SET last 1");
         admin(&cluster, &["verify-backup", &url, "--key-file", &key])
@@ -120,13 +120,23 @@ fn archive_outlives_kills_splits_and_all_disks() {
             .contains("intact: 4 keys")
             .then_some(())
     });
+    // The site is lost amid transfers, of which the archive has only some.
+    let load = std::thread::spawn(move || while client.try_pipeline(&transfer).is_ok() {});
+    let newest =
+        || cluster.ids().filter_map(|id| cluster.status(id)?["archive"]["newest"].as_u64()).max();
+    let before = newest();
+    eventually("the archive advances", TIMEOUT, || (newest() > before).then_some(()));
     drop(cluster);
+    load.join().expect("the load ends");
 
     let mut cluster = Cluster::new(1);
     cluster.start_all();
     assert!(admin(&cluster, &["restore", &url]).2.contains("is encrypted"));
     admin_ok(&cluster, &["restore", &url, "--key-file", &key]);
-    assert_eq!(cluster.connect(1).pipeline(&query), expected);
+    let expected = cluster.connect(1).pipeline(&query);
+    let jobs: usize = expected[1].parse().expect("a number");
+    assert!(jobs >= archived, "{jobs} of {archived} jobs");
+    assert_eq!(expected[0], format!(r#"["-{jobs}" "{jobs}"]"#));
 
     admin_ok(&cluster, &["export", &rdb, "--archive", &url, "--key-file", &key]);
     assert_eq!(cluster.connect(1).call("FLUSHALL"), "OK");

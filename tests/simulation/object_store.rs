@@ -19,11 +19,23 @@ pub struct StoreState {
     pub is_down: bool,
     /// No object can be created whose name contains this text.
     pub refused: Option<&'static str>,
+    /// Whether the store ignores `If-None-Match`, as some S3 implementations do.
+    pub overwrites: bool,
+    /// The number of a checker's reads that succeed before one fails.
+    pub reads_left: Option<u32>,
     /// The percentage of requests that fail, lose their reply, or take seconds.
     pub fault_percent: u8,
     /// The number of requests so far.
     pub requests: u64,
     directory: Option<TempDir>,
+}
+
+impl StoreState {
+    fn breaks_read(&mut self) -> bool {
+        let left = self.reads_left;
+        self.reads_left = left.and_then(|left| left.checked_sub(1));
+        left == Some(0)
+    }
 }
 
 thread_local! {
@@ -89,7 +101,7 @@ impl Store for Directory {
                 return Err(ArchiveError::Unavailable("the upload has failed".into()));
             }
             fs::create_dir_all(path.parent().unwrap()).unwrap();
-            (!path.exists())
+            (!path.exists() || with_store(|state| state.overwrites))
                 .then(|| fs::write(&path, bytes).unwrap())
                 .ok_or(ArchiveError::Exists(name.into()))
         })
@@ -98,6 +110,9 @@ impl Store for Directory {
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
         self.serve(move || {
+            if !self.is_faulty && with_store(StoreState::breaks_read) {
+                return Err(ArchiveError::Unavailable("the download has failed".into()));
+            }
             fs::read(self.root.join(name))
                 .map(Bytes::from)
                 .map_err(|_| ArchiveError::Missing(name.into()))

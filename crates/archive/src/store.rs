@@ -273,6 +273,17 @@ mod tests {
     use object_store::aws::Checksum;
 
     #[test]
+    fn mistyped_url_is_not_taken_for_a_directory() {
+        assert_eq!(
+            ["s3://bucket/path", "gs://bucket", "./a:/b"].map(check),
+            [Ok(()), Ok(()), Ok(())]
+        );
+        for url in ["s3:/bucket", "ftp://host/path"] {
+            assert!(check(url).unwrap_err().to_string().contains("starts with s3://"), "{url}");
+        }
+    }
+
+    #[test]
     fn body_is_signed_without_tls_or_with_a_checksum() {
         let new = AmazonS3Builder::new;
         assert!(!needs_signed_body(&new()));

@@ -1,10 +1,14 @@
 //! The continuous archive, and restores from it through the `admin` tool.
 
 use super::backups::{start_afresh, write_filler};
+use crate::machine::Condition;
 use crate::object_store::{directory, inspect, with_store};
-use crate::scripted::{Cluster, Setup, TIMEOUT, seconds};
+use crate::scripted::{Cluster, Setup, TIMEOUT, ms, seconds};
 use futures::FutureExt;
 use quorate_archive::archive::{Archive, segment_name};
+use quorate_archive::error::ArchiveError;
+use quorate_archive::history::History;
+use quorate_archive::replay::Contents;
 use quorate_base::archive::ArchiveStatus;
 use quorate_base::rules::Rule;
 use std::fs;
@@ -274,6 +278,8 @@ fn long_outage_blocks_no_write_and_leaves_a_gap() {
             assert!(
                 status(cluster).gaps == 1 && cluster.admin(&command("history", "")).contains("gap")
             );
+            let report = cluster.admin("status");
+            assert!(report.contains("restorable up to") && report.contains("1 gaps"), "{report}");
             assert_eq!(
                 [before, after].map(|moment| query_at(cluster, &moment, "DBSIZE")),
                 ["1", "21"]
@@ -489,4 +495,103 @@ fn damaged_segment_hides_no_later_landmark() {
         assert!(history.contains("is missing") && history.contains("FLUSHALL"), "{history}");
         assert_eq!(query_at(cluster, "--before 2", "GET a"), "\"2\"");
     });
+}
+
+#[test]
+fn store_that_overwrites_objects_is_refused() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").unstarted().run(|cluster| {
+        with_store(|store| store.overwrites = true);
+        cluster.start_all();
+        assert_eq!(cluster.call(1, "SET a 1"), "OK");
+        cluster.wait_for("the status names the problem", TIMEOUT, || {
+            cluster.admin("status").contains("the store overwrites objects").then_some(())
+        });
+        assert!(!directory("a").join(segment_name(0)).exists());
+    });
+}
+
+#[test]
+fn import_is_a_landmark_and_a_restore_resumes_only_at_a_fixed_moment() {
+    Setup::new().with(ARCHIVE).with("partitions: 3").run(|cluster| {
+        archived(cluster);
+        cluster.admin_fails(&command("restore", ""), "the newest state has no keys");
+        write_filler(cluster, 30, 10);
+        let (moment, file) = (archived(cluster), directory("dump.rdb"));
+        cluster.admin(&command(&format!("export {} --archive", file.display()), &moment));
+        cluster.connect(1).pipeline(&["FLUSHALL", "SET earlier 1"]);
+        cluster.admin(&format!("import {} --map-db 0:2", file.display()));
+        archived(cluster);
+        assert_eq!(query_at(cluster, "--before load", "KEYS *"), r#"["earlier"]"#);
+        cluster.admin_fails(&command("restore", "--from 10"), "needs the --at or --before");
+        assert_eq!(query_at(cluster, &format!("{moment} --from 10"), "DBSIZE"), "20");
+    });
+}
+
+#[test]
+fn download_that_breaks_at_any_object_fails_the_restore() {
+    Setup::new().with("archive: { url: a, retention: 20s }").with("partitions: 3").run(|cluster| {
+        // With this retention, the newest cut needs snapshots as well as segments.
+        for keys in 1..=15 {
+            write_filler(cluster, keys, 10);
+            archived(cluster);
+        }
+        let rebuild = |reads| {
+            let rebuilt = async {
+                let archive = Archive::open(inspect("a"), None).await?;
+                let moment = History::read(&archive).await?.newest().await?;
+                assert!(moment.manifest.chains.0.values().any(|chain| chain.blob().is_some()));
+                with_store(|store| store.reads_left = Some(reads));
+                Contents::rebuild(&archive, &moment, &mut |_, _| {}).await
+            };
+            let rebuilt = rebuilt.now_or_never().unwrap();
+            let has_broken = with_store(|store| store.reads_left.take().is_none());
+            (rebuilt.map(|contents| contents.images.iter().map(|one| one.keys).sum()), has_broken)
+        };
+        let broken = (Err(ArchiveError::Unavailable("the download has failed".into())), true);
+        let objects = (0..).find(|reads| rebuild(*reads) != broken).unwrap();
+        assert!(objects > 1);
+        assert_eq!(rebuild(objects), (Ok(15_u64), false));
+    });
+}
+
+#[test]
+fn cut_that_waits_for_an_intent_in_doubt_lets_other_writes_pass() {
+    let setup = Setup::new().with(ARCHIVE).with("partitions: 3");
+    setup.class("{ replicas: 1, durability: sync }").run(|cluster| {
+        archived(cluster);
+        let is_archiving = |id: &u16| cluster.status(*id).unwrap()["archive"]["is_active"] == true;
+        let healthy = (1..=3).find(is_archiving).unwrap();
+        let hung = healthy % 3 + 1;
+        let [held, stuck, free] =
+            [(healthy, "a"), (hung, "b"), (healthy, "c")].map(|(id, key)| cluster.key_on(id, key));
+        let (mut blocked, mut writer) = (cluster.connect(healthy), cluster.connect(healthy));
+        cluster.impose(hung, Condition::HungDisk);
+        blocked.send(&format!("MSET {held} 1 {stuck} 1"));
+        // The first three attempts to lock give up after 50, 100 and 200 ms.
+        let (end, mut longest) = (cluster.now() + seconds(3), ms(0));
+        while cluster.now() < end {
+            let begun = cluster.now();
+            assert_eq!(writer.call(&format!("SET {free} 1")), "OK");
+            longest = longest.max(cluster.now() - begun);
+        }
+        assert!(longest < ms(250), "{longest:?}");
+        assert!(status(cluster).problem.unwrap().contains("from being locked together"));
+        cluster.lift(hung, Condition::HungDisk);
+        blocked.reply();
+        let values = query_at(cluster, &archived(cluster), &format!("EXISTS {held} {stuck}"));
+        assert_eq!(values, cluster.call(1, &format!("EXISTS {held} {stuck}")));
+    });
+}
+
+#[test]
+fn caches_are_archived_on_request() {
+    Setup::new()
+        .with("archive: { url: a, caches: true }\npartitions: 1")
+        .with("tables: [{ index: 1, eviction: allkeys-lru, placement: cache }]")
+        .run(|cluster| {
+            cluster.connect_to_table(1, 1).call("SET a 1");
+            let moment = archived(cluster);
+            cluster.admin(&command("restore", &format!("{moment} --db 1 --map-db 1:9")));
+            assert_eq!(cluster.connect_to_table(2, 9).call("GET a"), "\"1\"");
+        });
 }

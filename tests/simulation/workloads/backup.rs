@@ -136,10 +136,13 @@ fn unreadable(error: ArchiveError) -> Violation {
 /// Restores the newest `count` cuts, and returns the numbers that each has in table 0.
 async fn read_cuts(count: usize) -> Result<Vec<BTreeMap<String, i64>>, ArchiveError> {
     let archive = Archive::open(inspect("archive"), None).await?;
-    let (newest, mut cuts) = (History::read(&archive).await?.newest().await?.manifest, Vec::new());
-    let oldest = History::read(&archive).await?.oldest().await?.mark.sequence;
+    let history = History::read(&archive).await?;
+    let (newest, mut cuts) = (history.newest().await?.manifest, Vec::new());
+    let oldest = history.oldest().await?.mark.sequence;
     for sequence in (oldest..=newest.mark.sequence).rev().take(count) {
         let Some(moment) = Moment::of_cut(archive.manifest(sequence).await?) else { continue };
+        // `restore --at` must find the cut. If the clock has gone back, several may have its time.
+        assert_eq!(history.at(moment.time).await?.time, moment.time);
         let (contents, mut numbers) =
             (Contents::rebuild(&archive, &moment, &mut |_, _| {}).await?, BTreeMap::new());
         for image in &contents.images {

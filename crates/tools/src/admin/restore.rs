@@ -47,7 +47,7 @@ pub(super) struct RestoreArgs {
     choice: MomentChoice,
     #[command(flatten)]
     selection: Selection,
-    /// Restore all keys without their TTLs, to inspect keys that have expired since
+    /// Drop the TTLs of keys in strong tables, to inspect keys that have expired since
     #[arg(long)]
     drop_ttls: bool,
     /// Delete all existing keys in the cluster first, after the backup has been verified
