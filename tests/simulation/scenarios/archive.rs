@@ -523,7 +523,7 @@ fn import_is_a_landmark_and_a_restore_resumes_only_at_a_fixed_moment() {
         archived(cluster);
         assert_eq!(query_at(cluster, "--before load", "KEYS *"), r#"["earlier"]"#);
         cluster.admin_fails(&command("restore", "--from 10"), "needs the --at or --before");
-        assert_eq!(query_at(cluster, &format!("{moment} --from 10"), "DBSIZE"), "20");
+        assert_eq!(query_at(cluster, "--before flushall --from 10", "DBSIZE"), "20");
     });
 }
 
