@@ -190,11 +190,11 @@ impl Input {
         if let Some(admission) = self.admission.take() {
             // A request that returns its share keeps its buffer. If every client of a burst paused
             // briefly, each would hold a buffer, and the node would have to disconnect some.
-            let patience = if worker.setup.memory.is_crowded() { CROWDED_FACTOR } else { 1 };
+            let factor = if worker.setup.memory.is_crowded() { CROWDED_FACTOR } else { 1 };
             // A request keeps its share while it has a use for it, and its client is fast enough.
             if let Some(ms) = admission.terms.deadline_ms(&request, budgets.sizes)
                 && timeout_at(
-                    admission.since + Duration::from_millis(ms) * patience,
+                    admission.since + Duration::from_millis(ms) * factor,
                     self.readable(&state.entry),
                 )
                 .await
