@@ -710,14 +710,11 @@ impl Tables {
             return None;
         }
         let time = self.expiry.time(self.now);
-        let due = self.keyspace.item(table, hash, key).filter(|item| item.is_due(time));
-        let expired = due.is_some_and(|item| !expiry::has_live(item, time));
-        // A hash that has lost only some fields can lose more, and the version cannot tell the two
-        // apart. So `EXEC` fails until the expired fields are removed, which this requests.
-        if due.is_some() && !expired {
-            self.expiry.record(table, key);
-        }
-        Some(watches.watch(table, hash, expired, self.now))
+        let item = self.keyspace.item(table, hash, key);
+        let has_expired =
+            item.is_some_and(|item| item.is_due(time)) || watches.survivors(table, hash).is_some();
+        let survivors = has_expired.then(|| expiry::live_fields(item, time));
+        Some(watches.watch(table, hash, survivors, self.now))
     }
 
     /// Returns whether a watched key is unchanged since its watcher received `version`. The key
@@ -730,7 +727,13 @@ impl Tables {
     ) -> bool {
         let (watches, hash) = (&self.observers.watches, self.keyspace.hasher.hash(key));
         watches.version(table, hash) == Some(version)
-            && (watches.knows_expired(table, hash) || !self.was_expired(table, key, now))
+            && match watches.survivors(table, hash) {
+                None => !self.was_expired(table, key, now),
+                Some(0) => true,
+                Some(fields) => {
+                    fields == expiry::live_fields(self.stored(table, key), self.expiry.time(now))
+                }
+            }
     }
 
     /// Notifies the blocked clients whose keys may now have data. `available` returns the number of

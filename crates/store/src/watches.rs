@@ -36,9 +36,12 @@ struct WatchEntry {
     first: u64,
     requested_at: Millis,
     watchers: u32,
-    /// Whether the item had already expired at this version, so that its removal is not a further
-    /// change.
-    expired: bool,
+    /// If something in the item had already expired at this version, the number of hash fields that
+    /// were still live. It is 0 if the whole key had expired.
+    ///
+    /// Removing expired content is then no further change. Take a hash with three fields, one of
+    /// them expired. It is unchanged while two are live, whenever the third is removed.
+    survivors: Option<usize>,
 }
 
 impl Watches {
@@ -63,19 +66,25 @@ impl Watches {
         self.keys.len() * WATCHED_BYTES
     }
 
-    /// Adds a watcher to a key and returns the key's version. `expired` means that the key has
-    /// expired but has not been removed yet.
-    pub fn watch(&mut self, table: TableIndex, hash: u64, expired: bool, now: Millis) -> u64 {
+    /// Adds a watcher to a key and returns the key's version. If the key or some of its fields
+    /// have expired, `survivors` is the number of live fields.
+    pub fn watch(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        survivors: Option<usize>,
+        now: Millis,
+    ) -> u64 {
         let next = self.next + 1;
         let watched = self.keys.entry((table, hash)).or_insert_with(|| {
             self.next = next;
-            WatchEntry { version: next, first: next, requested_at: now, watchers: 0, expired }
+            WatchEntry { version: next, first: next, requested_at: now, watchers: 0, survivors }
         });
-        if expired && !watched.expired {
+        if survivors.is_some() && survivors != watched.survivors {
             // The expiry is a change for the existing watchers.
             self.next = next;
             watched.version = next;
-            watched.expired = true;
+            watched.survivors = survivors;
         }
         watched.requested_at = now;
         watched.watchers = watched.watchers.saturating_add(1);
@@ -100,9 +109,9 @@ impl Watches {
         Some(self.keys.get(&(table, hash))?.version)
     }
 
-    /// Returns whether the key's version already reflects its expiry.
-    pub(crate) fn knows_expired(&self, table: TableIndex, hash: u64) -> bool {
-        self.keys.get(&(table, hash)).is_some_and(|watched| watched.expired)
+    /// Returns the number of live fields if the key's version already reflects an expiry.
+    pub(crate) fn survivors(&self, table: TableIndex, hash: u64) -> Option<usize> {
+        self.keys.get(&(table, hash))?.survivors
     }
 
     /// Records a change of a watched key by assigning it a new version, which invalidates its
@@ -111,15 +120,16 @@ impl Watches {
         if let Some(watched) = self.keys.get_mut(&(table, hash)) {
             self.next += 1;
             watched.version = self.next;
-            watched.expired = false;
+            watched.survivors = None;
         }
     }
 
-    /// Records the removal of a key. This is not a change if the version already reflects the key's
-    /// expiry.
+    /// Records the removal of a key or of expired fields. The version stays if it already reflects
+    /// an expiry, because any further loss shows in the number of live fields.
     pub fn remove(&mut self, table: TableIndex, hash: u64) {
         match self.keys.get_mut(&(table, hash)) {
-            Some(watched) if watched.expired => watched.expired = false,
+            Some(watched) if watched.survivors == Some(0) => watched.survivors = None,
+            Some(watched) if watched.survivors.is_some() => {}
             _ => self.touch(table, hash),
         }
     }
@@ -144,31 +154,30 @@ mod tests {
     #[test]
     fn versions_increase_on_change_and_never_decrease() {
         let mut watches = Watches::new(Incarnation(3));
-        let first = watches.watch(TABLE(), 1, false, Millis(1));
-        assert_eq!(watches.watch(TABLE(), 1, false, Millis(2)), first);
+        let first = watches.watch(TABLE(), 1, None, Millis(1));
+        assert_eq!(watches.watch(TABLE(), 1, None, Millis(2)), first);
         watches.touch(TABLE(), 2);
         assert_eq!(watches.version(TABLE(), 1), Some(first));
         watches.touch(TABLE(), 1);
         assert!(watches.version(TABLE(), 1) > Some(first));
         watches.expire(Millis(2 + WATCH_MAX_MS));
         assert!(watches.is_empty());
-        assert!(watches.watch(TABLE(), 1, false, Millis(9)) > first + 1);
+        assert!(watches.watch(TABLE(), 1, None, Millis(9)) > first + 1);
     }
 
     #[test]
     fn later_incarnation_uses_higher_versions() {
-        let version = |incarnation| {
-            Watches::new(Incarnation(incarnation)).watch(TABLE(), 1, false, Millis(0))
-        };
+        let version =
+            |incarnation| Watches::new(Incarnation(incarnation)).watch(TABLE(), 1, None, Millis(0));
         assert!(version(1_000_001) > version(1_000_000) + 100_000);
     }
 
     #[test]
     fn key_is_dropped_with_its_last_watcher() {
         let mut watches = Watches::new(Incarnation(0));
-        let first = watches.watch(TABLE(), 1, false, Millis(0));
+        let first = watches.watch(TABLE(), 1, None, Millis(0));
         watches.touch(TABLE(), 1);
-        let second = watches.watch(TABLE(), 1, false, Millis(0));
+        let second = watches.watch(TABLE(), 1, None, Millis(0));
         assert!(second > first && watches.bytes() > 0);
         watches.unwatch(TABLE(), 1, first);
         assert_eq!(watches.version(TABLE(), 1), Some(second));
@@ -179,9 +188,9 @@ mod tests {
     #[test]
     fn stale_unwatch_does_not_affect_new_watchers() {
         let mut watches = Watches::new(Incarnation(0));
-        let old = watches.watch(TABLE(), 1, false, Millis(0));
+        let old = watches.watch(TABLE(), 1, None, Millis(0));
         watches.expire(Millis(WATCH_MAX_MS));
-        let new = watches.watch(TABLE(), 1, false, Millis(WATCH_MAX_MS));
+        let new = watches.watch(TABLE(), 1, None, Millis(WATCH_MAX_MS));
         watches.unwatch(TABLE(), 1, old);
         assert_eq!(watches.version(TABLE(), 1), Some(new));
     }
@@ -189,8 +198,8 @@ mod tests {
     #[test]
     fn removing_an_already_expired_key_is_not_a_change() {
         let mut watches = Watches::new(Incarnation(0));
-        let alive = watches.watch(TABLE(), 1, false, Millis(0));
-        let expired = watches.watch(TABLE(), 1, true, Millis(0));
+        let alive = watches.watch(TABLE(), 1, None, Millis(0));
+        let expired = watches.watch(TABLE(), 1, Some(0), Millis(0));
         assert!(expired > alive, "an earlier watch is invalidated");
         watches.remove(TABLE(), 1);
         assert_eq!(watches.version(TABLE(), 1), Some(expired));

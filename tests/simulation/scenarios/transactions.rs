@@ -152,6 +152,26 @@ fn watched_hash_with_an_expired_field_notices_a_further_expiry() {
     }
 }
 
+/// One step of expiry removes at most 1,024 fields.
+#[test]
+fn fields_that_expired_before_the_watch_do_not_abort_exec() {
+    Setup::new().run(|cluster| {
+        let ([hash, other, _], mut client) = (three_keys(cluster), cluster.connect(1));
+        (1..=3).for_each(|id| assert_eq!(cluster.call(id, "DEBUG SET-ACTIVE-EXPIRE 0"), "OK"));
+        let fields: String = (0..3_000).map(|field| format!(" {field}")).collect();
+        let pairs: String = (0..3_000).map(|field| format!(" {field} x")).collect();
+        for watched in [hash.clone(), format!("{hash} {other}")] {
+            client.values(&[
+                format!("HSET {hash} kept 1{pairs}"),
+                format!("HPEXPIRE {hash} 100 FIELDS 3000{fields}"),
+            ]);
+            cluster.advance(ms(300));
+            assert_eq!(client.call(&format!("WATCH {watched}")), "OK");
+            assert_eq!(multi(&mut client, &format!("HLEN {hash}")), "[1]", "{watched}");
+        }
+    });
+}
+
 #[test]
 fn watched_key_that_expires_aborts_exec() {
     for setup in [Setup::new(), Setup::new().class(IN_MEMORY)] {

@@ -175,3 +175,12 @@ pub(super) fn has_live(item: ItemRef<'_>, now: Millis) -> bool {
         _ => false,
     }
 }
+
+/// Returns the number of live fields in a hash whose fields can expire, and 0 for any other item.
+#[cold]
+pub(super) fn live_fields(item: Option<ItemRef<'_>>, now: Millis) -> usize {
+    match item.filter(|item| !item.is_expired(now)).map(|item| item.value()) {
+        Some(Value::Large(Large::Hash(fields))) => fields.live(now),
+        _ => 0,
+    }
+}

@@ -46,7 +46,7 @@ pub(super) fn evaluate<M: StateMachine>(
     let mut versions = Vec::new();
     for at in overlay.copies() {
         let KeyRef { table, hash, .. } = overlay.key(at);
-        versions.push(overlay.tables.observers.watches.watch(table, hash, false, latest));
+        versions.push(overlay.tables.observers.watches.watch(table, hash, None, latest));
     }
     overlay.tables.observers.record_events(true);
     overlay.take_missed();
