@@ -334,6 +334,27 @@ pub(super) fn integer_reply(reply: &[u8]) -> Option<i64> {
     parse_int(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?)
 }
 
+/// Splits off the first line of an encoded reply, which must start with the type byte `kind`.
+/// Returns the rest of that line, and the bytes after it.
+pub(crate) fn read_line(reply: &[u8], kind: u8) -> Option<(&[u8], &[u8])> {
+    let reply = reply.strip_prefix(&[kind])?;
+    let (line, rest) = reply.split_at(memchr::memchr(b'\r', reply)?);
+    Some((line, rest.strip_prefix(b"\r\n")?))
+}
+
+/// Returns the length of the array at the start of `reply`, and the bytes after its header.
+pub(crate) fn read_array(reply: &[u8]) -> Option<(usize, &[u8])> {
+    let (length, rest) = read_line(reply, b'*')?;
+    Some((usize::try_from(parse_int(length)?).ok()?, rest))
+}
+
+/// Returns the content of the bulk string at the start of `reply`, and the bytes after it.
+pub(crate) fn read_bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = read_line(reply, b'$')?;
+    let (content, rest) = rest.split_at_checked(usize::try_from(parse_int(length)?).ok()?)?;
+    Some((content, rest.strip_prefix(b"\r\n")?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

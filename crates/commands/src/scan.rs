@@ -23,7 +23,7 @@ use super::argv::{Argv, ArgvBuf};
 use super::cluster_mode::NodeShare;
 use super::codes;
 use super::iteration::{parse_cursor, write_scan_reply};
-use super::reply::Reply;
+use super::reply::{Reply, read_array, read_bulk};
 use super::routing::RoutingContext;
 use hashbrown::HashTable;
 use quorate_base::ids::{PartitionId, TableIndex};
@@ -320,9 +320,9 @@ struct ScanStep<'a> {
 
 impl ScanStep<'_> {
     fn read(reply: &[u8]) -> Option<ScanStep<'_>> {
-        let (place, rest) = bulk(reply.strip_prefix(b"*3\r\n")?)?;
-        let (budget, rest) = bulk(rest)?;
-        let (count, keys) = array(rest)?;
+        let (place, rest) = read_bulk(reply.strip_prefix(b"*3\r\n")?)?;
+        let (budget, rest) = read_bulk(rest)?;
+        let (count, keys) = read_array(rest)?;
         let place = parse_cursor(place).filter(|place| place >> CURSOR_BITS == 0)?;
         Some(ScanStep { place, budget: usize::try_from(parse_int(budget)?).ok()?, count, keys })
     }
@@ -330,24 +330,8 @@ impl ScanStep<'_> {
 
 /// Returns the cursor and the encoded keys of a reply to `SCAN`.
 pub(super) fn page(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (cursor, rest) = bulk(reply.strip_prefix(b"*2\r\n")?)?;
-    Some((cursor, array(rest)?.1))
-}
-
-/// Returns the length of an encoded array, and the bytes after its header.
-fn array(reply: &[u8]) -> Option<(usize, &[u8])> {
-    let rest = reply.strip_prefix(b"*")?;
-    let end = memchr::memchr(b'\r', rest)?;
-    Some((usize::try_from(parse_int(&rest[..end])?).ok()?, rest.get(end + 2..)?))
-}
-
-/// Parses the bulk string at the start of `reply`. Returns its content and the remaining bytes.
-pub(super) fn bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    let reply = reply.strip_prefix(b"$")?;
-    let end = memchr::memchr(b'\r', reply)?;
-    let length = usize::try_from(parse_int(&reply[..end])?).ok()?;
-    let value = reply.get(end + 2..)?.get(..length)?;
-    Some((value, reply.get(end + 4 + length..)?))
+    let (cursor, rest) = read_bulk(reply.strip_prefix(b"*2\r\n")?)?;
+    Some((cursor, read_array(rest)?.1))
 }
 
 /// The number of shards in [`SeenKeys`]. Each shard is rehashed separately as it grows, which keeps
@@ -381,7 +365,7 @@ impl SeenKeys {
         self.parts.resize_with(PARTS, HashTable::new);
         let (mut page, mut count, number) = (Vec::with_capacity(elements.len()), 0, pages.len());
         let mut rest = elements;
-        while let Some((key, behind)) = bulk(rest) {
+        while let Some((key, behind)) = read_bulk(rest) {
             let element = &rest[..rest.len() - behind.len()];
             rest = behind;
             let hash = self.hasher.digest(key);

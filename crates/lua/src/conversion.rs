@@ -98,6 +98,9 @@ fn push_aggregate(lua: &mut Stack<'_>, type_byte: u8, count: i32, input: &mut &[
 }
 
 /// Consumes a RESP type byte and its line or bulk string. The body is `None` for a RESP2 null.
+///
+/// The input is a complete reply that this node has encoded. The parsers of the `resp` crate are
+/// for other servers' replies, and that crate is in a higher layer than this one.
 fn take_item<'a>(input: &mut &'a [u8]) -> Option<(u8, Option<&'a [u8]>)> {
     let type_byte = *input.split_off_first()?;
     let mut body = input.split_off(..input.iter().position(|byte| *byte == b'\r')?)?;

@@ -77,7 +77,7 @@ impl TestPartition {
     }
 
     fn dump(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        crate::scan::bulk(&self.run(&[b"dump", key])).map(|(payload, _)| payload.to_vec())
+        crate::reply::read_bulk(&self.run(&[b"dump", key])).map(|(payload, _)| payload.to_vec())
     }
 
     fn value(&self, key: &[u8]) -> Option<ValueBuf> {

@@ -5,11 +5,10 @@ use super::{MultiPop, list_end};
 use crate::codes;
 use crate::command::{EmitFollowUp, EmitQuery, Steps, counted_keys};
 use crate::error::MALFORMED_REPLY;
-use crate::reply::Reply;
+use crate::reply::{Reply, read_array, read_bulk};
 use quorate_batch::machine::Answered;
 use quorate_batch::{Args, OpCode};
 use quorate_store::list::ListEnd;
-use quorate_store::number::parse_int;
 use std::collections::BTreeMap;
 
 /// The maximum `COUNT` for which `LMPOP` reads that many elements from every list. For a larger
@@ -135,7 +134,7 @@ fn take_one(
         if result.starts_with(b"-") {
             return reply.raw(result);
         }
-        if element(result).is_some() {
+        if read_bulk(result).is_some() {
             follows(place, pops, &[key]);
             reply.array(2);
             reply.bulk(key);
@@ -178,7 +177,7 @@ fn move_one(
         return reply.error(&MALFORMED_REPLY);
     };
     let (result, length) = (answers[taken].reply, answers[put].reply);
-    match element(result) {
+    match read_bulk(result) {
         // The source has the wrong type or is empty.
         None => reply.raw(result),
         // The destination has the wrong type, so nothing is popped.
@@ -192,22 +191,12 @@ fn move_one(
     }
 }
 
-/// Parses the bulk string at the start of `reply`. Returns its content and the remaining bytes.
-pub(crate) fn element(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    let end = memchr::memchr(b'\r', reply)?;
-    let length = usize::try_from(parse_int(reply[..end].strip_prefix(b"$")?)?).ok()?;
-    let (element, behind) = reply.get(end + 2..)?.split_at_checked(length)?;
-    Some((element, behind.strip_prefix(b"\r\n")?))
-}
-
 /// Splits an array reply into its bulk strings, which remain encoded.
 fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
-    let end = memchr::memchr(b'\r', reply)?;
-    let length = usize::try_from(parse_int(reply[..end].strip_prefix(b"*")?)?).ok()?;
-    let mut rest = reply.get(end + 2..)?;
+    let (length, mut rest) = read_array(reply)?;
     let mut elements = Vec::new();
     while !rest.is_empty() {
-        let (_, behind) = element(rest)?;
+        let (_, behind) = read_bulk(rest)?;
         elements.push(&rest[..rest.len() - behind.len()]);
         rest = behind;
     }
@@ -220,8 +209,8 @@ mod tests {
 
     #[test]
     fn parses_bulk_strings_and_arrays() {
-        assert_eq!(element(b"$2\r\nab\r\n:1"), Some((&b"ab"[..], &b":1"[..])));
-        assert_eq!(element(b"$-1\r\n"), None);
+        assert_eq!(read_bulk(b"$2\r\nab\r\n:1"), Some((&b"ab"[..], &b":1"[..])));
+        assert_eq!(read_bulk(b"$-1\r\n"), None);
         assert_eq!(
             elements(b"*2\r\n$0\r\n\r\n$1\r\na\r\n").unwrap(),
             [&b"$0\r\n\r\n"[..], b"$1\r\na\r\n"]

@@ -8,11 +8,11 @@ use crate::command::{
 };
 use crate::error::{CommandResult, MALFORMED_REPLY};
 use crate::key_spec::KEY;
-use crate::lists::steps::{element, indexes_by_key};
+use crate::lists::steps::indexes_by_key;
+use crate::reply::{read_array, read_bulk, read_line};
 use crate::{codes, double};
 use quorate_batch::machine::Answered;
 use quorate_store::events::event;
-use quorate_store::number::parse_int;
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
@@ -120,29 +120,21 @@ pub(super) const STORE_RANGE: Steps = Steps {
 
 /// Parses a `WITHSCORES` reply, in RESP2 or RESP3, into members and scores.
 fn scored(reply: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
-    let (length, mut rest) = line(reply, b"*")?;
-    let length = usize::try_from(parse_int(length)?).ok()?;
+    let (length, mut rest) = read_array(reply)?;
     let mut members = Vec::new();
     let mut args = 0;
     while !rest.is_empty() {
         let pair = rest.strip_prefix(b"*2\r\n");
         args += if pair.is_some() { 1 } else { 2 };
-        let (member, behind) = element(pair.unwrap_or(rest))?;
+        let (member, behind) = read_bulk(pair.unwrap_or(rest))?;
         let (score, behind) = match behind.first()? {
-            b',' => line(behind, b",")?,
-            _ => element(behind)?,
+            b',' => read_line(behind, b',')?,
+            _ => read_bulk(behind)?,
         };
         members.push((member, score));
         rest = behind;
     }
     (args == length).then_some(members)
-}
-
-/// Parses a line that starts with the type byte `mark`. Returns its content and the remaining
-/// bytes.
-fn line<'r>(reply: &'r [u8], mark: &[u8]) -> Option<(&'r [u8], &'r [u8])> {
-    let end = memchr::memchr(b'\r', reply)?;
-    Some((reply[..end].strip_prefix(mark)?, reply.get(end + 2..)?))
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use crate::argv::{Argv, ArgvBuf};
 use crate::codes;
 use crate::command::Spec;
 use crate::error::{MALFORMED_REPLY, SYNTAX};
+use crate::reply::read_bulk;
 use crate::reply::{Reply, integer_reply};
 use crate::routing::RoutingContext;
-use crate::scan::{ClusterScan, bulk, page};
+use crate::scan::{ClusterScan, page};
 use crate::server::flushes;
 use crate::spec::Redis;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
@@ -214,7 +215,7 @@ fn names(mut reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     }
     std::iter::from_fn(move || {
         let name;
-        (name, reply) = bulk(reply)?;
+        (name, reply) = read_bulk(reply)?;
         Some(name)
     })
 }
