@@ -103,7 +103,8 @@ impl Credentials {
             let answer = match stream.io().read_exact(&mut incoming).await {
                 Ok(_) => challenge.receive(&incoming),
                 Err(_) => {
-                    Err("peer aborted authentication: check that both nodes have the same `secret`")
+                    Err("peer aborted authentication: check that both nodes have the same `secret`"
+                        .into())
                 }
             };
             outgoing =

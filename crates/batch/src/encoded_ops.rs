@@ -9,6 +9,7 @@
 //! the argument bytes in place.
 
 use super::{Batch, BatchRef, END_BYTES, HEAD_BYTES, Layout};
+use quorate_base::error::Damaged;
 use quorate_store::pages::DamagedAt;
 
 /// The size in bytes of the two counts that precede the end offsets.
@@ -50,7 +51,7 @@ impl<'a> EncodedOps<'a> {
     ///
     /// # Errors
     /// Returns a short description if the encoding is corrupt.
-    pub fn to_batch(&self) -> Result<Batch, &'static str> {
+    pub fn to_batch(&self) -> Result<Batch, Damaged> {
         Batch::read(self.data, self.ends, self.heads)
     }
 

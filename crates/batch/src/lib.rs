@@ -59,6 +59,7 @@ pub mod retry;
 pub mod round;
 pub mod source;
 
+use quorate_base::error::Damaged;
 use quorate_base::ids::{PartitionId, TableIndex};
 use serde::ser::SerializeTuple;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -270,7 +271,7 @@ impl Batch {
     /// # Errors
     /// Returns a short description if the input is malformed, so that a decoded batch is always
     /// safe to index.
-    pub fn read(data: &[u8], ends: &[u8], heads: &[u8]) -> Result<Batch, &'static str> {
+    pub fn read(data: &[u8], ends: &[u8], heads: &[u8]) -> Result<Batch, Damaged> {
         let mut batch = Batch { data: data.to_vec(), ends: Vec::new(), ops: Vec::new() };
         read_ends(ends, batch.data.len(), &mut batch.ends)?;
         read_heads(heads, batch.ends.len(), &mut batch.ops)?;
@@ -386,7 +387,7 @@ impl Layout {
         data: &'a [u8],
         ends: &[u8],
         heads: &[u8],
-    ) -> Result<BatchRef<'a>, &'static str> {
+    ) -> Result<BatchRef<'a>, Damaged> {
         self.ends.clear();
         self.ops.clear();
         read_ends(ends, data.len(), &mut self.ends)?;
@@ -419,23 +420,23 @@ pub fn put_head(out: &mut Vec<u8>, head: OpHead, args_end: u32) {
     out.extend_from_slice(&bytes);
 }
 
-fn read_ends(bytes: &[u8], data: usize, ends: &mut Vec<u32>) -> Result<(), &'static str> {
+fn read_ends(bytes: &[u8], data: usize, ends: &mut Vec<u32>) -> Result<(), Damaged> {
     let (bytes, rest) = bytes.as_chunks::<END_BYTES>();
     if !rest.is_empty() {
-        return Err("truncated argument offsets");
+        return Err("truncated argument offsets".into());
     }
     ends.reserve_exact(bytes.len());
     ends.extend(bytes.iter().map(|end| u32::from_le_bytes(*end)));
     if !ends.is_sorted() || ends.last().map_or(0, |end| *end as usize) != data {
-        return Err("argument offsets do not match the data");
+        return Err("argument offsets do not match the data".into());
     }
     Ok(())
 }
 
-fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &'static str> {
+fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), Damaged> {
     let (bytes, rest) = bytes.as_chunks::<HEAD_BYTES>();
     if !rest.is_empty() {
-        return Err("truncated operation headers");
+        return Err("truncated operation headers".into());
     }
     ops.reserve(bytes.len());
     let mut last = 0;
@@ -445,7 +446,7 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &
         let args_end = u32::from_le_bytes([a0, a1, a2, a3]);
         let table = TableIndex::new(table).ok_or("invalid table index")?;
         if args_end < last {
-            return Err("operation headers do not match the arguments");
+            return Err("operation headers do not match the arguments".into());
         }
         last = args_end;
         let head = OpHead {
@@ -459,7 +460,7 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &
     }
     // `args_end` never decreases, so checking the last value bounds all of them.
     if last as usize != ends {
-        return Err("operation headers do not match the arguments");
+        return Err("operation headers do not match the arguments".into());
     }
     Ok(())
 }

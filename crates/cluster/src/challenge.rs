@@ -17,6 +17,7 @@
 //! Later traffic is not protected against an attacker on the network path. That requires TLS.
 
 use aws_lc_rs::hmac;
+use quorate_base::error::InvalidMessage;
 use quorate_base::ids::NodeId;
 
 /// The first bytes of a challenge. Read as a frame header, they exceed the size limit of a
@@ -94,7 +95,7 @@ impl Challenge<'_> {
     /// # Errors
     /// Returns a message for the local log if authentication fails. The caller must close the
     /// stream without a response.
-    pub fn receive(&mut self, received: &[u8]) -> Result<Vec<u8>, &'static str> {
+    pub fn receive(&mut self, received: &[u8]) -> Result<Vec<u8>, InvalidMessage> {
         use ChallengeSide::{Dialler, Listener};
         const NO_CHALLENGE: &str = "the peer sent no challenge: check that `secret` is set on it";
         let nonce = |bytes: &[u8]| bytes.try_into().map_err(|_| NO_CHALLENGE);
@@ -124,9 +125,10 @@ impl Challenge<'_> {
     }
 
     /// Verifies a proof in constant time.
-    fn verify(&mut self, side: ChallengeSide, proof: &[u8]) -> Result<(), &'static str> {
+    fn verify(&mut self, side: ChallengeSide, proof: &[u8]) -> Result<(), InvalidMessage> {
         self.is_authenticated = hmac::verify(&self.secret.0, &self.signed_by(side), proof).is_ok();
-        self.is_authenticated.then_some(()).ok_or("authentication failed: wrong cluster secret")
+        let wrong = || "authentication failed: wrong cluster secret".into();
+        self.is_authenticated.then_some(()).ok_or_else(wrong)
     }
 
     fn signed_by(&self, side: ChallengeSide) -> Vec<u8> {

@@ -78,7 +78,7 @@ pub use table::Table;
 
 use log::LevelFilter;
 use quorate_base::archive::{ClusterRole, RoleState};
-use quorate_base::error::{Error, Result};
+use quorate_base::error::{Declined, Error, Result};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_base::schema::{Schema, SplitPolicy};
 use std::fmt;
@@ -274,14 +274,15 @@ impl Config {
     ///
     /// # Errors
     /// Returns the reason why it cannot.
-    pub fn check_roles(&self) -> std::result::Result<(), &'static str> {
+    pub fn check_roles(&self) -> Result<(), Declined> {
         self.archive.as_ref().ok_or("the cluster has no archive: set archive.url")?;
         let (class, _) = self.schema().definition(Default::default());
-        class
-            .of_keys()
-            .uses_raft()
-            .then_some(())
-            .ok_or("a standby keeps its position with table 0, which must be strong and durable")
+        if !class.of_keys().uses_raft() {
+            let problem =
+                "a standby keeps its position with table 0, which must be strong and durable";
+            return Err(problem.into());
+        }
+        Ok(())
     }
 
     /// Returns the configuration with a node added, or with its entry replaced.

@@ -525,14 +525,11 @@ impl<M: StateMachine> LocalReplica<M> {
         None
     }
 
-    /// Removes an expired key that is not locked. Returns the number of mutations that this took.
-    pub(crate) fn expire(&mut self, table: TableIndex, key: &[u8], timestamp: Millis) -> usize {
-        let steps = 0..self.replica.tables().expiry_steps(table, key, timestamp);
-        let removes = |_: &usize| {
-            let applied = self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
-            applied.is_none_or(|(_, applied)| applied == Applied::Done)
-        };
-        steps.filter(removes).count()
+    /// Removes an expired key that is not locked, or some of its expired hash fields. Returns false
+    /// if the replica refuses.
+    pub(crate) fn expire(&mut self, table: TableIndex, key: &[u8], timestamp: Millis) -> bool {
+        let applied = self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
+        applied.is_none_or(|(_, applied)| applied == Applied::Done)
     }
 
     /// Evicts a key that is not locked.

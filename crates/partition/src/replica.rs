@@ -229,12 +229,6 @@ impl<M: StateMachine> Replica<M> {
         self.engine.run(op, timestamp, reply);
     }
 
-    /// Returns whether an item had expired by the log's latest timestamp. No later leader can issue
-    /// an earlier timestamp, so such an expiry is final.
-    pub(crate) fn is_expired_in_log(&self, table: TableIndex, key: &[u8]) -> bool {
-        self.engine.tables.was_expired(table, key, self.timestamp)
-    }
-
     /// Returns the clients that are blocked on keys.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
         &mut self.engine.tables.observers.waiters

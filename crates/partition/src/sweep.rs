@@ -2,9 +2,10 @@
 
 use crate::local::LocalReplica;
 use crate::locks::Locks;
-use quorate_base::ids::{Millis, Now, TableIndex};
+use quorate_base::ids::{Now, TableIndex};
 use quorate_batch::machine::StateMachine;
-use quorate_store::tables::{EXPIRED_NOTED_MAX, Tables};
+use quorate_store::tables::{EXPIRED_NOTED_MAX, FIELDS_EXPIRED_MAX, Tables};
+use std::collections::VecDeque;
 
 /// The number of hash table cells scanned by one step. A step finds at most this many expired
 /// items, so the list of expired keys cannot overflow.
@@ -16,6 +17,8 @@ const _: () = assert!(STEP_CELLS <= EXPIRED_NOTED_MAX);
 pub(crate) struct Sweep {
     table: TableIndex,
     cursor: u64,
+    /// The keys that the latest scan has found, and that no step has finished with.
+    due: VecDeque<(TableIndex, Vec<u8>)>,
 }
 
 impl Sweep {
@@ -26,7 +29,10 @@ impl Sweep {
     }
 
     /// Runs one step of active expiry on a leader, skipping locked keys. Returns the number of
-    /// removals, or `None` if no key can expire or the backlog is too long.
+    /// removed keys and hash fields, or `None` if no key can expire or the backlog is too long.
+    ///
+    /// A field counts as much as a key, and a step ends after [`STEP_CELLS`] removals. A hash with
+    /// 500,000 expired fields therefore takes 489 steps, and the worker serves clients in between.
     pub(crate) fn expire<M: StateMachine>(
         &mut self,
         local: &mut LocalReplica<M>,
@@ -36,10 +42,22 @@ impl Sweep {
         if local.has_long_backlog() || local.replica.tables().expiry.is_held() {
             return None;
         }
-        let timestamp = self.step(local, false, now)?;
-        let expired = local.replica.engine.expired().into_iter().flatten();
-        let unlocked = expired.filter(|(table, key)| !locks.is_locked(*table, key));
-        Some(unlocked.map(|(table, key)| local.expire(table, &key, timestamp)).sum())
+        if self.due.is_empty() {
+            self.due = self.scan(local, false, now)?.into();
+        }
+        let (timestamp, mut removed) = (local.timestamp(now), 0);
+        while removed < STEP_CELLS
+            && let Some((table, key)) = self.due.pop_front()
+        {
+            let size = local.replica.tables().removal_size(table, &key, timestamp);
+            if size > 0 && !locks.is_locked(table, &key) && local.expire(table, &key, timestamp) {
+                removed += size;
+                if size == FIELDS_EXPIRED_MAX {
+                    self.due.push_front((table, key));
+                }
+            }
+        }
+        Some(removed)
     }
 
     /// Scans the next part of the eventual tables and returns the deleted or expired keys that it
@@ -49,7 +67,7 @@ impl Sweep {
         local: &mut LocalReplica<M>,
         now: Now,
     ) -> Vec<(TableIndex, Vec<u8>)> {
-        self.step(local, true, now).and_then(|_| local.replica.engine.expired()).unwrap_or_default()
+        self.scan(local, true, now).unwrap_or_default()
     }
 
     /// Returns whether the last step reached the end of its table.
@@ -57,14 +75,14 @@ impl Sweep {
         self.cursor == 0
     }
 
-    /// Scans the next cells of the eventual or the other tables, and leaves the expired keys in the
-    /// replica. Returns the scan's timestamp, or `None` if no such table has expiring keys.
-    fn step<M: StateMachine>(
+    /// Scans the next cells of the eventual or the other tables. Returns the expired keys, or
+    /// `None` if no such table has expiring keys.
+    fn scan<M: StateMachine>(
         &mut self,
         local: &mut LocalReplica<M>,
         is_eventual: bool,
         now: Now,
-    ) -> Option<Millis> {
+    ) -> Option<Vec<(TableIndex, Vec<u8>)>> {
         let tables = local.replica.tables();
         let is_scanned = |table: &TableIndex| {
             tables.keyspace.volatile(*table) > 0 && tables.rule(*table).is_some() == is_eventual
@@ -72,11 +90,11 @@ impl Sweep {
         if !is_scanned(&self.table) || self.cursor == 0 {
             let next = self.table.index() + 1;
             let table = TableIndex::all().chain(TableIndex::all()).skip(next).find(is_scanned)?;
-            *self = Sweep { table, cursor: 0 };
+            (self.table, self.cursor) = (table, 0);
         }
         let timestamp = local.timestamp(now);
         local.replica.engine.clear_expired();
         self.cursor = local.replica.engine.sweep(self.table, self.cursor, STEP_CELLS, timestamp);
-        Some(timestamp)
+        Some(local.replica.engine.expired().unwrap_or_default())
     }
 }

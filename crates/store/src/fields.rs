@@ -30,11 +30,12 @@ mod tree;
 
 use crate::key::KeyHasher;
 use block::StoredField;
+use quorate_base::error::Damaged;
 use quorate_base::ids::Millis;
 use quorate_base::random::Random;
 use smallvec::SmallVec;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use tree::HashTree;
 
 /// A field of a hash.
@@ -81,17 +82,17 @@ impl<'a> From<StoredField<'a>> for Field<'a> {
 #[derive(Clone)]
 pub struct Fields {
     tree: HashTree<2>,
-    live_hint: LiveRegionHint,
+    live_hint: LiveBlockHint,
 }
 
-/// The index of the region in which an unexpired field was last found. The next search starts
-/// there, because earlier regions may contain millions of expired fields.
+/// The hash prefix of the block in which an unexpired field was last found. The next search starts
+/// there, because earlier blocks may contain millions of expired fields.
 #[derive(Default)]
-struct LiveRegionHint(AtomicUsize);
+struct LiveBlockHint(AtomicU32);
 
-impl Clone for LiveRegionHint {
-    fn clone(&self) -> LiveRegionHint {
-        LiveRegionHint(self.0.load(Ordering::Relaxed).into())
+impl Clone for LiveBlockHint {
+    fn clone(&self) -> LiveBlockHint {
+        LiveBlockHint(self.0.load(Ordering::Relaxed).into())
     }
 }
 
@@ -99,7 +100,7 @@ impl Fields {
     /// Creates an empty hash. The hasher's seed must be kept secret, or clients could craft
     /// colliding fields.
     pub fn new(hasher: KeyHasher) -> Fields {
-        Fields { tree: HashTree::new(hasher), live_hint: LiveRegionHint::default() }
+        Fields { tree: HashTree::new(hasher), live_hint: LiveBlockHint::default() }
     }
 
     /// Returns the number of fields, including expired ones that have not been removed yet.
@@ -176,8 +177,8 @@ impl Fields {
     /// Returns whether any field is unexpired at `now`.
     pub(crate) fn has_live(&self, now: Millis) -> bool {
         let last = self.live_hint.0.load(Ordering::Relaxed);
-        let found = self.tree.find_live_region(last, now);
-        let found = found.or_else(|| self.tree.find_live_region(0, now).filter(|_| last > 0));
+        let found = self.tree.find_live_block(last, now);
+        let found = found.or_else(|| self.tree.find_live_block(0, now).filter(|_| last > 0));
         self.live_hint.0.store(found.unwrap_or(0), Ordering::Relaxed);
         found.is_some()
     }
@@ -206,7 +207,7 @@ impl Fields {
 
     /// Inserts the fields of a serialised piece. Fails on invalid input, possibly after inserting
     /// some fields.
-    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), Damaged> {
         while !piece.is_empty() {
             let name = take_number(&mut piece)?;
             let name = take_bytes(&mut piece, name)?;
@@ -215,7 +216,7 @@ impl Fields {
             let value = take_bytes(&mut piece, value >> 1)?;
             let expires = if expires { Some(take_expiry(&mut piece)?) } else { None };
             if !self.insert(name, value, expires) {
-                return Err("duplicate field");
+                return Err("duplicate field".into());
             }
         }
         Ok(())
@@ -308,11 +309,11 @@ impl MemberSet {
 
     /// Inserts the members of a serialised piece. Fails on invalid input, possibly after inserting
     /// some members.
-    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), Damaged> {
         while !piece.is_empty() {
             let member = take_number(&mut piece)?;
             if !self.insert(take_bytes(&mut piece, member)?) {
-                return Err("duplicate member");
+                return Err("duplicate member".into());
             }
         }
         Ok(())
@@ -401,24 +402,24 @@ fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn take_number(piece: &mut &[u8]) -> Result<u64, &'static str> {
+fn take_number(piece: &mut &[u8]) -> Result<u64, Damaged> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let (&byte, rest) = piece.split_first().ok_or("unterminated length")?;
         *piece = rest;
         let bits = u64::from(byte & 0x7f);
         if bits << shift >> shift != bits || byte == 0 && shift > 0 {
-            return Err("invalid length");
+            return Err("invalid length".into());
         }
         number |= bits << shift;
         if byte < 0x80 {
             return Ok(number);
         }
     }
-    Err("unterminated length")
+    Err("unterminated length".into())
 }
 
-fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static str> {
+fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], Damaged> {
     let len = usize::try_from(len).unwrap_or(usize::MAX);
     let (bytes, rest) = piece.split_at_checked(len).ok_or("truncated element")?;
     *piece = rest;
@@ -428,11 +429,11 @@ fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static s
 /// The maximum expiry time of a field. It is limited to 46 bits, as in Redis.
 pub const EXPIRY_MAX: Millis = Millis((1 << 46) - 1);
 
-fn take_expiry(piece: &mut &[u8]) -> Result<Millis, &'static str> {
+fn take_expiry(piece: &mut &[u8]) -> Result<Millis, Damaged> {
     let (&bytes, rest) = piece.split_first_chunk().ok_or("truncated expiry")?;
     *piece = rest;
     let expires = Millis(u64::from_le_bytes(bytes));
-    if expires == block::NEVER { Err("invalid expiry") } else { Ok(expires.min(EXPIRY_MAX)) }
+    if expires == block::NEVER { Err("invalid expiry".into()) } else { Ok(expires.min(EXPIRY_MAX)) }
 }
 
 #[cfg(test)]

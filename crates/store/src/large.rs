@@ -15,6 +15,7 @@ use crate::key::KeyHasher;
 use crate::long_list::LongList;
 use crate::sorted::SortedSet;
 use crate::stream::Stream;
+use quorate_base::error::Damaged;
 
 /// A large collection.
 #[derive(Clone)]
@@ -102,7 +103,7 @@ impl Large {
     /// # Errors
     /// Fails if `piece` is not valid output of [`Large::piece`], or repeats a field or member that
     /// is already present.
-    pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, piece: &[u8]) -> Result<(), Damaged> {
         each!(self, collection => collection.take(piece))
     }
 
@@ -132,7 +133,7 @@ impl Large {
     /// # Errors
     /// Fails if `piece` is not valid output of [`Large::piece`], or if the collection is a list or
     /// stream. The collection is then unchanged.
-    pub fn merge(&mut self, piece: &[u8], hasher: KeyHasher) -> Result<(), &'static str> {
+    pub fn merge(&mut self, piece: &[u8], hasher: KeyHasher) -> Result<(), Damaged> {
         let mut part = Large::new(self.encoding(), hasher).ok_or("not a large collection")?;
         part.take(piece)?;
         match (self, &part) {
@@ -145,7 +146,7 @@ impl Large {
             (Large::SortedSet(members), Large::SortedSet(part)) => part.iter().for_each(|entry| {
                 members.insert(entry.member, entry.score);
             }),
-            _ => return Err("unexpected positioned piece"),
+            _ => return Err("unexpected positioned piece".into()),
         }
         Ok(())
     }
@@ -180,7 +181,7 @@ impl Large {
         encoding: Encoding,
         hasher: KeyHasher,
         mut content: &[u8],
-    ) -> Result<Large, &'static str> {
+    ) -> Result<Large, Damaged> {
         const CUT: &str = "truncated large collection";
         let mut large = Large::new(encoding, hasher).ok_or("not a large collection")?;
         while !content.is_empty() {

@@ -25,6 +25,7 @@ mod tree;
 use crate::SMALL_BLOCKS;
 use crate::packed::{Element, EntryRun, Iter};
 use block::ListBlock;
+use quorate_base::error::Damaged;
 use std::iter::FusedIterator;
 use std::ops::Range;
 use tree::BlockTree;
@@ -364,7 +365,7 @@ impl LongList {
 
     /// Appends the elements of a serialised piece. Rejects bytes that [`LongList::piece`] could not
     /// have produced.
-    pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, piece: &[u8]) -> Result<(), Damaged> {
         let mut entries = EntryRun::checked(piece)?;
         while !entries.is_empty() {
             let room = BLOCK_BYTES.saturating_sub(self.tail.used());

@@ -58,6 +58,7 @@ use crate::number::parse_int;
 pub(crate) use entry::ELEMENT_BYTES_MAX;
 pub use entry::{DIGITS_MAX, Digits, Element, Text};
 use entry::{EntryForm, entry, entry_end, entry_equals, entry_start};
+use quorate_base::error::Damaged;
 pub(crate) use run::EntryRun;
 use std::fmt;
 use std::ops::Range;
@@ -615,25 +616,25 @@ fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, room: usize) -> &mut [
 }
 
 /// Validates that `bytes` is a canonically encoded packed list.
-pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
+pub fn check(bytes: &[u8]) -> Result<(), Damaged> {
     check_entries(bytes, |_, form| check_element(form))
 }
 
 /// Validates that `bytes` is a canonically encoded packed set without duplicate members.
-pub(crate) fn check_set(bytes: &[u8]) -> Result<(), &'static str> {
+pub(crate) fn check_set(bytes: &[u8]) -> Result<(), Damaged> {
     check(bytes)?;
     check_distinct(Packed::new(bytes).iter())
 }
 
 /// Validates that `bytes` is a canonically encoded packed hash: complete pairs with distinct keys.
-pub(crate) fn check_pairs(bytes: &[u8]) -> Result<(), &'static str> {
+pub(crate) fn check_pairs(bytes: &[u8]) -> Result<(), Damaged> {
     check(bytes)?;
     check_even(bytes)?;
     check_distinct(Packed::new(bytes).pairs().map(|(key, _)| key))
 }
 
 /// Validates that `bytes` is a correctly ordered packed sorted set.
-pub fn check_scores(bytes: &[u8]) -> Result<(), &'static str> {
+pub fn check_scores(bytes: &[u8]) -> Result<(), Damaged> {
     check_entries(bytes, |index, form| {
         if index.is_multiple_of(2) { check_element(form) } else { check_score(form) }
     })?;
@@ -642,7 +643,7 @@ pub fn check_scores(bytes: &[u8]) -> Result<(), &'static str> {
     check_distinct(scores.clone().map(|(member, _)| member))?;
     for ((member, score), (next, above)) in scores.clone().zip(scores.skip(1)) {
         if score > above || (score == above && member.cmp_bytes(next).is_gt()) {
-            return Err("members out of order");
+            return Err("members out of order".into());
         }
     }
     Ok(())
@@ -652,10 +653,10 @@ pub fn check_scores(bytes: &[u8]) -> Result<(), &'static str> {
 /// validate the content.
 fn check_entries<'a>(
     bytes: &'a [u8],
-    check: impl Fn(usize, EntryForm<'a>) -> Result<(), &'static str>,
-) -> Result<(), &'static str> {
+    check: impl Fn(usize, EntryForm<'a>) -> Result<(), Damaged>,
+) -> Result<(), Damaged> {
     if bytes.len() < HEADER {
-        return Err("missing entry count");
+        return Err("missing entry count".into());
     }
     let mut at = HEADER;
     for index in 0..Packed::new(bytes).len() {
@@ -663,51 +664,57 @@ fn check_entries<'a>(
         check(index, form)?;
         at = end;
     }
-    if at == bytes.len() { Ok(()) } else { Err("trailing bytes after the last entry") }
+    if at == bytes.len() { Ok(()) } else { Err("trailing bytes after the last entry".into()) }
 }
 
 /// Validates the framing of the entry at offset `at`, but not its content. Returns the element and
 /// the entry's end offset.
-fn check_entry(bytes: &[u8], at: usize) -> Result<(EntryForm<'_>, usize), &'static str> {
+fn check_entry(bytes: &[u8], at: usize) -> Result<(EntryForm<'_>, usize), Damaged> {
     let end = entry_end(bytes, at)?;
     let form = entry(bytes, at, end);
     if form.marker() != bytes[at] {
-        return Err("overlong number encoding");
+        return Err("overlong number encoding".into());
     }
     if entry_start(bytes, end) != Some(at) {
-        return Err("entry header and trailer differ");
+        return Err("entry header and trailer differ".into());
     }
     Ok((form, end))
 }
 
-fn check_even(bytes: &[u8]) -> Result<(), &'static str> {
+fn check_even(bytes: &[u8]) -> Result<(), Damaged> {
     let even = Packed::new(bytes).len().is_multiple_of(2);
-    if even { Ok(()) } else { Err("incomplete pair") }
+    if even { Ok(()) } else { Err("incomplete pair".into()) }
 }
 
 /// Validates that the elements are distinct by sorting them. With pairwise comparison, a peer's
 /// input could force two billion comparisons.
-fn check_distinct<'a>(elements: impl Iterator<Item = Element<'a>>) -> Result<(), &'static str> {
+fn check_distinct<'a>(elements: impl Iterator<Item = Element<'a>>) -> Result<(), Damaged> {
     let mut forms: Vec<EntryForm<'_>> = elements.map(|element| element.0).collect();
     forms.sort_unstable();
     let distinct = forms.windows(2).all(|two| two[0] != two[1]);
-    if distinct { Ok(()) } else { Err("duplicate element") }
+    if distinct { Ok(()) } else { Err("duplicate element".into()) }
 }
 
-fn check_element(form: EntryForm<'_>) -> Result<(), &'static str> {
+fn check_element(form: EntryForm<'_>) -> Result<(), Damaged> {
     match form {
-        EntryForm::Bytes(bytes) if bytes.len() > ELEMENT_BYTES_MAX => Err("element too long"),
-        EntryForm::Bytes(bytes) if parse_int(bytes).is_some() => Err("integer encoded as text"),
-        EntryForm::Float(_) => Err("score in place of an element"),
+        EntryForm::Bytes(bytes) if bytes.len() > ELEMENT_BYTES_MAX => {
+            Err("element too long".into())
+        }
+        EntryForm::Bytes(bytes) if parse_int(bytes).is_some() => {
+            Err("integer encoded as text".into())
+        }
+        EntryForm::Float(_) => Err("score in place of an element".into()),
         EntryForm::Bytes(_) | EntryForm::Integer(_) => Ok(()),
     }
 }
 
-fn check_score(form: EntryForm<'_>) -> Result<(), &'static str> {
+fn check_score(form: EntryForm<'_>) -> Result<(), Damaged> {
     match Element(form).score() {
-        None => Err("bytes in place of a score"),
-        Some(score) if score.is_nan() => Err("score is NaN"),
-        Some(score) if Element::from_score(score).0 != form => Err("non-canonical score encoding"),
+        None => Err("bytes in place of a score".into()),
+        Some(score) if score.is_nan() => Err("score is NaN".into()),
+        Some(score) if Element::from_score(score).0 != form => {
+            Err("non-canonical score encoding".into())
+        }
         Some(_) => Ok(()),
     }
 }

@@ -264,7 +264,7 @@ struct ItemHead {
 impl ItemHead {
     /// Decodes the header at the start of `bytes`, and returns it with the remaining bytes.
     #[inline]
-    fn read(bytes: &[u8]) -> Result<(ItemHead, &[u8]), &'static str> {
+    fn read(bytes: &[u8]) -> Result<(ItemHead, &[u8]), Damaged> {
         const MALFORMED: &str = "malformed item";
         let (&[k0, k1, k2, flags, v0, v1, v2, v3, u0, u1, u2, u3], mut rest) =
             bytes.split_first_chunk::<ITEM_BYTES>().ok_or(MALFORMED)?;
@@ -277,11 +277,11 @@ impl ItemHead {
             rest = behind;
         }
         if flags & METADATA != 0 {
-            return Err("item metadata is not supported by this version");
+            return Err("item metadata is not supported by this version".into());
         }
         let value = u32::from_le_bytes([v0, v1, v2, v3]) as usize;
         if value > VALUE_BYTES_MAX {
-            return Err("value exceeds the maximum length");
+            return Err("value exceeds the maximum length".into());
         }
         let head = ItemHead {
             key: u32::from_le_bytes([k0, k1, k2, 0]) as usize,
@@ -308,7 +308,7 @@ pub struct UnreadableKey {
     /// The key.
     pub key: Vec<u8>,
     /// The decoder's error.
-    pub problem: &'static str,
+    pub problem: Damaged,
 }
 
 impl fmt::Display for UnreadableKey {
@@ -339,7 +339,7 @@ struct OpenItem {
     large: Option<Large>,
     /// This item's first decoding error. Its remaining pages are skipped, and its key is reported
     /// as unreadable.
-    decoded: Result<(), &'static str>,
+    decoded: Result<(), Damaged>,
 }
 
 impl PagesReader {
@@ -417,7 +417,9 @@ impl PagesReader {
         let open = self.open.get_mut(&table).ok_or("page without an item")?;
         if let Some(large) = &mut open.large {
             let (more, piece) = page.split_first().ok_or("empty page")?;
-            open.decoded = open.decoded.and_then(|()| large.take(piece));
+            if open.decoded.is_ok() {
+                open.decoded = large.take(piece);
+            }
             if *more != 0 {
                 return Ok(());
             }

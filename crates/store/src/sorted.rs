@@ -63,6 +63,7 @@ use crate::key::KeyHasher;
 use index::{Index, fingerprint};
 pub(crate) use leaf::ScoredMember;
 use leaf::{OrderBoundary, Tie};
+use quorate_base::error::Damaged;
 use std::iter::FusedIterator;
 use std::ops::{Bound, Range};
 use tree::{LeafPosition, Tree};
@@ -334,15 +335,15 @@ impl SortedSet {
     /// Inserts the entries of a serialised piece. Rejects duplicate members and bytes that
     /// [`SortedSet::piece`] could not have produced. On error, some entries may already have been
     /// inserted.
-    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, mut piece: &[u8]) -> Result<(), Damaged> {
         let mut last: Option<ScoredMember<'_>> = None;
         while !piece.is_empty() {
             let entry = piece::get(&mut piece).ok_or("a piece of a sorted set is damaged")?;
             if last.is_some_and(|last| last.order(&entry).is_ge()) {
-                return Err("a piece of a sorted set is out of order");
+                return Err("a piece of a sorted set is out of order".into());
             }
             if self.insert(entry.member, entry.score).is_some() {
-                return Err("duplicate member in a sorted set");
+                return Err("duplicate member in a sorted set".into());
             }
             last = Some(entry);
         }

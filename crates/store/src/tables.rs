@@ -51,7 +51,7 @@ use crate::waiters::WaitTarget;
 pub use accesses::{AccessTracker, TrackedTables};
 pub use backup::{BackupStarted, Backups};
 use eventual::EventualReplica;
-pub use expiry::{EXPIRED_NOTED_MAX, Expiries, ExpiryTracker};
+pub use expiry::{EXPIRED_NOTED_MAX, Expiries, ExpiryTracker, FIELDS_EXPIRED_MAX};
 use garbage::Garbage;
 pub use keyspace::Keyspace;
 pub use observers::Observers;
@@ -664,17 +664,12 @@ impl Tables {
         true
     }
 
-    /// Returns how many calls to [`Tables::expire`] are needed to remove everything in the key that
-    /// is expired at `now`, up to the limit for one cycle. Only a large hash needs more than one
-    /// call.
-    pub fn expiry_steps(&self, table: TableIndex, key: &[u8], now: Millis) -> usize {
-        self.stored(table, key).map_or(1, |item| expiry::removal_steps(item, now))
-    }
-
-    /// Returns whether the key is stored, and the key or one of its hash fields is expired at
-    /// `moment`. Has no side effects.
-    pub fn was_expired(&self, table: TableIndex, key: &[u8], moment: Millis) -> bool {
-        self.stored(table, key).is_some_and(|item| item.is_due(self.expiry.time(moment)))
+    /// Returns the work of the next [`Tables::expire`] at `now`: 0 if nothing has expired, 1 for a
+    /// key, and at most [`FIELDS_EXPIRED_MAX`] for the fields of a hash.
+    pub fn removal_size(&self, table: TableIndex, key: &[u8], now: Millis) -> usize {
+        let now = self.expiry.time(now);
+        let due = self.stored(table, key).filter(|item| item.is_due(now));
+        due.map_or(0, |item| expiry::removal_size(item, now))
     }
 
     /// Returns when one key may next expire after `now`, and whether the key or one of its fields
@@ -704,6 +699,10 @@ impl Tables {
 impl Tables {
     /// Adds a watcher to the key and returns the key's version, or `None` if the node has no memory
     /// for it.
+    ///
+    /// A hash with more than [`FIELDS_EXPIRED_MAX`] expired fields counts as changed until they are
+    /// removed, so this requests their removal. Redis also aborts `EXEC` when it removes expired
+    /// fields from a watched hash.
     pub fn watch(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<u64> {
         let watches = &mut self.observers.watches;
         if quorate_base::meter::is_critical() && watches.version(table, hash).is_none() {
@@ -713,7 +712,10 @@ impl Tables {
         let item = self.keyspace.item(table, hash, key);
         let has_expired =
             item.is_some_and(|item| item.is_due(time)) || watches.survivors(table, hash).is_some();
-        let survivors = has_expired.then(|| expiry::live_fields(item, time));
+        let survivors = has_expired.then(|| expiry::live_fields(item, time)).flatten();
+        if has_expired && survivors.is_none() {
+            self.expiry.record(table, key);
+        }
         Some(watches.watch(table, hash, survivors, self.now))
     }
 
@@ -726,13 +728,12 @@ impl Tables {
         now: Millis,
     ) -> bool {
         let (watches, hash) = (&self.observers.watches, self.keyspace.hasher.hash(key));
+        let (item, now) = (self.keyspace.item(table, hash, key), self.expiry.time(now));
         watches.version(table, hash) == Some(version)
             && match watches.survivors(table, hash) {
-                None => !self.was_expired(table, key, now),
+                None => !item.is_some_and(|item| item.is_due(now)),
                 Some(0) => true,
-                Some(fields) => {
-                    fields == expiry::live_fields(self.stored(table, key), self.expiry.time(now))
-                }
+                survivors => survivors == expiry::live_fields(item, now),
             }
     }
 

@@ -15,6 +15,7 @@ use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::packed::intset::{self, IntSet};
 use crate::packed::{self, Element, Packed};
+use quorate_base::error::Damaged;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 impl Encoding {
@@ -23,12 +24,12 @@ impl Encoding {
     ///
     /// # Errors
     /// Returns a description of the defect.
-    pub fn check(self, content: &[u8]) -> Result<(), &'static str> {
+    pub fn check(self, content: &[u8]) -> Result<(), Damaged> {
         match self {
             Encoding::Plain | Encoding::Float | Encoding::Raw => Ok(()),
             Encoding::Siblings | Encoding::Pieces => match Record::read_from(content) {
                 Some(_) => Ok(()),
-                None => Err("damaged record in an eventual table"),
+                None => Err("damaged record in an eventual table".into()),
             },
             Encoding::PackedHash => packed::check_pairs(content),
             Encoding::PackedList => packed::check(content),
@@ -222,7 +223,7 @@ impl ValueBuf {
         encoding: Encoding,
         content: &[u8],
         hasher: KeyHasher,
-    ) -> Result<ValueBuf, &'static str> {
+    ) -> Result<ValueBuf, Damaged> {
         if encoding.is_large() {
             return Ok(ValueBuf::Large(Box::new(Large::read_whole(encoding, hasher, content)?)));
         }

@@ -1,5 +1,6 @@
 //! A transaction evaluates expiry, and counts TTLs, at one timestamp on all of its partitions.
 
+use crate::machine::Condition;
 use crate::scripted::{Client, Setup, ms};
 
 /// Reads two keys together in one of four ways, and returns whether they exist. Fails if only one
@@ -51,5 +52,48 @@ fn keys_that_a_script_finds_late_share_its_timestamp() {
             let [one, other] = [&a, &b].map(|key| client.call(&format!("PEXPIRETIME {key}")));
             assert_eq!(one.parse::<u64>().unwrap().to_string(), other);
         }
+    });
+}
+
+/// The log already shows that the hash has expired fields, but not that `late` is among them. A new
+/// leader with a slower clock could show `late` again.
+#[test]
+fn read_across_partitions_shows_a_further_field_as_expired_only_once_that_is_logged() {
+    Setup::new().run(|cluster| {
+        let (hash, other) = (cluster.key_on(1, "hash"), cluster.key_on(2, "other"));
+        let (hash, clock) = (format!("{{{hash}}}"), format!("{{{hash}}}clock"));
+        (1..=3).for_each(|id| assert_eq!(cluster.call(id, "DEBUG SET-ACTIVE-EXPIRE 0"), "OK"));
+        let mut client = cluster.connect(1);
+        client.pipeline(&[
+            format!("HSET {hash} kept 1 early 1 late 1"),
+            format!("HPEXPIRE {hash} 100 FIELDS 1 early"),
+            format!("HPEXPIRE {hash} 400 FIELDS 1 late"),
+        ]);
+        cluster.advance(ms(200));
+        assert_eq!(client.call(&format!("SET {clock} 1")), "OK");
+        cluster.advance(ms(300));
+        (1..=3).for_each(|id| cluster.impose(id, Condition::HungDisk));
+        // Other reads do not need the log.
+        assert_eq!(client.exec(&[&clock, &other].map(|key| format!("EXISTS {key}"))), "[1 0]");
+        client.pipeline(&["MULTI", &format!("HEXISTS {hash} late"), &format!("EXISTS {other}")]);
+        client.send("EXEC");
+        assert_eq!(client.reply_within(ms(100)), None);
+        (1..=3).for_each(|id| cluster.lift(id, Condition::HungDisk));
+        assert_eq!(client.reply(), "[0 0]");
+    });
+}
+
+#[test]
+fn read_across_partitions_finishes_while_a_field_expires_every_millisecond() {
+    Setup::new().run(|cluster| {
+        let (hash, other) = (cluster.key_on(1, "hash"), cluster.key_on(2, "other"));
+        let mut client = cluster.connect(1);
+        let script =
+            "for n = 1, 3000 do redis.call('hsetex', KEYS[1], 'px', n, 'fields', 1, n, 1) end";
+        assert_eq!(client.call_words(&["EVAL", script, "1", &hash]), "nil");
+        cluster.advance(ms(200));
+        let begun = cluster.now();
+        assert_eq!(client.call(&format!("EXISTS {hash} {other}")), "1");
+        assert!(cluster.now() - begun < ms(200), "the read took {:?}", cluster.now() - begun);
     });
 }

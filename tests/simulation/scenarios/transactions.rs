@@ -152,22 +152,27 @@ fn watched_hash_with_an_expired_field_notices_a_further_expiry() {
     }
 }
 
-/// One step of expiry removes at most 1,024 fields.
+/// `WATCH` counts at most 1,024 expired fields. If there are more, it removes that many.
 #[test]
-fn fields_that_expired_before_the_watch_do_not_abort_exec() {
+fn fields_that_expired_before_the_watch_cannot_starve_a_retry_loop() {
     Setup::new().run(|cluster| {
         let ([hash, other, _], mut client) = (three_keys(cluster), cluster.connect(1));
         (1..=3).for_each(|id| assert_eq!(cluster.call(id, "DEBUG SET-ACTIVE-EXPIRE 0"), "OK"));
-        let fields: String = (0..3_000).map(|field| format!(" {field}")).collect();
-        let pairs: String = (0..3_000).map(|field| format!(" {field} x")).collect();
-        for watched in [hash.clone(), format!("{hash} {other}")] {
-            client.values(&[
-                format!("HSET {hash} kept 1{pairs}"),
-                format!("HPEXPIRE {hash} 100 FIELDS 3000{fields}"),
-            ]);
-            cluster.advance(ms(300));
-            assert_eq!(client.call(&format!("WATCH {watched}")), "OK");
-            assert_eq!(multi(&mut client, &format!("HLEN {hash}")), "[1]", "{watched}");
+        for (count, attempts) in [(1_000, 1), (3_000, 3)] {
+            let fields: String = (0..count).map(|field| format!(" {field}")).collect();
+            let pairs: String = (0..count).map(|field| format!(" {field} x")).collect();
+            for watched in [hash.clone(), format!("{hash} {other}")] {
+                client.values(&[
+                    format!("HSET {hash} kept 1{pairs}"),
+                    format!("HPEXPIRE {hash} 100 FIELDS {count}{fields}"),
+                ]);
+                cluster.advance(ms(300));
+                let commits = (0..attempts).any(|_| {
+                    assert_eq!(client.call(&format!("WATCH {watched}")), "OK");
+                    multi(&mut client, &format!("HLEN {hash}")) == "[1]"
+                });
+                assert!(commits, "{count} fields, {watched}");
+            }
         }
     });
 }

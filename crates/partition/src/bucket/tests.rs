@@ -109,6 +109,39 @@ fn active_expiry_removes_a_bounded_number_of_keys_per_tick() {
 }
 
 #[test]
+fn active_expiry_removes_a_bounded_number_of_hash_fields_per_tick() {
+    const FIELDS: usize = 20_000;
+    let (mut bucket, _) = bucket();
+    let (table, names) = (TableIndex::default(), (0..16u8).map(|number| [number]));
+    let tables = bucket.partitions.iter_mut().next().unwrap().local.replica.tables_mut();
+    tables.begin(Millis(5), Access::Write);
+    for name in names.clone() {
+        let edited = tables.edit_hash(tables.key(table, &name), |hash| {
+            hash.set(b"stays", b"");
+            for field in 0..FIELDS {
+                hash.set_with_expiry(&field.to_le_bytes(), b"", Some(Millis(1000)));
+            }
+        });
+        edited.unwrap();
+    }
+    let stored = |bucket: &Bucket<Redis>| -> usize {
+        let tables = bucket.partitions().next().unwrap().replica().tables();
+        let fields =
+            |name: &[u8]| tables.keyspace.value_elements(table, tables.hasher().hash(name), name);
+        names.clone().map(|name| fields(&name)).sum()
+    };
+    let mut before = stored(&bucket);
+    assert_eq!(before, 16 * (FIELDS + 1));
+    for tick in 0..20 {
+        bucket.tick(at(1005 + tick), &mut Outbox::default());
+        let removed = before - stored(&bucket);
+        assert!(removed <= EXPIRE_SHARED_STEPS_MAX * 1024, "no tick does too much: {removed}");
+        before -= removed;
+    }
+    assert_eq!(before, 16);
+}
+
+#[test]
 fn key_expired_on_access_is_counted_once() {
     let (mut bucket, hasher) = bucket();
     run(&mut bucket, hasher, SET, &["key", "value", "PX", "10"], 5);

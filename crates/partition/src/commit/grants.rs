@@ -82,7 +82,7 @@ impl Leader {
 
     pub(super) fn grant<M: StateMachine>(
         &mut self,
-        lock: Box<Lock>,
+        mut lock: Box<Lock>,
         cx: &mut CommitContext<'_, M>,
     ) {
         let timestamp = self.grant_timestamp(&lock, cx);
@@ -128,13 +128,11 @@ impl Leader {
         });
         let Ok(replies) = replies else { return cx.reply(txn, exhausted) };
         let Ok(mut replies) = replies else { return cx.report_cost_limit(lock.txn) };
-        if let Some(mut expired) = cx.local.replica.engine.expired() {
-            // A key that another transaction's intent reads cannot be removed until that
-            // transaction finishes. Skip keys that the log already shows as expired.
-            let is_logged = cx.local.kind.has_log();
-            expired.retain(|(table, key)| {
-                !is_logged || !cx.local.replica.is_expired_in_log(*table, key)
-            });
+        // No later leader can issue a timestamp before the log's, so an expiry up to it is final.
+        let is_logged = cx.local.kind.has_log();
+        if let Some(expired) = cx.local.replica.engine.expired()
+            && (!is_logged || cx.local.replica.last_timestamp() < timestamp)
+        {
             for (table, key) in &expired {
                 let completion = match is_logged {
                     true => Completion::Grant(lock.txn),
@@ -152,8 +150,11 @@ impl Leader {
                 };
                 self.propose(mutation, completion, cx);
             }
-            if is_logged && !expired.is_empty() {
-                // The expiry must be logged before any client observes it.
+            if is_logged {
+                // The expiry must be logged before any client observes it. The keys are then read
+                // at the same timestamp. At a later one, a hash that loses a field every
+                // millisecond would have to wait for the log again and again.
+                lock.pinned = Some(timestamp);
                 self.when_applied(Deferred::Grant, lock, cx);
                 return;
             }

@@ -1,6 +1,7 @@
 //! Dots, which identify writes, and contexts, which are version vectors of dots.
 
 use crate::varint::{put_varint, take_varint};
+use quorate_base::error::Damaged;
 use quorate_base::ids::{Millis, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -149,10 +150,10 @@ impl From<Context> for ByteBuf {
 }
 
 impl TryFrom<ByteBuf> for Context {
-    type Error = &'static str;
+    type Error = Damaged;
 
-    fn try_from(bytes: ByteBuf) -> Result<Context, &'static str> {
-        Context::read(&mut &bytes[..]).ok_or("invalid version vector")
+    fn try_from(bytes: ByteBuf) -> Result<Context, Damaged> {
+        Context::read(&mut &bytes[..]).ok_or_else(|| "invalid version vector".into())
     }
 }
 

@@ -459,8 +459,8 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         self.len -= 1;
         self.body -= body as u32;
         if expires == Some(self.earliest_expiry) {
-            let earliest_expiry = self.iter().filter_map(|element| element.expires).min();
-            self.set_earliest_expiry(earliest_expiry.unwrap_or(NEVER));
+            let expiries = self.iter().filter_map(|element| element.expires);
+            self.set_earliest_expiry(least_of(expiries, self.earliest_expiry));
         }
         if self.used() * 4 < self.bytes.len() * 3 {
             self.resize(capacity_for(self.used()));
@@ -491,6 +491,19 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         to[len - body..].copy_from_slice(&self.bytes[self.bytes.len() - body..]);
         self.bytes = bytes;
     }
+}
+
+/// Returns the minimum of `all`. No timestamp may be less than `bound`, which lets the search stop
+/// early.
+pub(super) fn least_of(all: impl Iterator<Item = Millis>, bound: Millis) -> Millis {
+    let mut least = NEVER;
+    for moment in all {
+        least = least.min(moment);
+        if least == bound {
+            break;
+        }
+    }
+    least
 }
 
 /// Returns the number of body bytes used by a part with this length byte.

@@ -5,7 +5,7 @@
 //! oversized. This includes ascending hash order, which occurs when elements are copied from a scan
 //! of another collection.
 
-use super::block::{Block, BlockPosition, NEVER, StoredField, capacity_for};
+use super::block::{Block, BlockPosition, NEVER, StoredField, capacity_for, least_of};
 use crate::SMALL_BLOCKS;
 use crate::key::KeyHasher;
 use quorate_base::ids::Millis;
@@ -61,19 +61,6 @@ pub(super) fn update_minimum(
     }
 }
 
-/// Returns the minimum of `all`. No timestamp may be less than `bound`, which lets the search stop
-/// early.
-fn least_of(all: impl Iterator<Item = Millis>, bound: Millis) -> Millis {
-    let mut least = NEVER;
-    for moment in all {
-        least = least.min(moment);
-        if least == bound {
-            break;
-        }
-    }
-    least
-}
-
 /// A sequence of blocks in hash order.
 #[derive(Clone)]
 pub(super) struct Region<const COLUMNS: usize> {
@@ -120,6 +107,11 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
     #[inline]
     pub(super) fn blocks(&self) -> &[Block<COLUMNS>] {
         &self.blocks
+    }
+
+    /// Returns each block with the first hash prefix that it covers.
+    pub(super) fn blocks_with_starts(&self) -> impl Iterator<Item = (u32, &Block<COLUMNS>)> {
+        self.starts.iter().copied().zip(&self.blocks)
     }
 
     /// Returns the index of the block that covers the hash prefix `place`. `end` is the last prefix

@@ -280,17 +280,15 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
             })
     }
 
-    /// Returns the first region at or after index `from` that contains an unexpired element at
-    /// `now`.
-    pub(super) fn find_live_region(&self, from: usize, now: Millis) -> Option<usize> {
+    /// Searches the blocks for an element that is unexpired at `now`, starting with the block that
+    /// covers the hash prefix `from`. Returns the first prefix of the block that has one.
+    pub(super) fn find_live_block(&self, from: u32, now: Millis) -> Option<u32> {
         let is_live =
             |element: StoredField<'_>| element.expires.is_none_or(|expires| expires > now);
-        (from..self.regions.len()).find(|at| {
-            let mut blocks = self.regions[*at].blocks().iter();
-            blocks.any(|block| {
-                block.len() > 0 && block.earliest_expiry() > now || block.iter().any(is_live)
-            })
-        })
+        let (first, end) = self.region_at(from);
+        let skipped = self.regions.get(first)?.block_at(end, from);
+        let blocks = self.regions[first..].iter().flat_map(|region| region.blocks_with_starts());
+        blocks.skip(skipped).find_map(|(start, block)| block.iter().any(is_live).then_some(start))
     }
 
     /// Returns the elements that have expired at `now`.

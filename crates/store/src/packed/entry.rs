@@ -4,6 +4,7 @@
 //! widths, and the measuring of an entry from either end.
 
 use crate::number::parse_int;
+use quorate_base::error::Damaged;
 use std::cmp::Ordering;
 use std::ops::Deref;
 
@@ -293,7 +294,7 @@ const TRUNCATED: &str = "truncated entry";
 /// Returns the distance from an entry's first byte to its last. `length` reads the length field,
 /// given its width in bytes.
 #[inline(always)]
-fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, &'static str> {
+fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, Damaged> {
     // Most entries are short strings, so one comparison finds them.
     if (1..SMALL).contains(&mark) {
         return Ok(1 + usize::from(mark));
@@ -306,17 +307,17 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
         }
         INTEGER..=INTEGER_LAST => 1 + usize::from(mark - INTEGER) + 1,
         FLOAT => 1 + size_of::<u64>(),
-        _ => return Err("unknown entry tag"),
+        _ => return Err("unknown entry tag".into()),
     })
 }
 
 /// Returns the end offset of the entry that starts at `at`. Does not check the trailing marker or
 /// length.
 #[inline]
-pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, &'static str> {
+pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, Damaged> {
     let &mark = bytes.get(at).ok_or("fewer entries than the entry count")?;
     let span = span(mark, |width| bytes.get(at + 1..at + 1 + width).map(read_length))?;
-    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED) }
+    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED.into()) }
 }
 
 /// Returns the start offset of the entry that ends at `end`, or `None` if its leading and trailing

@@ -15,6 +15,7 @@
 
 use super::entry::read_integer;
 use super::resize_range;
+use quorate_base::error::Damaged;
 use std::cmp::Ordering;
 use std::ops::Range;
 
@@ -188,18 +189,18 @@ impl<'a> IntSetMut<'a> {
 }
 
 /// Validates that `bytes` is an encoded integer set. The width may be larger than necessary.
-pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
-    let [width, integers @ ..] = bytes else { return Err("missing integer width") };
+pub fn check(bytes: &[u8]) -> Result<(), Damaged> {
+    let [width, integers @ ..] = bytes else { return Err("missing integer width".into()) };
     if !matches!(width, 2 | 4 | 8) {
-        return Err("invalid integer width");
+        return Err("invalid integer width".into());
     }
     if !integers.len().is_multiple_of(usize::from(*width)) {
-        return Err("truncated integer");
+        return Err("truncated integer".into());
     }
     let set = IntSet::new(bytes);
     if set.iter().zip(set.iter().skip(1)).all(|(integer, next)| integer < next) {
         Ok(())
     } else {
-        Err("integers out of order")
+        Err("integers out of order".into())
     }
 }

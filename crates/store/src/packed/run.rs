@@ -3,6 +3,7 @@
 
 use super::entry::{entry_end, entry_start};
 use super::{Element, Iter, check_element, check_entry};
+use quorate_base::error::Damaged;
 use std::ops::Range;
 
 /// A borrowed sequence of entries whose count is stored by the owner of the bytes.
@@ -23,7 +24,7 @@ impl<'a> EntryRun<'a> {
     }
 
     /// Validates and wraps untrusted bytes. Fails unless every entry is canonically encoded.
-    pub(crate) fn checked(bytes: &'a [u8]) -> Result<EntryRun<'a>, &'static str> {
+    pub(crate) fn checked(bytes: &'a [u8]) -> Result<EntryRun<'a>, Damaged> {
         let (mut at, mut len) = (0, 0);
         while at < bytes.len() {
             let (form, end) = check_entry(bytes, at)?;

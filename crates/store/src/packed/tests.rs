@@ -623,14 +623,14 @@ fn validation_enforces_every_format_rule() {
         (entries(1, &[&float(1.5)]), "score in place of an element"),
     ];
     for (bytes, reason) in lists {
-        assert_eq!(check(bytes), Err(*reason), "{bytes:x?}");
+        assert_eq!(check(bytes), Err((*reason).into()), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
-    assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("incomplete pair"));
+    assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("incomplete pair".into()));
     let twice = entries(4, &[&[0x80], &[0x81], &[0x80], &[0x82]]);
     assert_eq!(check(&twice), Ok(()));
-    assert_eq!(check_set(&twice), Err("duplicate element"));
-    assert_eq!(check_pairs(&twice), Err("duplicate element"));
+    assert_eq!(check_set(&twice), Err("duplicate element".into()));
+    assert_eq!(check_pairs(&twice), Err("duplicate element".into()));
     let once = entries(4, &[&[0x80], &[0x82], &[0x81], &[0x82]]);
     assert_eq!(check_pairs(&once), Ok(()));
 
@@ -657,7 +657,7 @@ fn validation_enforces_every_format_rule() {
         (entries(4, &[&[0x81], &float(-0.0), &[0x80], &[0x80]]), "members out of order"),
     ];
     for (bytes, reason) in sets {
-        assert_eq!(check_scores(bytes), Err(*reason), "{bytes:x?}");
+        assert_eq!(check_scores(bytes), Err((*reason).into()), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
 
@@ -671,7 +671,7 @@ fn validation_enforces_every_format_rule() {
         (&[2, 1, 0, 255, 255], "integers out of order"),
     ];
     for (bytes, reason) in int_sets {
-        assert_eq!(intset::check(bytes), Err(*reason), "{bytes:x?}");
+        assert_eq!(intset::check(bytes), Err((*reason).into()), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
     assert_eq!(intset::check(&[8]), Ok(()));

@@ -25,6 +25,7 @@ use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};
 use crate::memory::class;
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint, varint_len};
+use quorate_base::error::Damaged;
 
 /// The maximum number of entries ever appended to a block, including deleted ones.
 pub(super) const ENTRIES_MAX: u16 = 100;
@@ -287,7 +288,7 @@ impl EntryBlock {
     }
 
     /// Decodes and consumes a block that [`EntryBlock::put`] wrote. Rejects invalid input.
-    pub(super) fn take(bytes: &mut &[u8]) -> Result<EntryBlock, &'static str> {
+    pub(super) fn take(bytes: &mut &[u8]) -> Result<EntryBlock, Damaged> {
         let cut = "truncated block";
         let first = EntryId::take(bytes).ok_or(cut)?;
         let last = EntryId::take(bytes).ok_or(cut)?;
@@ -304,45 +305,45 @@ impl EntryBlock {
     }
 
     /// Validates that appends and removals could have produced this block.
-    fn verify(&self) -> Result<(), &'static str> {
+    fn verify(&self) -> Result<(), Damaged> {
         let (mut own, mut entries) = self
             .bytes
             .split_at_checked(usize::from(self.names))
             .ok_or("block is shorter than its field names")?;
         let number = take_varint(&mut own).ok_or("block has no field names")?;
         if !(0..number).all(|_| take_bytes(&mut own).is_some()) || !own.is_empty() {
-            return Err("field names have the wrong length");
+            return Err("field names have the wrong length".into());
         }
         if usize::from(self.names) > NAMES_MAX {
-            return Err("too many field names in a block");
+            return Err("too many field names in a block".into());
         }
         let count = self.live.checked_add(self.removed).ok_or("too many entries in a block")?;
         if self.live == 0 || count > ENTRIES_MAX {
-            return Err("invalid entry count in a block");
+            return Err("invalid entry count in a block".into());
         }
         let mut before = None;
         for _ in 0..self.live {
             let id = check_entry(self.first, number, &mut entries)?;
             if before.is_some_and(|before| id <= before) {
-                return Err("entries out of order");
+                return Err("entries out of order".into());
             }
             before = Some(id);
         }
         if !entries.is_empty() {
-            return Err("trailing bytes after the last entry");
+            return Err("trailing bytes after the last entry".into());
         }
         let gone = usize::from(self.removed);
         let whole =
             before == Some(self.last) && self.iter().next().map(|e| e.id) == Some(self.first);
         if before.is_some_and(|before| before > self.last) || (gone == 0 && !whole) {
-            return Err("block ids do not match its entries");
+            return Err("block ids do not match its entries".into());
         }
         Ok(())
     }
 }
 
 /// Validates and consumes the first encoded entry in `entries`, and returns its id.
-fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryId, &'static str> {
+fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryId, Damaged> {
     let cut = "truncated entry";
     let ms = take_varint(entries).ok_or(cut)?;
     let head = take_varint(entries).ok_or(cut)?;
@@ -363,7 +364,7 @@ fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryI
         let name = common || take_bytes(&mut body).is_some();
         let value = field == fields || take_bytes(&mut body).is_some();
         if !name || !value {
-            return Err("entry is shorter than its fields");
+            return Err("entry is shorter than its fields".into());
         }
     }
     Ok(id)

@@ -3,6 +3,7 @@
 use super::block::{BlockEntries, BlockSize, EntryBlock};
 use super::tree::SharedTree;
 use super::{COUNTER_MAX, EntryId, StreamEntry, increment};
+use quorate_base::error::Damaged;
 
 /// A stream's entries, and the ids and counters that outlive deleted entries.
 #[derive(Clone, Default)]
@@ -253,11 +254,11 @@ impl EntryLog {
     }
 
     /// Appends a decoded block. Fails if its ids are out of order.
-    pub(super) fn push(&mut self, block: EntryBlock) -> Result<(), &'static str> {
+    pub(super) fn push(&mut self, block: EntryBlock) -> Result<(), Damaged> {
         let after = self.last().is_none_or(|last| last.id < block.first_id());
         let last = block.iter().last().map(|entry| entry.id);
         if !after || last > Some(self.last) || block.first_id() == EntryId::MIN {
-            return Err("entries out of order");
+            return Err("entries out of order".into());
         }
         self.len += block.live();
         // The counter comes from the input too, and must not be below the length.

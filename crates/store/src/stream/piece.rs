@@ -20,6 +20,7 @@ use super::block::EntryBlock;
 use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name};
 use super::{COUNTER_MAX, EntryId, Stream};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
+use quorate_base::error::Damaged;
 use quorate_base::ids::Millis;
 
 /// The number of low bits of a piece position that store the block's position in its tree. The high
@@ -180,7 +181,7 @@ impl Stream {
 
     /// Decodes a piece into the stream. Pieces must be applied in order, starting with a new
     /// stream. Rejects invalid or out-of-order pieces, after which the stream must be discarded.
-    pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
+    pub fn take(&mut self, piece: &[u8]) -> Result<(), Damaged> {
         let mut rest = piece;
         while !rest.is_empty() {
             let mark = take_varint(&mut rest).ok_or(TRUNCATED)?;
@@ -189,7 +190,7 @@ impl Stream {
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
                 GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
-                        return Err("consumer groups after entries");
+                        return Err("consumer groups after entries".into());
                     }
                     let groups = self.groups.as_deref_mut().ok_or("unexpected consumer groups")?;
                     match mark {
@@ -198,15 +199,15 @@ impl Stream {
                         _ => groups.take_consumers(&mut rest)?,
                     }
                 }
-                _ => return Err("unknown part kind"),
+                _ => return Err("unknown part kind".into()),
             }
         }
         Ok(())
     }
 
-    fn take_metadata(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_metadata(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         if !self.log.is_empty() || self.log.last_id() != EntryId::MIN || self.groups.is_some() {
-            return Err("duplicate stream header");
+            return Err("duplicate stream header".into());
         }
         let last = EntryId::take(rest).ok_or(TRUNCATED)?;
         let removed = EntryId::take(rest).ok_or(TRUNCATED)?;
@@ -219,33 +220,33 @@ impl Stream {
 }
 
 impl Groups {
-    fn take_groups(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_groups(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
         (0..rows).try_for_each(|_| self.take_group(rest))
     }
 
-    fn take_consumers(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_consumers(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
         (0..rows).try_for_each(|_| self.take_consumer(rest))
     }
 
-    fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let last = EntryId::take(rest).ok_or(TRUNCATED)?;
         let read = match (take_varint(rest).ok_or(TRUNCATED)?, take_varint(rest).ok_or(TRUNCATED)?)
         {
             (0, 0) => None,
             (1, read) => Some(read.min(COUNTER_MAX)),
-            _ => return Err("inconsistent read counter of a group"),
+            _ => return Err("inconsistent read counter of a group".into()),
         };
         if self.groups.last().is_some_and(|(last, _)| **last >= *name) {
-            return Err("groups out of order");
+            return Err("groups out of order".into());
         }
         self.create(name, last, read);
         Ok(())
     }
 
-    fn take_consumer(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_consumer(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         let number = take_varint(rest).ok_or(TRUNCATED)?;
         let group = take_bytes(rest).ok_or(TRUNCATED)?;
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
@@ -256,10 +257,10 @@ impl Groups {
         let (group, state) = (group.clone(), *state);
         let in_order = self.consumers.last().is_none_or(|(last, _)| *last < number);
         if !in_order || number == 0 {
-            return Err("consumers out of order");
+            return Err("consumers out of order".into());
         }
         if self.numbers.get(&(state.number, name)).is_some() {
-            return Err("duplicate consumer");
+            return Err("duplicate consumer".into());
         }
         self.groups.edit(&group, |group| group.consumers += 1);
         let consumer = Consumer { group, name: name.into(), seen, active, pending: 0 };
@@ -267,7 +268,7 @@ impl Groups {
         Ok(())
     }
 
-    fn take_pending(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_pending(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
         let group = self.get(name).ok_or("pending entries without a group")?;
@@ -279,10 +280,10 @@ impl Groups {
             let time = take_time(rest)?;
             let count = take_varint(rest).ok_or(TRUNCATED)?;
             if self.consumers.get(&consumer.0).is_none_or(|owner| *owner.group != *name) {
-                return Err("pending entry for an unknown consumer");
+                return Err("pending entry for an unknown consumer".into());
             }
             if before.is_some_and(|before| id <= before) {
-                return Err("pending entries out of order");
+                return Err("pending entries out of order".into());
             }
             before = Some(id);
             self.record_delivery(number, id, Delivery { consumer, time, count });
@@ -292,7 +293,7 @@ impl Groups {
     }
 }
 
-fn take_time(rest: &mut &[u8]) -> Result<Millis, &'static str> {
+fn take_time(rest: &mut &[u8]) -> Result<Millis, Damaged> {
     Ok(Millis(take_varint(rest).ok_or(TRUNCATED)?).min(Millis::LATEST))
 }
 

@@ -4,6 +4,7 @@
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_base::error::Damaged;
 use std::collections::BTreeMap;
 
 type Row = Vec<(Vec<u8>, Vec<u8>)>;
@@ -88,7 +89,7 @@ fn pieces(stream: &Stream, budget: usize) -> Vec<Vec<u8>> {
     pieces
 }
 
-fn assemble(pieces: &[Vec<u8>]) -> Result<Stream, &'static str> {
+fn assemble(pieces: &[Vec<u8>]) -> Result<Stream, Damaged> {
     let mut stream = Stream::new();
     pieces.iter().try_for_each(|piece| stream.take(piece)).map(|()| stream)
 }

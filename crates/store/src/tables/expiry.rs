@@ -25,9 +25,7 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of expired hash fields removed in one step, which takes less than a
 /// millisecond. The remaining fields stay hidden until they are removed.
-pub(super) const FIELDS_EXPIRED_MAX: usize = 1024;
-/// The maximum number of field removal steps for one hash in a cycle of active expiry.
-const FIELD_STEPS_MAX: usize = 8;
+pub const FIELDS_EXPIRED_MAX: usize = 1024;
 
 /// The maximum number of expired keys recorded for removal at a time. Further keys are found again
 /// later.
@@ -160,11 +158,15 @@ pub(super) fn remove_due(
     expired
 }
 
-/// Returns how many calls to [`remove_due`] the item needs, up to the limit for one cycle.
-pub(super) fn removal_steps(item: ItemRef<'_>, now: Millis) -> usize {
-    let Value::Large(Large::Hash(fields)) = item.value() else { return 1 };
-    let expired = fields.expired(now, FIELD_STEPS_MAX * FIELDS_EXPIRED_MAX);
-    expired.div_ceil(FIELDS_EXPIRED_MAX).max(1)
+/// Returns the number of keys or hash fields that one call to [`remove_due`] removes from an item
+/// that is due.
+pub(super) fn removal_size(item: ItemRef<'_>, now: Millis) -> usize {
+    match item.value() {
+        Value::Large(Large::Hash(fields)) if !item.is_expired(now) => {
+            fields.expired(now, FIELDS_EXPIRED_MAX)
+        }
+        _ => 1,
+    }
 }
 
 /// Returns whether an item with expired content is a hash that still has live fields.
@@ -177,10 +179,16 @@ pub(super) fn has_live(item: ItemRef<'_>, now: Millis) -> bool {
 }
 
 /// Returns the number of live fields in a hash whose fields can expire, and 0 for any other item.
+///
+/// Returns `None` if more than [`FIELDS_EXPIRED_MAX`] fields have expired. They can only be counted
+/// one by one, which takes 20 ms for half a million.
 #[cold]
-pub(super) fn live_fields(item: Option<ItemRef<'_>>, now: Millis) -> usize {
+pub(super) fn live_fields(item: Option<ItemRef<'_>>, now: Millis) -> Option<usize> {
     match item.filter(|item| !item.is_expired(now)).map(|item| item.value()) {
-        Some(Value::Large(Large::Hash(fields))) => fields.live(now),
-        _ => 0,
+        Some(Value::Large(Large::Hash(fields))) => {
+            let expired = fields.expired(now, FIELDS_EXPIRED_MAX + 1);
+            (expired <= FIELDS_EXPIRED_MAX).then(|| fields.len() - expired)
+        }
+        _ => Some(0),
     }
 }

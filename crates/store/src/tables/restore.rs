@@ -5,6 +5,7 @@ use crate::item::{Item, VALUE_BYTES_MAX};
 use crate::large::Large;
 use crate::stream::Stream;
 use crate::value::{Encoding, Value};
+use quorate_base::error::Damaged;
 
 impl Tables {
     /// Adds a piece to the key's large collection or existing string. A collection is created if
@@ -21,7 +22,7 @@ impl Tables {
         encoding: Encoding,
         progress: u64,
         piece: &[u8],
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), Damaged> {
         let KeyRef { table, hash, name } = key;
         let found =
             self.live_mut(table, hash, name).map(|(items, place, _)| items.at(place).value());
@@ -33,7 +34,7 @@ impl Tables {
             let start = usize::try_from(progress).unwrap_or(usize::MAX);
             let end = start.saturating_add(piece.len());
             if start > len || end > VALUE_BYTES_MAX {
-                return Err("piece is beyond the end of its string");
+                return Err("piece is beyond the end of its string".into());
             }
             self.range_mut(table, hash, name, start..end).copy_from_slice(piece);
             return Ok(());
@@ -54,12 +55,12 @@ impl Tables {
                 }
                 large.clone()
             }
-            Some(_) => return Err("piece belongs to a different value"),
+            Some(_) => return Err("piece belongs to a different value".into()),
         };
         match large.progress() {
             None => large.merge(piece, self.keyspace.hasher)?,
             Some(now) if now == progress => large.take(piece)?,
-            Some(_) => return Err("piece out of order"),
+            Some(_) => return Err("piece out of order".into()),
         }
         let large = Box::new(large);
         match self.live_mut(table, hash, name) {
@@ -83,26 +84,26 @@ impl Tables {
         key: KeyRef<'_>,
         position: u64,
         piece: &[u8],
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), Damaged> {
         let mut part = Stream::new();
         part.take(piece)?;
         let merged = self.edit_stream(key, |stream| {
             let is_next = stream.get().map_or(0, Stream::len) as u64 >= position;
-            is_next.then(|| stream.get_or_create().merge(&part)).ok_or("part out of order")
+            is_next.then(|| stream.get_or_create().merge(&part))
         });
-        merged.unwrap_or(Err("part belongs to a different value"))
+        Ok(merged.map_err(|_| "part belongs to a different value")?.ok_or("part out of order")?)
     }
 
     /// Adds a piece to the key's large hash, set or sorted set. The elements of a piece are spread
     /// over the whole collection, so working on a clone would copy most of its blocks.
-    fn merge_in_place(&mut self, key: KeyRef<'_>, piece: &[u8]) -> Result<(), &'static str> {
+    fn merge_in_place(&mut self, key: KeyRef<'_>, piece: &[u8]) -> Result<(), Damaged> {
         let hasher = self.keyspace.hasher;
         let merged =
             self.live_mut(key.table, key.hash, key.name).and_then(|(items, place, undo)| {
                 undo.before_edit(key.table, key.hash, items.at(place));
                 items.edit(place, |item| Some(item.large_mut()?.merge(piece, hasher)))
             });
-        merged.unwrap_or(Err("piece belongs to a different value"))?;
+        merged.unwrap_or_else(|| Err("piece belongs to a different value".into()))?;
         self.observers.touch(key.table, key.hash);
         Ok(())
     }

@@ -1,4 +1,3 @@
-use super::expiry::FIELDS_EXPIRED_MAX;
 use super::*;
 use goldenscript::{ArgumentConsumer, Context};
 use proptest::prelude::*;
@@ -493,6 +492,28 @@ fn expired_fields_are_hidden_noted_and_removed() {
     assert!(tables.get(table, key.hash, name).is_none());
     tables.begin(Millis(30), Access::Write);
     assert!(tables.get(table, key.hash, name).is_none() && tables.keyspace.len(table) == 0);
+}
+
+#[test]
+fn watch_requests_the_removal_of_expired_fields_that_are_too_many_to_count() {
+    let mut tables = Tables::new(KeyHasher::new(1));
+    let (key, now) = (tables.key(index(0), b"h"), Millis(20));
+    tables.begin(Millis(1), Access::Write);
+    let edited = tables.edit_hash(key, |hash| {
+        hash.set(b"stays", b"");
+        for n in 0..FIELDS_EXPIRED_MAX + 1 {
+            hash.set_with_expiry(&n.to_le_bytes(), b"", Some(Millis(10)));
+        }
+    });
+    edited.unwrap();
+    for is_counted in [false, true] {
+        tables.begin(now, Access::Read);
+        let version = tables.watch(key.table, key.hash, key.name).unwrap();
+        assert_eq!(tables.is_unchanged((key.table, key.name), version, now), is_counted);
+        assert_eq!(tables.expiry.take_expired().is_empty(), is_counted);
+        assert!(tables.expire(key.table, key.name, now));
+        assert_eq!(tables.is_unchanged((key.table, key.name), version, now), is_counted);
+    }
 }
 
 #[test]
