@@ -366,8 +366,8 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Runs one step of active expiry on a leader. See [`Sweep::expire`].
-    pub(crate) fn expire_some(&mut self, now: Now) -> Option<usize> {
-        self.expiry.expire(&mut self.local, &self.leader.as_ref()?.locks, now)
+    pub(crate) fn expire_some(&mut self, fields: &mut usize, now: Now) -> Option<usize> {
+        self.expiry.expire(&mut self.local, &self.leader.as_ref()?.locks, fields, now)
     }
 
     /// Returns whether a key with blocked clients has changed, so that `wake` has work to do.

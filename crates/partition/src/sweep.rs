@@ -29,14 +29,15 @@ impl Sweep {
     }
 
     /// Runs one step of active expiry on a leader, skipping locked keys. Returns the number of
-    /// removed keys and hash fields, or `None` if no key can expire or the backlog is too long.
+    /// removed keys and hash fields, or `None` if nothing more can be removed in this tick.
     ///
-    /// A field counts as much as a key, and a step ends after [`STEP_CELLS`] removals. A hash with
-    /// 500,000 expired fields therefore takes 489 steps, and the worker serves clients in between.
+    /// A step ends after [`STEP_CELLS`] removals. Removed fields are also deducted from `fields`,
+    /// and the step waits at the next hash once that is 0.
     pub(crate) fn expire<M: StateMachine>(
         &mut self,
         local: &mut LocalReplica<M>,
         locks: &Locks,
+        fields: &mut usize,
         now: Now,
     ) -> Option<usize> {
         if local.has_long_backlog() || local.replica.tables().expiry.is_held() {
@@ -50,8 +51,13 @@ impl Sweep {
             && let Some((table, key)) = self.due.pop_front()
         {
             let size = local.replica.tables().removal_size(table, &key, timestamp);
+            if size > 1 && *fields == 0 {
+                self.due.push_front((table, key));
+                return None;
+            }
             if size > 0 && !locks.is_locked(table, &key) && local.expire(table, &key, timestamp) {
                 removed += size;
+                *fields = fields.saturating_sub(if size > 1 { size } else { 0 });
                 if size == FIELDS_EXPIRED_MAX {
                     self.due.push_front((table, key));
                 }

@@ -16,6 +16,11 @@ const EXPIRE_STEPS_MAX: usize = 16;
 /// up as well as several small ones. These steps take a few milliseconds.
 pub(super) const EXPIRE_SHARED_STEPS_MAX: usize = 64;
 
+/// The number of hash fields that a Bucket removes per tick. A field takes several times as long as
+/// a key, because its block is copied. Half a million fields that expire together are gone after
+/// 3 s, and the worker serves its clients between the ticks.
+pub(super) const EXPIRE_FIELDS_MAX: usize = 16 << 10;
+
 /// The time in which active expiry tries to visit all keys.
 const EXPIRE_ROUND_SECONDS: usize = 30;
 
@@ -124,11 +129,14 @@ impl Maintenance {
         if !self.expires_actively {
             return;
         }
+        let mut fields = EXPIRE_FIELDS_MAX;
         let mut busy: Vec<&mut Partition<M>> = partitions.active_mut().collect();
         let most = (EXPIRE_SHARED_STEPS_MAX / busy.len().max(1)).max(1);
         for _ in 0..EXPIRE_STEPS_MAX.max(most) {
             busy.retain_mut(|partition| {
-                partition.expire_some(now).is_some_and(|removed| removed >= EXPIRE_MORE)
+                partition
+                    .expire_some(&mut fields, now)
+                    .is_some_and(|removed| removed >= EXPIRE_MORE)
             });
             if busy.is_empty() {
                 break;
@@ -140,7 +148,7 @@ impl Maintenance {
         for partition in partitions.active_mut() {
             let round = Sweep::steps_per_round(partition.replica().tables());
             for _ in 0..(round / (seconds * TICKS_A_SECOND)).min(most) {
-                partition.expire_some(now);
+                partition.expire_some(&mut fields, now);
             }
         }
     }

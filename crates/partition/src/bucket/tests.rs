@@ -1,4 +1,4 @@
-use super::maintenance::EXPIRE_SHARED_STEPS_MAX;
+use super::maintenance::{EXPIRE_FIELDS_MAX, EXPIRE_SHARED_STEPS_MAX};
 use super::*;
 use crate::replica::Replica;
 use quorate_base::ids::{Age, Millis, TableIndex, TxnId};
@@ -132,10 +132,10 @@ fn active_expiry_removes_a_bounded_number_of_hash_fields_per_tick() {
     };
     let mut before = stored(&bucket);
     assert_eq!(before, 16 * (FIELDS + 1));
-    for tick in 0..20 {
+    for tick in 0..25 {
         bucket.tick(at(1005 + tick), &mut Outbox::default());
         let removed = before - stored(&bucket);
-        assert!(removed <= EXPIRE_SHARED_STEPS_MAX * 1024, "no tick does too much: {removed}");
+        assert!(removed < EXPIRE_FIELDS_MAX + 1024, "no tick does too much: {removed}");
         before -= removed;
     }
     assert_eq!(before, 16);
