@@ -1,7 +1,7 @@
 # A three-node cluster. All nodes use the same copy of this file.
 #
 #   quorate --role node --id 2 --config cluster.yaml             runs node 2 in the foreground
-#   quorate --role node --id 2 --config cluster.yaml --check     only validates the configuration
+#   quorate doctor --id 2 --config cluster.yaml                  checks it, and this machine
 #
 # SIGHUP reloads this file, and logs whether each changed field was applied or needs a restart.
 # Values stored by CONFIG SET override it until CONFIG RESET (docs/operating/settings.md).
@@ -57,7 +57,7 @@ nodes:
 # insecure: false                       # true allows unprotected ports on non-loopback addresses
 
 # The parent of the data directories. Node 2 uses data/node-2, for example. A relative path is
-# resolved against the working directory. --data DIR overrides this setting.
+# resolved against this file's directory. --data DIR overrides this setting.
 data: ./data
 
 # Strong, replicated tables start with one partition, which splits and merges as the load and the data

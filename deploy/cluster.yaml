@@ -1,6 +1,5 @@
-# Three hosts, with users and TLS on every port. Paths are relative to /etc/quorate, the working
-# directory of the systemd unit and the container. The repository's top-level cluster.yaml documents
-# every field.
+# Three hosts, with users and TLS on every port. Paths are relative to this file. The repository's
+# top-level cluster.yaml documents every field.
 cluster: quorate
 nodes:
   - { id: 1, host: quorate-1, client: 7001, peer: 7101, http: 7201, sentinel: 7301 }

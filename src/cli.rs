@@ -1,11 +1,14 @@
-//! The command line. `--role X` selects a role, and each role has its own options.
+//! The command line. The first argument or `--role X` selects a role, and each role has its own
+//! options.
 //!
 //! The role is removed from the arguments before they are parsed, so `--help` lists only that
 //! role's options. The default role is `local`, which runs a whole cluster in one process for
 //! experiments.
 
 mod descriptors;
+mod doctor;
 mod local;
+mod manual;
 mod node;
 mod protection;
 mod recover;
@@ -15,16 +18,14 @@ mod server;
 mod supervisor;
 
 use clap::Command;
-use quorate_tools::{admin, bench, certs, chat, client, output};
+use quorate_tools::output::{Failure, FailureKind};
+use quorate_tools::{admin, bench, certs, chat, client, init, output, url};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 /// The version string that `--version` prints.
 pub const VERSION: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("QUORATE_COMMIT"), ")");
-
-/// The exit code for invalid arguments.
-const USAGE: u8 = 2;
 
 /// A mode of the binary: its name, description, options and entry point.
 struct Role {
@@ -34,7 +35,7 @@ struct Role {
     run: fn(&clap::ArgMatches) -> ExitCode,
 }
 
-const ROLES: [Role; 8] = [
+const ROLES: [Role; 12] = [
     Role {
         name: "local",
         about: "Run a whole cluster in this process, on loopback (the default)",
@@ -66,6 +67,18 @@ const ROLES: [Role; 8] = [
         run: |matches| admin::run(matches, recover::force_recovery),
     },
     Role {
+        name: "init",
+        about: "Write the files of a secure cluster, in one directory per host",
+        command: init::command,
+        run: init::run,
+    },
+    Role {
+        name: "doctor",
+        about: "Check a configuration, this machine and a running cluster",
+        command: doctor::command,
+        run: doctor::run,
+    },
+    Role {
         name: "bench",
         about: "Benchmark a server that speaks the Redis protocol",
         command: bench::command,
@@ -83,56 +96,117 @@ const ROLES: [Role; 8] = [
         command: certs::command,
         run: certs::run,
     },
+    Role {
+        name: "completions",
+        about: "Print the completions for a shell",
+        command: manual::completions_command,
+        run: |matches| manual::print_completions(matches, all_roles()),
+    },
+    Role {
+        name: "man",
+        about: "Write the manual pages to a directory",
+        command: manual::man_command,
+        run: |matches| manual::write_pages(matches, all_roles()),
+    },
+];
+
+/// The words that stand for a role's subcommand or an option, each with its description.
+const SHORTCUTS: [(&str, &str); 3] = [
+    ("status", "Show the cluster's health; the same as admin status"),
+    ("help", "Print this help, or that of a role"),
+    ("version", "Print the version"),
 ];
 
 /// Runs the role selected by the arguments.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let (name, rest) = match take_role(args) {
+    let (name, rest) = match take_role(args).and_then(expand_shortcut) {
         Ok(chosen) => chosen,
-        Err(problem) => {
-            output::print_error(&problem);
-            return ExitCode::from(USAGE);
-        }
+        Err(problem) => return FailureKind::Usage.with(problem).report(),
     };
     let wanted = name.as_deref().unwrap_or("local");
     let Some(role) = ROLES.iter().find(|role| role.name == wanted) else {
-        let known: Vec<&str> = ROLES.iter().map(|role| role.name).collect();
-        output::print_error(&format!(
-            "unknown role '{wanted}': the roles are {}",
-            known.join(", ")
-        ));
-        return ExitCode::from(USAGE);
+        let known = Vec::from_iter(ROLES.iter().map(|role| role.name)).join(", ");
+        let problem = format!("unknown role '{wanted}': the roles are {known}");
+        return FailureKind::Usage.with(problem).report();
     };
-    let mut command = (role.command)();
-    if name.is_none() {
-        command = command.name("quorate").bin_name("quorate").after_help(roles());
-    } else {
-        command = command.bin_name(format!("quorate --role {}", role.name));
-    }
+    let command = match name {
+        None => (role.command)().name("quorate").bin_name("quorate").after_help(roles()),
+        Some(_) => (role.command)().name("quorate").bin_name(format!("quorate {}", role.name)),
+    };
+    let wants_json = command.get_arguments().any(|option| option.get_id() == "json")
+        && rest.iter().any(|arg| arg == "--json");
     match command.version(VERSION).disable_version_flag(false).try_get_matches_from(rest) {
         Ok(matches) => (role.run)(&matches),
-        Err(error) => {
-            // clap reports `--help` and `--version` as errors that print to standard output.
-            let code = ExitCode::from(if error.use_stderr() { USAGE } else { 0 });
-            match error.print() {
-                Err(problem) if !error.use_stderr() => output::failed(&problem, code),
-                _ => code,
-            }
-        }
+        // clap reports `--help` and `--version` as errors.
+        Err(help) if !help.use_stderr() => help.print().map_or_else(
+            |problem| output::failed(&problem, ExitCode::SUCCESS),
+            |()| ExitCode::SUCCESS,
+        ),
+        Err(error) => report_usage(&FailureKind::Usage.with(error), wants_json),
     }
 }
 
+fn report_usage(failure: &Failure, wants_json: bool) -> ExitCode {
+    if wants_json {
+        let json = serde_json::json!({ "ok": false, "messages": [], "error": failure.json() });
+        // The exit code reports the failure even if this is lost.
+        let _ = output::print_line(&format!("{json:#}"));
+    } else {
+        output::eprint_line(url::redact(&failure.message).trim_end());
+    }
+    ExitCode::from(failure.kind as u8)
+}
+
+/// Returns the whole command line as one tree, for completions and manual pages.
+fn all_roles() -> Command {
+    let role = |role: &Role| (role.command)().name(role.name);
+    let status = admin::command().find_subcommand("status").cloned();
+    let status = status.map(|status| status.args(admin::command().get_arguments()));
+    Command::new("quorate")
+        .about(env!("CARGO_PKG_DESCRIPTION"))
+        .version(env!("CARGO_PKG_VERSION"))
+        .subcommands(ROLES.iter().map(role).chain(status))
+        .subcommand(Command::new("version").about("Print the version"))
+}
+
 fn roles() -> String {
-    let mut text = String::from("Roles (for a role's options, run quorate --role ROLE --help):\n");
+    let mut text = String::from("Roles (for a role's options, run quorate help ROLE):\n");
     for role in &ROLES {
-        text += &format!("  {:6} {}\n", role.name, role.about);
+        text += &format!("  {:11} {}\n", role.name, role.about);
+    }
+    text += "\nShortcuts:\n";
+    for (name, about) in SHORTCUTS {
+        text += &format!("  {name:11} {about}\n");
     }
     text
 }
 
+/// A role's name, and the other arguments. The first of those is the program.
+type Invocation = (Option<String>, Vec<OsString>);
+
+/// Replaces one of the [`SHORTCUTS`] with what it stands for.
+fn expand_shortcut((name, mut rest): Invocation) -> Result<Invocation, String> {
+    let at = rest.len().min(1);
+    match name.as_deref() {
+        Some("status") => {
+            rest.insert(at, "status".into());
+            Ok((Some("admin".into()), rest))
+        }
+        Some("version") => {
+            rest.insert(at, "--version".into());
+            Ok((None, rest))
+        }
+        Some("help") => {
+            rest.push("--help".into());
+            take_role(rest).and_then(expand_shortcut)
+        }
+        _ => Ok((name, rest)),
+    }
+}
+
 /// Removes the role from the arguments. Accepts `--role X`, `--role=X`, or `X` as the first
 /// argument.
-fn take_role(args: Vec<OsString>) -> Result<(Option<String>, Vec<OsString>), String> {
+fn take_role(args: Vec<OsString>) -> Result<Invocation, String> {
     let mut rest: Vec<OsString> = Vec::with_capacity(args.len());
     let mut role = None;
     let mut args = args.into_iter();
@@ -187,5 +261,6 @@ mod tests {
         for role in &ROLES {
             (role.command)().version(VERSION).debug_assert();
         }
+        all_roles().debug_assert();
     }
 }

@@ -23,6 +23,8 @@ mod blocking;
 mod chat;
 #[path = "cluster/client.rs"]
 mod client;
+#[path = "cluster/command_line.rs"]
+mod command_line;
 #[path = "cluster/commands.rs"]
 mod commands;
 #[path = "cluster/compare.rs"]
@@ -47,6 +49,8 @@ mod export;
 mod follow;
 #[path = "cluster/formation.rs"]
 mod formation;
+#[path = "cluster/formats.rs"]
+mod formats;
 #[path = "cluster/harness.rs"]
 mod harness;
 #[path = "cluster/http.rs"]

@@ -174,7 +174,9 @@ def _start_cluster(hosts, nodes, phase, load_host):
     # Check all nodes first. If a port is in use, another cluster may be running on these hosts, and
     # a new node must not join it.
     for number, host, _ in nodes:
-        hosts.run(host, f"rm -rf bench-data && ./quorate {shlex.join(arguments[number])} --check")
+        # The status 3 means warnings, such as a slow disk, which the benchmark is there to measure.
+        check = f"./quorate doctor --config cluster.yaml --id {number} --data bench-data"
+        hosts.run(host, f"rm -rf bench-data && {{ {check} >/dev/null || [ $? = 3 ]; }}")
     started = [hosts.spawn(host, f"{phase}-node-{number}", arguments[number])
                for number, host, _ in nodes]
 

@@ -183,7 +183,7 @@ class Server:
 
     def admin(self, *arguments):
         """Runs Quorate's `admin` tool, and returns its output."""
-        return output_of([self.program.path, "--role", "admin", "--config", self.config, *arguments])
+        return output_of([self.program.path, "--role", "admin", "--yes", "--config", self.config, *arguments])
 
     def ask_sentinel(self):
         """Returns the index of the node to which Quorate's last Sentinel sends clients."""

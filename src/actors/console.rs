@@ -12,7 +12,7 @@ use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::schema::{Extent, Stage};
-use quorate_cluster::map::{ClusterMap, planner};
+use quorate_cluster::map::{ClusterMap, Member, planner};
 use quorate_config::{Config, Node, Service, TableMode};
 use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::events::NodeEvent;
@@ -148,6 +148,8 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
         id: node.id.0,
         client: node.address(Service::Client),
         http: (node.http != 0).then(|| node.address(Service::Http)),
+        zone: node.zone.clone(),
+        is_drained: map.members.get(&node.id).is_some_and(Member::is_drained),
     };
     let used = config
         .used_partitions()
@@ -158,6 +160,7 @@ fn layout(config: &Config, own: NodeId, map: &ClusterMap) -> ClusterLayout {
     ClusterLayout {
         name: config.cluster().to_owned(),
         own: own.0,
+        version: map.version,
         decisions: map.decisions.iter().rev().map(|(_, sentence)| sentence.clone()).collect(),
         nodes: config.nodes().iter().map(addresses).collect(),
         partitions: serving.into_iter().map(partition).collect(),

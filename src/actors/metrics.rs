@@ -16,7 +16,7 @@ use crate::actors::messages::console::ShowView;
 use crate::actors::messages::coordinator;
 use crate::actors::messages::link::ObserveRoundTrips;
 use crate::actors::messages::lock_manager::CountWaiting;
-use crate::actors::messages::metrics::{Refresh, ResetStats};
+use crate::actors::messages::metrics::{HttpQuery, Refresh, ResetStats};
 use crate::actors::router::Router;
 use crate::metrics::{
     Counters, DiskUsage, ErrorCounts, LogCounts, Sample, Series, Snapshot, Timings, TtlEstimate,
@@ -181,11 +181,6 @@ struct NodeDetails {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Stopping;
-
-/// An HTTP request for health, status or metrics.
-#[derive(Message)]
-#[rtype(result = "()")]
-struct HttpQuery(NodeRequest);
 
 /// Collects a sample from all actors of the node.
 #[derive(Message)]

@@ -20,6 +20,7 @@
 //! miss a key.
 
 mod acl;
+mod audit;
 mod barrier;
 mod blocked;
 mod catalog;
@@ -132,6 +133,7 @@ pub async fn serve(
     if let Err(error) = served {
         log::debug!(target: "session", "client {id}: {error}");
     }
+    session.record_pending(b"");
     forget_watched(&mut session.state, &session.worker);
     forget_topics(&mut session.state, &session.worker);
     let may_be_writing = place.entry.signal.is_raised()
@@ -190,6 +192,7 @@ struct State {
     queue: Option<Queue>,
     /// The round in which the last `MULTI` ran.
     multi_round: u64,
+    audited: audit::PendingActions,
     watching: WatchedKeys,
     /// The client's permissions.
     guard: Guard,
@@ -232,6 +235,7 @@ impl Session {
                 info_changed: false,
                 queue: None,
                 multi_round: 0,
+                audited: audit::PendingActions::default(),
                 watching: WatchedKeys::default(),
                 guard: Guard::default(),
                 entry: entry.clone(),

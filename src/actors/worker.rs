@@ -9,6 +9,7 @@
 //! A command about all clients of a node queries every Bucket, and each answers for its own thread
 //! ([`WorkerState::query`]).
 
+mod audit;
 mod backlog;
 mod blocked;
 mod clients;
@@ -37,6 +38,7 @@ pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
 
+use self::audit::AuditWriter;
 use self::blocked::BlockedClients;
 use self::clients::Clients;
 use self::clients::output::Outputs;
@@ -114,6 +116,8 @@ pub struct WorkerState {
     pub outputs: Rc<Outputs>,
     /// The users, and the clients' logins.
     pub logins: Logins,
+    /// The writer of audit records.
+    pub audit: Rc<AuditWriter>,
     /// The clients that wait in a command such as `BLPOP`.
     pub blocked: BlockedClients,
     /// `CLIENT PAUSE`.
@@ -150,6 +154,7 @@ impl WorkerState {
         let id = WorkerId { node: router.node, worker: own as u16 };
         let (shared_setup, clients) = (Rc::new(setup.clone()), Rc::new(Clients::default()));
         let outputs = Rc::new(Outputs::new(shared_setup.clone(), &clients, router.buckets.len()));
+        let audit = AuditWriter::new(router.clone(), setup.clock);
         Rc::new(WorkerState {
             submissions: SubmissionQueue::default(),
             metrics: RefCell::default(),
@@ -160,7 +165,8 @@ impl WorkerState {
             clock: WorkerClock::new(wall, setup.steady()),
             routes: Routes::new(router.clone(), own),
             node: NodeView::new(router.clone(), &setup),
-            logins: Logins::new(router.clone(), shared_setup, clients.clone()),
+            logins: Logins::new(router.clone(), shared_setup, clients.clone(), audit.clone()),
+            audit,
             blocked: BlockedClients::new(router.clone(), clients.clone(), id.worker),
             pauses: Pauses::default(),
             monitors: Monitors::new(router.clone(), setup.clock),
@@ -260,6 +266,7 @@ impl WorkerState {
         self.pauses.expire(now);
         self.blocked.check_leaders();
         self.logins.expire();
+        self.audit.tick();
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();

@@ -2,6 +2,7 @@
 
 use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
 use crate::actors::{maps, recovery};
+use crate::net::credentials::random;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
@@ -20,9 +21,12 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use tempfile::TempDir;
 
+/// The number of base ports that `--fixture` tries.
+const PORT_ATTEMPTS_MAX: u32 = 100;
+
 /// Run a whole Quorate cluster in one process, on loopback
 #[derive(Debug, Parser)]
-#[command(name = "quorate --role local", disable_version_flag = true)]
+#[command(name = "quorate local", disable_version_flag = true)]
 struct LocalOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
@@ -31,6 +35,10 @@ struct LocalOptions {
     /// Sentinel on BASE+300+n and cluster-mode clients on BASE+400+n
     #[arg(long, default_value_t = 7000, value_name = "BASE")]
     port: u16,
+    /// Run for a test: choose free ports, print the addresses as one line of JSON, and stop when
+    /// standard input closes
+    #[arg(long, conflicts_with_all = ["port", "chat"])]
+    fixture: bool,
     /// Store node n's data in DIR/node-n, reusing any existing data; by default, a temporary
     /// directory is used and deleted on exit
     #[arg(long, value_name = "DIR")]
@@ -72,11 +80,14 @@ pub(crate) fn command() -> clap::Command {
 
 /// Runs the cluster until it is stopped, and returns the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
-    let options = match LocalOptions::from_arg_matches(matches) {
+    let mut options = match LocalOptions::from_arg_matches(matches) {
         Ok(options) => options,
         Err(error) => error.exit(),
     };
-    let served = serve(&options);
+    let served = start_logging(&options).and_then(|()| match options.fixture {
+        true => serve_on_free_ports(&mut options),
+        false => serve(&options),
+    });
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error @ Error::ListenError(_)) => report(&error, "; choose others with --port BASE"),
@@ -104,6 +115,7 @@ fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
         config = config.with_carts();
     }
     config.threads = options.threads.map_or(config.threads, usize::from);
+    config.log_level = options.log_level.unwrap_or(config.log_level);
     if let Some(data) = &options.data {
         config.data = data.clone();
     }
@@ -156,10 +168,53 @@ fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
     }))
 }
 
+fn start_logging(options: &LocalOptions) -> Result<()> {
+    init_logging(&configure(options, options.eventual)?)
+}
+
+/// Tries random base ports, until all ports of one are free. The bases are below the range from
+/// which the kernel takes the ports of outgoing connections.
+fn serve_on_free_ports(options: &mut LocalOptions) -> Result<()> {
+    let mut attempts = 0;
+    loop {
+        let bytes = random().map_err(|cause| Error::Io("cannot choose a port".into(), cause))?;
+        options.port = 10_000 + u16::from_le_bytes(bytes) % 20_000;
+        attempts += 1;
+        let config = configure(options, options.eventual)?;
+        let mut ports = config.nodes().iter().flat_map(|node| {
+            [
+                Some(node.client),
+                Some(node.peer),
+                Some(node.http),
+                node.sentinel,
+                node.cluster_client,
+            ]
+        });
+        let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
+        if attempts == PORT_ATTEMPTS_MAX || ports.all(|port| port.is_none_or(is_free)) {
+            return serve(options);
+        }
+    }
+}
+
+/// Prints the addresses for a test, and stops the process once the test has closed standard input.
+/// The kernel does that even if the test is killed.
+#[expect(clippy::disallowed_methods, reason = "this thread is not part of a node")]
+fn attend_test(config: &Config) {
+    let urls = config.nodes().iter().map(|node| format!("redis://{}:{}", node.host, node.client));
+    let ports = Vec::from_iter(config.nodes().iter().map(|node| node.client));
+    let line =
+        serde_json::json!({ "urls": Vec::from_iter(urls), "ports": ports, "data": config.data });
+    // If the test has gone, standard input is closed too.
+    let _ = writeln!(std::io::stdout(), "{line}");
+    std::thread::spawn(|| {
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        quorate_sys::process::terminate();
+    });
+}
+
 fn serve(options: &LocalOptions) -> Result<()> {
     let mut config = configure(options, options.eventual)?;
-    config.log_level = options.log_level.unwrap_or(config.log_level);
-    init_logging(&config)?;
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     // The directory is deleted on drop, after the nodes have stopped.
     let mut temporary = None;
@@ -175,6 +230,9 @@ fn serve(options: &LocalOptions) -> Result<()> {
         .map_err(|problem| Error::Io("cannot start".into(), std::io::Error::other(problem)))?;
     let nodes: Vec<_> = config.nodes().iter().map(|node| node.id).collect();
     run_nodes(config, &nodes, None, |config, took| {
+        if options.fixture {
+            return attend_test(config);
+        }
         let mut banner = banner(config, took, is_persistent);
         if let Some(listener) = listener {
             banner += &format!("\n\nChat is at {}", start_chat_server(config, listener));

@@ -1,37 +1,33 @@
 //! `--role node`: one node of a cluster, in the foreground.
 
 use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
-use super::{descriptors, protection};
-use crate::actors::{maps, node};
+use crate::actors::maps;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
-use quorate_cluster::version::NEWEST;
 use quorate_config::{Advertise, Config, Node, WORKER_THREADS_MAX};
-use quorate_tools::output;
 use quorate_tools::output::report;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Run one node of the cluster described by cluster.yaml, in the foreground
 #[derive(Clone, Debug, Parser)]
-#[command(name = "quorate --role node", disable_version_flag = true)]
+#[command(name = "quorate node", disable_version_flag = true)]
 struct NodeOptions {
     /// ID of this node; a new node needs one that the cluster has never used
-    #[arg(long, required_unless_present = "check")]
-    id: Option<u16>,
+    #[arg(long)]
+    id: u16,
     /// Cluster configuration file, identical on all nodes
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
     /// Join a running cluster through the peer port of any of these nodes; ignored once this node
     /// is a member
     #[arg(long, value_name = "HOST:PORT,..", value_parser = host_and_port, value_delimiter = ',')]
-    #[arg(requires = "id")]
     join: Vec<(String, u16)>,
     /// Host of a node that the configuration file does not list; by default the host of its nodes,
     /// if they share one
-    #[arg(long, requires = "id")]
+    #[arg(long)]
     host: Option<String>,
     /// Zone of a joining node; overrides the configuration file
     #[arg(long, requires = "join")]
@@ -39,10 +35,6 @@ struct NodeOptions {
     /// Store data in DIR/node-ID; overrides the configuration file
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Validate the file and exit; with --id, also that node's certificates, ports and data
-    /// directory
-    #[arg(long)]
-    check: bool,
     /// Number of worker threads; overrides the configuration file
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
     threads: Option<u16>,
@@ -88,8 +80,7 @@ fn load(options: &NodeOptions) -> Result<Config> {
     config.log_level = options.log_level.unwrap_or(config.log_level);
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     config.join.clone_from(&options.join);
-    let Some(id) = options.id.map(NodeId) else { return Ok(config) };
-    let own = own_entry(options, &config, id)?;
+    let own = own_entry(options, &config, NodeId(options.id))?;
     let zone = options.zone.clone().or(own.zone.clone());
     Ok(config.with_node(Node { zone, ..own }))
 }
@@ -157,51 +148,11 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
 }
 
 fn serve(options: &NodeOptions) -> Result<()> {
-    let config = load(options)?;
-    if options.check {
-        return check(options, config);
-    }
-    let Some(id) = options.id.map(NodeId) else {
-        return Err(Error::Arguments(
-            "--id is missing: pass the ID of a node in the configuration file".into(),
-        ));
-    };
+    let (config, id) = (load(options)?, NodeId(options.id));
     init_logging(&config)?;
     let options = options.clone();
     run_nodes(config, &[id], Some(Box::new(move || load(&options))), |_, took| {
         // The cluster has formed, but a quorum is only certain once the partitions have leaders.
         log::info!(target: "node", "node {id} is ready after {took} ms");
     })
-}
-
-/// Implements `--check`: validates the configuration without starting a node. With `--id`, also
-/// checks that node's credentials, open file limit, ports and data directory.
-fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
-    let result = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
-        Some(own) => {
-            let (security, _) = protection::read(&config, &own)?;
-            descriptors::fit_limits(&mut config, 1)?;
-            actix_rt::System::new().block_on(node::check(&config, &own, security, NEWEST))?;
-            check_writable(&config.data_dir(own.id))?;
-            format!("valid for node {} on this machine", own.id)
-        }
-        None => {
-            let users = config.security.users()?;
-            config.nodes().iter().try_for_each(|node| config.check_protection(node, &users))?;
-            "valid; add --id to check a node's certificates, ports and data directory".to_owned()
-        }
-    };
-    config.security.warnings().iter().for_each(|warning| output::print_error(warning));
-    let (file, nodes) = (options.config.display(), config.nodes().len());
-    let (cluster, partitions) = (config.cluster(), config.partitions());
-    let sizes = format!("{nodes} nodes, {partitions} partitions");
-    output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: {result}"))
-        .map_err(|cause| Error::Io(output::WRITE_FAILED.into(), cause))
-}
-
-/// Checks that files can be created in `dir`, or in its nearest ancestor if it does not exist yet.
-fn check_writable(dir: &Path) -> Result<()> {
-    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let problem = format!("cannot write to the data directory {}", dir.display());
-    tempfile::tempfile_in(existing).map(drop).map_err(|cause| Error::Io(problem, cause))
 }

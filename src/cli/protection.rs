@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The node logs a warning when its certificate expires in fewer than this many days.
-const WARNING_DAYS: i64 = 30;
+pub(super) const WARNING_DAYS: i64 = 30;
 
 /// A handle for reloading the certificates and secrets of a running node on SIGHUP.
 pub(super) struct Reloader {
@@ -62,9 +62,7 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
     };
     let tls = security.tls.as_ref().map(|tls| tls_credentials(tls, node)).transpose();
     let with_hint = |reason| {
-        Error::Config(format!(
-            "tls: {reason}; generate certificates with `quorate --role certs DIR`"
-        ))
+        Error::Config(format!("tls: {reason}; generate certificates with `quorate certs DIR`"))
     };
     Ok(Credentials {
         secret: key(&security.secret, "secret")?

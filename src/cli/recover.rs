@@ -10,8 +10,8 @@ use quorate_cluster::version::NEWEST;
 use quorate_commands::stats::format_partition_count;
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
+use quorate_tools::admin::Dialogue;
 use quorate_tools::admin::progress::{Unit, reporter};
-use std::io::Write;
 use std::path::Path;
 
 /// The data loss warning, printed both by a dry run and after a recovery.
@@ -31,6 +31,7 @@ pub(crate) fn force_recovery(
     id: u16,
     lost: &[u16],
     accepted: bool,
+    Dialogue { show, confirm }: Dialogue,
 ) -> Result<(), String> {
     let config = Config::load(file).map_err(|error| error.to_string())?;
     let node = NodeId(id);
@@ -57,6 +58,8 @@ pub(crate) fn force_recovery(
     )
     .map_err(|error| error.to_string())?;
     if accepted && !alone.is_empty() {
+        let count = format_partition_count(alone.len());
+        confirm(&format!("discard all writes to {count} that node {node} does not have"))?;
         let progress = &mut reporter("recovering", Unit::Replicas);
         alone = recovery::force_new_cluster(
             &config,
@@ -71,7 +74,7 @@ pub(crate) fn force_recovery(
     }
     let text = format_report(node, &lost, &alone, accepted);
     // The work is already done, so a failure to print is not an error.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    let _ = show(text.trim_end());
     let skipped = alone.iter().filter(|one| one.recovery.is_err()).count();
     if skipped < alone.len() && !accepted {
         return Err("nothing was changed: repeat the command with --accept-loss to proceed".into());

@@ -57,7 +57,7 @@ const UNSUPPORTED: &str = "unsupported";
 pub(crate) fn command() -> Command {
     let option = |(name, value, _, help)| Arg::new(name).long(name).value_name(value).help(help);
     let rest = Arg::new(UNSUPPORTED).num_args(1..).allow_hyphen_values(true).hide(true);
-    Command::new("quorate --role server")
+    Command::new("quorate server")
         .about("Run a single node, like redis-server")
         .args(OPTIONS.map(option))
         .mut_arg("standby", |standby| standby.num_args(0..=1).default_missing_value("true"))
@@ -115,8 +115,8 @@ fn mention_rdb_file(data: &Path, port: u16) {
         let file = file.display();
         log::warn!(
             target: "node",
-            "{file} is not loaded at startup; to import it once, run: quorate --role admin --port \
-             {port} import {file}"
+            "{file} is not loaded at startup; to import it once, run: quorate admin --url \
+             redis://localhost:{port} import {file}"
         );
     }
 }

@@ -420,6 +420,7 @@ mod tests {
                     match request {
                         NodeRequest::Admit(Admit { address, reply, .. }) => {
                             drop(reply.send(Ok(Caller {
+                                ticket: None,
                                 address,
                                 user: None,
                                 acl: Arc::default(),

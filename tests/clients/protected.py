@@ -103,7 +103,8 @@ class Protected(Cluster):
                               timeout=3 * TIMEOUT, **{"input": "", **options})
 
     def tool(self, role, *words):
-        return self.run(os.environ["QUORATE_BINARY"], "--role", role, *words)
+        cluster = ["--config", "cluster.yaml", "--yes"] if role == "admin" else []
+        return self.run(os.environ["QUORATE_BINARY"], "--role", role, *cluster, *words)
 
     def start_all(self):
         for node in range(1, NODES + 1):

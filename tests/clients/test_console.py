@@ -284,6 +284,23 @@ def test_overview_shows_the_restorable_time(protected, tmp_path):
         page.expect("#overview-view", "Restorable up to")
 
 
+def test_login_survives_a_reload_and_the_audit_log_names_the_user(protected):
+    cluster = protected(ADMIN).start_all()
+    admin = cluster.admin(1)
+    admin.flushall()
+    with Console(cluster) as page:
+        page.log_in("admin", PASSWORD)
+        page.expect("#health", "Healthy")
+        stored = page.run("return Object.values(sessionStorage).map((text) => atob(text.split(' ')[1]))")
+        assert len(stored) == 1 and PASSWORD not in stored[0]
+        page.run("location.hash = 'audit'; location.reload()")
+        page.expect("#audit-view", "flushall")
+        page.expect("#audit-view", "admin")
+
+        admin.execute_command("ACL SETUSER admin >another")
+        page.expect("#login-error", "no longer valid")
+
+
 def test_users_see_only_their_keys_and_keys_are_harmless(protected):
     cluster = protected(
         ADMIN
@@ -302,7 +319,7 @@ def test_users_see_only_their_keys_and_keys_are_harmless(protected):
         page.check_layout("login")
         page.log_in("admin", PASSWORD)
         page.expect("#health", "Healthy")
-        assert page.run("return [localStorage.length, sessionStorage.length, document.cookie]") == [0, 0, ""]
+        assert page.run("return [localStorage.length, document.cookie]") == [0, ""]
 
         check_hostile_keys(page, admin)
         check_types(page, cluster)

@@ -79,7 +79,7 @@ def test_tools_authenticate(protected):
     assert "--password-file" in cluster.tool("admin", "status").stderr
     assert "WRONGPASS" in cluster.tool("bench", *at, "--password-file", "secret.pass").stderr
     assert "UnknownIssuer" in cluster.tool("client", *at[:3], *LOGIN, "ping").stderr
-    chat = [os.environ["QUORATE_BINARY"], "--role", "chat", "--listen", "127.0.0.1:0"]
+    chat = [os.environ["QUORATE_BINARY"], "--role", "chat", "--config", "cluster.yaml", "--listen", "127.0.0.1:0"]
     chat += ["--cluster-user", "admin", "--cluster-password-file", "admin.pass"]
     cluster.closing.callback(cluster.closing.enter_context(subprocess.Popen(chat, cwd=cluster.directory)).kill)
     admin = cluster.admin(1)

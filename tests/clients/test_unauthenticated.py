@@ -58,7 +58,7 @@ def bad_identities(cluster):
     # A node refuses to start with any of them.
     for name, why in [("foreign", "BadSignature"), ("elsewhere", "not valid for"), ("expired", "expired")]:
         cluster.configure(f"tls: {{ dir: {name}, ca: certs/ca.crt }}")
-        eventually(why, lambda: why in cluster.tool("node", "--id", 2, "--check").stderr.partition("(")[2])
+        eventually(why, lambda: why in cluster.tool("doctor", "--id", 2).stderr.partition("(")[2])
     cluster.configure(TLS)
 
 

@@ -228,7 +228,7 @@ def test_no_secret_is_shown_anywhere(protected):
     for lines in ("requirepass: 4711", "users: ann >4711", "users: [ann >4711]", "secret: { x4711 }",
                   "users: [{ name: a, rules: on 4711 }]", "users: [{ name: a, password:4711 }]"):
         cluster.configure(lines)
-        checked = cluster.tool("node", "--check")
+        checked = cluster.tool("doctor")
         line = len(cluster.head.splitlines()) + 1
         assert checked.returncode == 2 and f"cluster.yaml:{line}:" in checked.stderr
         assert "4711" not in checked.stderr
@@ -241,8 +241,8 @@ def test_a_node_does_not_listen_beyond_loopback_with_open_ports(protected):
                          ("tls: { dir: certs }", []), (ADMIN + "secret: { file: secret.pass }", []),
                          ("insecure: true", [])]:
         cluster.configure(f"bind: 0.0.0.0\n{lines}")
-        result = cluster.tool("node", "--id", 1, *([] if lacks else ["--check"]))
-        assert result.returncode == (2 if lacks else 0), result.stderr
+        result = cluster.tool("node" if lacks else "doctor", "--id", 1)
+        assert result.returncode in ([2] if lacks else [0, 3]), result.stderr
         assert [line for line in ("requirepass:", "secret:") if line in result.stderr] == lacks
     cluster.configure("insecure: true")
     cluster.start_all().wait_log(1, "`insecure: true`")
@@ -263,5 +263,5 @@ def test_config_mistake_does_not_leave_a_node_unprotected(protected):
                        ('users: [{ name: default, rules: "nopass ~* +@all" }]', "for the user default"),
                        ('users: [{ name: default, rules: "nopass ~* +@all -@admin" }]', None)]:
         cluster.configure(f"bind: 0.0.0.0\nsecret: {{ file: secret.pass }}\n{line}")
-        result = cluster.tool("node", "--id", 1, "--check")
-        assert expected in result.stderr if expected else result.returncode == 0, result.stderr
+        result = cluster.tool("doctor", "--id", 1)
+        assert expected in result.stderr if expected else result.returncode in (0, 3), result.stderr

@@ -174,15 +174,16 @@ fn local_role_port_conflict_error_names_the_flag() {
 }
 
 #[test]
-fn check_reads_the_file_and_starts_nothing() {
+fn doctor_reads_the_file_and_starts_nothing() {
     let cluster = Cluster::new(3);
     let file = cluster.write("checked.yaml", &cluster.yaml("checked", PARTITIONS));
     let file = file.to_str().unwrap();
-    let (code, _, error) = run(&["--role", "node", "--id", "2", "--config", file, "--check"]);
-    assert_eq!(code, Some(0), "{error}");
+    let (code, _, error) = run(&["doctor", "--id", "2", "--config", file]);
+    // The warnings depend on the machine.
+    assert!(matches!(code, Some(0 | 3)), "{error}");
     assert!(is_free(cluster.ports(2).client));
 
-    let (code, _, error) = run(&["--role", "node", "--id", "9", "--config", file, "--check"]);
+    let (code, _, error) = run(&["doctor", "--id", "9", "--config", file]);
     assert_eq!(code, Some(2), "{error}");
     assert!(error.contains('9'), "{error}");
 }
@@ -219,10 +220,8 @@ fn a_bad_file_is_refused_with_line_and_field() {
     for (case, text, words) in mistakes {
         assert_ne!(*text, good, "the configuration is rejected: {case}");
         let file = cluster.write("bad.yaml", text);
-        for check in [&["--check"][..], &[]] {
-            let file = file.to_str().unwrap();
-            let args = [&["--role", "node", "--id", "1", "--config", file], check].concat();
-            let (code, _, error) = run(&args);
+        for role in ["doctor", "node"] {
+            let (code, _, error) = run(&[role, "--id", "1", "--config", file.to_str().unwrap()]);
             assert_eq!(code, Some(2), "{case}: {error}");
             for word in *words {
                 assert!(error.contains(word), "{case}: {word} in {error}");
@@ -239,7 +238,7 @@ fn help_shows_the_options_of_the_selected_role() {
     for args in [&["--role", "node", "--help"], &["node", "--help"][..]] {
         let (code, out, _) = run(args);
         assert_eq!(code, Some(0));
-        for word in ["quorate --role node", "--id", "--config", "--check"] {
+        for word in ["quorate node", "--id", "--config", "--join"] {
             assert!(out.contains(word), "{word} in {out}");
         }
         assert!(!out.contains("--nodes"), "{out}");
@@ -295,7 +294,8 @@ fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
     [
         &["--help"][..],
         &["--role", "admin", "--version"],
-        &["--role", "node", "--config", file, "--check"],
+        &["doctor", "--config", file],
+        &["completions", "bash"],
         &["--role", "admin", "--config", file, "status"],
         &["--role", "admin", "--config", file, "status", "--json"],
         &["--role", "admin", "--config", file, "snapshot"],
@@ -344,18 +344,19 @@ fn roles_report_a_full_output_device() {
 }
 
 #[test]
-fn check_rejects_the_same_configurations_as_startup() {
+fn doctor_rejects_the_same_configurations_as_startup() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();
     let (valid, http) = (cluster.yaml(cluster.name(), PARTITIONS), cluster.ports(1).http);
     let file = cluster.write("checked.yaml", "");
-    let node = |text: &str, more: &[&str]| {
+    let node = |text: &str, role: &[&str]| {
         fs::write(&file, text).unwrap();
-        run(&[&["node", "--id", "1", "--config", file.to_str().unwrap()], more].concat())
+        run(&[role, &["--id", "1", "--config", file.to_str().unwrap()]].concat())
     };
-    assert_eq!(node(&valid, &["--check"]).0, Some(0), "a running node holds its own ports");
+    let passes = || matches!(node(&valid, &["doctor"]).0, Some(0 | 3));
+    assert!(passes(), "a running node holds its own ports");
     cluster.kill(1);
-    assert_eq!(node(&valid, &["--check"]).0, Some(0));
+    assert!(passes());
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = format!("http: {}", taken.local_addr().unwrap().port());
@@ -366,11 +367,11 @@ fn check_rejects_the_same_configurations_as_startup() {
         format!("{valid}bind: 192.0.2.1\ninsecure: true\n"),
         valid.replace(&format!("http: {http}"), &taken),
     ] {
-        let ((code, _, checked), started) = (node(&text, &["--check"]), node(&text, &[]));
+        let ((code, _, checked), started) = (node(&text, &["doctor"]), node(&text, &["node"]));
         assert!(code != Some(0) && code == started.0, "{text}{checked}");
         assert!(started.2.contains(&checked), "{checked}{}", started.2);
     }
-    assert_eq!(node(&valid, &["--check", "--data", "/proc/none"]).0, Some(1));
+    assert_eq!(node(&valid, &["doctor", "--data", "/proc/none"]).0, Some(1));
 }
 
 #[test]
@@ -394,11 +395,11 @@ fn oversized_or_binary_configuration_is_rejected() {
     fs::write(&binary, [0xff, 0xfe, 0]).unwrap();
     for (file, word) in [("/dev/zero", "larger than"), (&long, "larger than"), (&binary, "UTF-8")] {
         for args in [
-            &["--role", "node", "--id", "1", "--config", file, "--check"][..],
+            &["doctor", "--id", "1", "--config", file][..],
             &["--role", "admin", "--config", file, "status"],
         ] {
             let (code, _, error) = run(args);
-            assert!(matches!(code, Some(1 | 2)), "{args:?}: {error}");
+            assert_eq!(code, Some(2), "{args:?}: {error}");
             assert!(error.contains(file) && error.contains(word), "{args:?}: {error}");
         }
     }

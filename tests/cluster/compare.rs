@@ -8,7 +8,7 @@ use crate::sources::{EXPIRY, REDIS_7, REDIS_8, Source, VALKEY, fill, fill_cluste
 /// Compares without rechecks. Returns the exit code, and the differences or the error.
 fn compare(cluster: &Cluster, url: &str, options: &[&str]) -> (i32, String) {
     let (code, out, err) = admin(cluster, &[&["compare", url, "--recheck", "0"], options].concat());
-    (code.unwrap(), if code == Some(2) { err } else { out })
+    (code.unwrap(), if matches!(code, Some(0 | 6)) { out } else { err })
 }
 
 #[track_caller]
@@ -25,7 +25,7 @@ fn assert_differences(cluster: &Cluster, url: &str, options: &[&str], expected: 
     for line in expected {
         assert!(out.lines().any(|found| found.starts_with(line)), "{line} is not in:\n{out}");
     }
-    assert_eq!((code, out.lines().count()), (1, expected.len() + 1), "{out}");
+    assert_eq!((code, out.lines().count()), (6, expected.len() + 1), "{out}");
 }
 
 /// Runs commands that are separated by semicolons.
@@ -183,7 +183,7 @@ fn equal_data_matches_whatever_its_encoding() {
     let id = shards[0].connect().call("CLUSTER MYID").replace('"', "");
     run(&mut shards[2].connect(), &format!("CLUSTER SETSLOT 15495 MIGRATING {id}"));
     let (code, err) = compare(&cluster, &url, &[]);
-    assert!(code == 2 && err.contains("slots are moving"), "{err}");
+    assert!(code == 1 && err.contains("slots are moving"), "{err}");
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn selection_expiry_lag_and_failures() {
 
     let (code, err) =
         compare(&cluster, &format!("redis://127.0.0.1:{}", cluster.ports(2).client), &[]);
-    assert!(code == 2 && err.contains("leads to a Quorate node"), "{code}: {err}");
+    assert!(code == 1 && err.contains("leads to a Quorate node"), "{code}: {err}");
 
     // The key filter and the database map apply to both sides.
     run(&mut theirs, "SET app:1 a; SET tmp:1 a; SELECT 20; SET app:2 b; SELECT 0");
@@ -244,7 +244,7 @@ fn selection_expiry_lag_and_failures() {
     // Missing keys are reported, although one of them expires at the source every 100 ms.
     run(&mut theirs, &many(3_000, |n| format!("SET e{n} v PX {};", 100 * (n + 1))));
     let (code, out, _) = admin(&cluster, &["compare", &url, "--recheck", "2s"]);
-    assert!(code == Some(1) && out.contains(r#""e2999": type: string in Redis"#), "{out:.300}");
+    assert!(code == Some(6) && out.contains(r#""e2999": type: string in Redis"#), "{out:.300}");
     run(&mut theirs, "FLUSHALL; SET late 1");
 
     // A failure has its own exit code, and no message contains the password.
@@ -258,8 +258,11 @@ fn selection_expiry_lag_and_failures() {
     ];
     for (url, word) in failures {
         let (code, err) = compare(&cluster, &url, &[]);
-        assert!(code == 2 && err.contains(word) && !err.contains("sesam"), "{code}: {err}");
+        assert!(
+            matches!(code, 1 | 5) && err.contains(word) && !err.contains("sesam"),
+            "{code}: {err}"
+        );
     }
     cluster.ids().for_each(|id| cluster.kill(id));
-    assert_eq!(compare(&cluster, &with_login(":sesame"), &[]).0, 2);
+    assert_eq!(compare(&cluster, &with_login(":sesame"), &[]).0, 5);
 }

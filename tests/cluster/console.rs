@@ -338,7 +338,10 @@ fn console_applies_the_rules_of_its_user() {
     }
 
     let shop = open().logged_in("shop", "pw");
-    assert_eq!(shop.get("session")["may"], json!({ "monitor": false, "browse": true }));
+    assert_eq!(
+        shop.get("session")["may"],
+        json!({ "monitor": false, "browse": true, "audit": true })
+    );
     for path in ["overview", "series", "partitions", "events", "key?key=secret:1", "key?key=drop:1"]
     {
         assert_eq!(shop.status(path), 403, "{path}");

@@ -63,7 +63,7 @@ fn lost_majority_is_recovered_from_one_replica() {
     let file = cluster.write("probe", "").with_file_name("cluster.yaml");
     let file = file.to_str().expect("UTF-8").to_owned();
     let recover = |more: &[&str]| {
-        let args = ["--role", "admin", "recover", "--config", &file, "--node", "1"];
+        let args = ["admin", "--yes", "recover", "--config", &file, "--node", "1"];
         run(&[&args[..], more].concat())
     };
     // Wait until all three nodes have all the writes.

@@ -394,7 +394,13 @@ fn standalone_server_is_exported_through_its_client_port() {
     eventually("the server accepts a write", TIMEOUT, || {
         Client::connect(port, Protocol::Resp2).ok()?.query(&["SET", "key", "value"]).ok()
     });
-    let (code, out, err) = run(&["admin", "--port", &port_text, "export", file.to_str().unwrap()]);
+    let (code, out, err) = run(&[
+        "admin",
+        "--url",
+        &format!("redis://127.0.0.1:{port}"),
+        "export",
+        file.to_str().unwrap(),
+    ]);
     assert!(code == Some(0) && out.starts_with("exported 1 keys"), "{out}{err}");
 }
 

@@ -20,7 +20,7 @@ impl Follower {
         let config = cluster.write("follow.txt", "").with_file_name("cluster.yaml");
         let dir = tempfile::TempDir::new().unwrap();
         let (config, log) = (config.to_string_lossy(), dir.path().join("log"));
-        let args = [&["--role", "admin", "--config", &config, "follow", url], options].concat();
+        let args = [&["admin", "--yes", "--config", &config, "follow", url], options].concat();
         Follower { process: Process::start(&args, &log), log, _dir: dir }
     }
 

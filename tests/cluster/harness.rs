@@ -375,7 +375,7 @@ impl Cluster {
                 fs::write(&file, format!("{text}partitions: {count}\n")).expect("a writable file");
                 for words in [&["apply"][..], &["moves", "wait"]] {
                     let admin =
-                        ["--role", "admin", "--config", file.to_str().expect("a UTF-8 path")];
+                        ["admin", "--yes", "--config", file.to_str().expect("a UTF-8 path")];
                     let (code, out, err) = run_within(4 * TIMEOUT, &[&admin, words].concat());
                     assert_eq!(code, Some(0), "{out}{err}");
                 }

@@ -293,7 +293,8 @@ fn writes_that_a_paused_node_holds_cannot_undo_changes_made_after_the_import() {
     let (file, log) = (rdb.save(dir.path(), "dump.rdb"), dir.path().join("log"));
     let config = cluster.write("unused", "").with_file_name("cluster.yaml");
     let config = config.to_str().unwrap();
-    let import = ["admin", "--config", config, "import", &file, "--replace", "--timeout", "30s"];
+    let import =
+        ["admin", "--yes", "--config", config, "import", &file, "--replace", "--timeout", "30s"];
     let (mut client, mut process) = (cluster.connect(1), Process::start(&import, &log));
     eventually("the import has started", TIMEOUT, || {
         client.call("DBSIZE").parse::<usize>().ok().filter(|keys| *keys > KEYS / 6)
@@ -428,9 +429,10 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
         &["[2"],
     );
     // The other commands find the server too, and only then reject the URL.
-    for (verb, status) in [("compare", 2), ("copy", 1), ("follow", 1), ("cutover", 1)] {
-        let (code, _, err) = run(&["admin", "--port", &port_text, verb, "memcached://x"]);
-        assert!(code == Some(status) && err.contains("invalid URL"), "{verb}: {err}");
+    for verb in ["compare", "copy", "follow", "cutover"] {
+        let (code, _, err) =
+            run(&["admin", "--url", &format!("redis://127.0.0.1:{port}"), verb, "memcached://x"]);
+        assert!(code == Some(1) && err.contains("invalid URL"), "{verb}: {err}");
     }
 }
 

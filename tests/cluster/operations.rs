@@ -11,7 +11,7 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(120);
 pub fn admin(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
     let file = file.to_str().expect("a UTF-8 path").to_owned();
-    run_within(ADMIN_TIMEOUT, &[&["--role", "admin", "--config", &file], words].concat())
+    run_within(ADMIN_TIMEOUT, &[&["admin", "--yes", "--config", &file], words].concat())
 }
 
 #[track_caller]
@@ -30,21 +30,23 @@ pub fn rows<'a>(out: &'a str, first: &str) -> Vec<Vec<&'a str>> {
 }
 
 #[test]
-fn admin_exits_with_one_after_an_error_or_if_the_cluster_is_degraded() {
+fn exit_code_tells_an_error_from_a_degraded_or_unreachable_cluster() {
     let mut cluster = Cluster::start();
     eventually("the cluster is healthy", TIMEOUT, || {
         (admin(&cluster, &["status"]).0 == Some(0)).then_some(())
     });
     let (code, _, err) = admin(&cluster, &["transfer-leader", "0", "9"]);
     assert_eq!((code, &*err), (Some(1), "quorate: unknown node 9: the nodes are 1, 2, 3\n"));
-    let (code, _, err) = run(&["--role", "admin", "--port", "65500", "status"]);
-    assert!(code == Some(1) && err.contains("--port 65500"), "{err}");
 
     cluster.kill(3);
     let (code, out, _) = eventually("the status reports the lost node", TIMEOUT, || {
         Some(admin(&cluster, &["status"])).filter(|(_, out, _)| out.starts_with("Degraded: node 3"))
     });
-    assert_eq!((code, rows(&out, "NODE")[2][2]), (Some(1), "unreachable"), "{out}");
+    assert_eq!((code, rows(&out, "NODE")[2][2]), (Some(3), "unreachable"), "{out}");
+
+    let url = format!("redis://127.0.0.1:{}", cluster.ports(3).client);
+    let (code, _, err) = run(&["status", "--url", &url]);
+    assert!(code == Some(4) && err.contains("no node is reachable"), "{err}");
 }
 
 #[test]

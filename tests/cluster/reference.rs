@@ -40,10 +40,10 @@ fn cli_page_matches_the_help_output() {
 
     let mut page = format!("{CLI_INTRODUCTION}\n## quorate\n\n```text\n{overview}\n```\n");
     for role in roles {
-        let text = help(&["--role", role]);
+        let text = help(&[role]);
         page += &format!("\n## {role}\n\n```text\n{text}\n```\n");
         for command in names_under("Commands:", &text).into_iter().filter(|name| *name != "help") {
-            let text = help(&["--role", role, command]);
+            let text = help(&[role, command]);
             page += &format!("\n### {role} {command}\n\n```text\n{text}\n```\n");
         }
     }

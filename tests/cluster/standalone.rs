@@ -75,7 +75,7 @@ fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
         yaml += &format!("  - {{ id: {id}, host: 127.0.0.1, {ports} }}\n");
     }
     let file = dir.join("cluster.yaml").to_string_lossy().into_owned();
-    let admin = |words: &[&str]| run(&[&["admin", "--config", &file], words].concat());
+    let admin = |words: &[&str]| run(&[&["admin", "--yes", "--config", &file], words].concat());
     fs::write(&file, yaml).unwrap();
     let join = |id: &str| {
         let address = format!("127.0.0.1:{peer}");

@@ -54,6 +54,8 @@ def run_page(name, root):
     (root / "target/release/quorate").symlink_to(binary)
     # A minimal environment excludes the user's proxies, passwords and .curlrc.
     environment = {"PATH": os.environ["PATH"], "HOME": str(root), "TMPDIR": str(root)}
+    # The tools cannot find the replaced ports by themselves.
+    environment["QUORATE_URL"] = f"redis://127.0.0.1:{prefix}1"
     with contextlib.closing(Shell(root, environment)) as shell:
         for example in extract(with_free_ports(name)):
             status, output = shell.run(example.command)
@@ -88,6 +90,9 @@ class PageTest(unittest.TestCase):
 
     def test_recovery(self):
         self.check("docs/operating/recovery.md")
+
+    def test_audit(self):
+        self.check("docs/operating/audit.md")
 
     def test_standby(self):
         self.check("docs/operating/standby.md")

@@ -16,7 +16,7 @@ from trial import TIMEOUT, need, supervised
 
 
 def admin(cluster, *arguments):
-    command = [os.environ["QUORATE_BINARY"], "admin", "--config", cluster.file, *arguments]
+    command = [os.environ["QUORATE_BINARY"], "admin", "--yes", "--config", cluster.file, *arguments]
     subprocess.run(command, check=True, timeout=TIMEOUT)
 
 

@@ -66,7 +66,7 @@ def test_every_job_runs_once_across_the_cut_over(tmp_path):
     server += ["--repl-diskless-sync-delay", "0"]
     with begin(tmp_path, kills=False) as trial, background(server, tmp_path / "redis.log"):
         binary = os.path.abspath(os.environ["QUORATE_BINARY"])
-        admin = [binary, "--role", "admin", "--config", trial.cluster.file]
+        admin = [binary, "--role", "admin", "--yes", "--config", trial.cluster.file]
         trial.wait("Redis listens", lambda: not is_free(port))
         source = redis.Redis(port=port, socket_timeout=TIMEOUT)
         old = Application(trial, [port] * 3)

@@ -118,7 +118,7 @@ class Cluster:
     def admin(self, *arguments):
         """Runs the command that the manual gives for `kubectl exec`."""
         return run("nsenter", "--target", self.pods[0].pid, "--user", "--net", "--mount", "--wd",
-                   "--preserve-credentials", BINARY, "admin", "--user", "admin",
+                   "--preserve-credentials", BINARY, "admin", "--yes", "--config", "cluster.yaml", "--user", "admin",
                    "--password-file", "../auth/admin-password", *arguments)
 
 

@@ -3,6 +3,7 @@
 
 mod archive;
 mod atomicity;
+mod audit;
 mod availability;
 mod backups;
 mod blocking;

@@ -62,7 +62,7 @@ def _save(source, script, count):
 
 
 def _spawn_admin(fleet, cluster, *arguments):
-    return fleet.spawn("admin", [cluster.program.path, "--role", "admin",
+    return fleet.spawn("admin", [cluster.program.path, "--role", "admin", "--yes",
                                  "--config", cluster.config, *arguments])
 
 

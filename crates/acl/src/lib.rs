@@ -62,6 +62,7 @@ mod selector;
 #[cfg(test)]
 mod tests;
 pub mod throttle;
+pub mod ticket;
 pub mod user;
 pub mod users;
 

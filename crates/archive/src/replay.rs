@@ -16,6 +16,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, PartitionId, ReplicaId, TableIndex, TableSet};
 use quorate_commands::Redis;
+use quorate_commands::audit::AuditClass;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply};
 use quorate_partition::replica::{ApplyResults, Inheritance, Replica};
 use quorate_partition::snapshot::Restorer;
@@ -54,6 +55,8 @@ pub struct Contents {
     pub images: Vec<Image>,
     /// The users, functions and settings.
     pub metadata: Metadata,
+    /// The audit records, one per line. A backup has none.
+    pub audit: Vec<u8>,
     spool: Spool,
 }
 
@@ -147,6 +150,9 @@ impl Contents {
             }
             if matches!(manifest.catalog, Catalog::Partition(catalog) if catalog == id) {
                 contents.metadata = read_catalog(&mut replica);
+                let records = |class| query(&mut replica, CatalogQuery::Audit(class, u64::MAX));
+                let classes = AuditClass::ALL.into_iter().filter_map(records);
+                contents.audit = Vec::from_iter(classes).join(&b'\n');
             }
             if moment.partitions.contains(&id) {
                 contents.save_image(archive, (id, &mut replica), moment)?;

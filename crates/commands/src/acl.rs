@@ -2,6 +2,7 @@
 //! the commands.
 
 use super::argv::Argv;
+use super::audit;
 use super::command::{
     ADMIN, CommandGroup, Doc, Flags, LOADING, NAMES_KEYS, NOSCRIPT, PLAIN, Run, STALE, SessionCall,
     Spec, help,
@@ -38,7 +39,8 @@ const ACL: &[Spec] = &[
     Spec { name: "cat", arity: -2, flags: FLAGS, keys: NO_KEYS, run: query(AclQuery::Categories),
         doc: doc("6.0.0", "Lists the ACL categories, or the commands in one category.", "[category]"), ..PLAIN },
     Spec { name: "deluser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::DeleteUsers),
-        doc: doc("6.0.0", "Deletes users and closes their connections on all nodes.", "username [username ...]"), ..PLAIN },
+        doc: doc("6.0.0", "Deletes users and closes their connections on all nodes.", "username [username ...]"),
+        audit: audit::ALL_ARGUMENTS, ..PLAIN },
     Spec { name: "dryrun", arity: -4, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::DryRun),
         doc: doc("7.0.0", "Checks whether a user may run a command.", "username command [arg [arg ...]]"), ..PLAIN },
     Spec { name: "genpass", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::GeneratePassword),
@@ -50,13 +52,15 @@ const ACL: &[Spec] = &[
     Spec { name: "list", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::List),
         doc: doc("6.0.0", "Lists all users and their rules in ACL file format.", ""), ..PLAIN },
     Spec { name: "load", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Load),
-        doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", ""), ..PLAIN },
+        doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", ""),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "log", arity: -2, flags: ADMIN | FLAGS | NAMES_KEYS, keys: NO_KEYS, run: Run::Acl(AclCommand::Log),
         doc: doc("6.0.0", "Returns or clears this node's log of denied requests.", "[count | RESET]"), ..PLAIN },
     Spec { name: "save", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Save),
         doc: doc("6.0.0", "Writes the users to this node's ACL file, if configured. Users are durable even without it.", ""), ..PLAIN },
     Spec { name: "setuser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::SetUser),
-        doc: doc("6.0.0", "Creates or updates a user durably on all nodes.", "username [rule [rule ...]]"), ..PLAIN },
+        doc: doc("6.0.0", "Creates or updates a user durably on all nodes.", "username [rule [rule ...]]"),
+        audit: audit::FIRST_ARGUMENT, ..PLAIN },
     Spec { name: "users", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::Names),
         doc: doc("6.0.0", "Lists all user names.", ""), ..PLAIN },
     Spec { name: "whoami", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Session(whoami),

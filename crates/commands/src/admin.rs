@@ -1,6 +1,7 @@
 //! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `SHUTDOWN` and `WAIT`.
 
 use super::argv::{Argv, ArgvBuf, integer};
+use super::audit;
 use super::call::Call;
 use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, ShutdownMode, WorkerRequest, broadcast,
@@ -36,11 +37,13 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "module", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MODULE, bare: None },
         doc: doc("4.0.0", "Groups the subcommands for modules.", ""), ..PLAIN },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE | MANY_REPLIES, keys: NO_KEYS, run: Run::Node(monitor),
-        doc: doc("1.0.0", "Streams the commands that this node receives from clients.", ""), ..PLAIN },
+        doc: doc("1.0.0", "Streams the commands that this node receives from clients.", ""),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION | SENTINEL, keys: NO_KEYS, run: Run::Session(role),
         doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", ""), ..PLAIN },
     Spec { name: "shutdown", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | NO_MULTI | ALLOW_BUSY, keys: NO_KEYS, run: Run::Node(shutdown),
-        doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]"), ..PLAIN },
+        doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]"),
+        audit: Some(|argv, _| (!argv.from(1).any(|option| option.eq_ignore_ascii_case(b"abort"))).then(Vec::new)), ..PLAIN },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", ""),
         tips: VARYING, ..PLAIN },

@@ -1,4 +1,4 @@
-//! The catalog, which stores the scripts, function libraries, ACL users and cluster map.
+//! The catalog, which stores the scripts, function libraries, ACL users, cluster map and audit log.
 //!
 //! The catalog is a table (a Redis database) that clients cannot select. Its scripts and records
 //! live in one partition (`Config::catalog`), where they are logged, replicated and snapshotted
@@ -10,6 +10,7 @@
 //! reply's [`RecordStamp`] shows the second node that it has lost, so it retries on top of the
 //! stored revision 5.
 
+use super::audit::AuditClass;
 use super::call::Call;
 use super::command::{PLAIN, SCRIPTING, Spec, Split, WRITE, data};
 use super::error::CommandResult;
@@ -56,6 +57,10 @@ const VERSION: &[u8] = b"version";
 /// The key of the archivers' recent tokens, newest first, and the number that it keeps.
 const TOKENS: &[u8] = b"tokens";
 const TOKENS_MAX: usize = 32;
+
+/// With the number of a class appended, the key of the count of its audit records so far. With a
+/// position appended too, the key of a record. A new record overwrites the oldest one.
+const AUDIT: &[u8] = b"audit";
 
 /// A value in the catalog that is replaced as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +136,10 @@ pub enum CatalogQuery<'a> {
     Cache(Sha, &'a [u8], usize),
     /// Deletes all scripts.
     Flush,
-
+    /// Appends audit records, each of which is one line of text.
+    AddAudit(AuditClass, &'a [u8]),
+    /// Returns up to this many of a class's latest audit records, one per line, oldest first.
+    Audit(AuditClass, u64),
     /// Records the archiver's new token, if its previous one is 0 or is still recorded. Only then
     /// has the reply content.
     AddToken(u64, &'a [u8; 8]),
@@ -176,6 +184,10 @@ impl CatalogQuery<'_> {
             CatalogQuery::Load(sha, source, ..) => (change, b"load", sha.0.into(), source),
             CatalogQuery::Cache(sha, source, _) => (change, b"remember", sha.0.into(), source),
             CatalogQuery::Flush => (change, b"flush", Vec::new(), b""),
+            CatalogQuery::AddAudit(class, line) => (change, AUDIT, vec![class as u8], line),
+            CatalogQuery::Audit(class, count) => {
+                (read, AUDIT, [class as u8].into_iter().chain(count.to_le_bytes()).collect(), b"")
+            }
             CatalogQuery::AddToken(previous, token) => {
                 (change, TOKENS, previous.to_le_bytes().into(), token)
             }
@@ -222,6 +234,9 @@ fn read(call: &mut Call<'_>) -> CommandResult {
             let digests = call.args.get(2).chunks(DIGEST_BYTES);
             Some(digests.map(|digest| u8::from(catalog.has(digest))).collect())
         }
+        AUDIT => {
+            audit_class(digest).map(|class| catalog.audit_records(class, number(&digest[1..])))
+        }
         key => CatalogRecord::with_key(key)
             .filter(|record| catalog.stamp(*record).revision > number(digest))
             .map(|_| catalog.get(key).to_vec()),
@@ -240,7 +255,9 @@ fn change(call: &mut Call<'_>) -> CommandResult {
         }
         b"remember" if is_done => is_done = catalog.store_script(digest, content, false, bytes_max),
         b"flush" => catalog.flush(),
-
+        AUDIT => {
+            audit_class(digest).into_iter().for_each(|class| catalog.add_audit(class, content))
+        }
         TOKENS => {
             let (previous, stored) = (number(digest).to_le_bytes(), catalog.get(TOKENS));
             is_done = previous == [0; 8] || stored.chunks(8).any(|token| token == previous);
@@ -262,6 +279,16 @@ fn change(call: &mut Call<'_>) -> CommandResult {
     }
     write_reply(call, is_done.then_some(b""));
     Ok(())
+}
+
+fn audit_class(subject: &[u8]) -> Option<AuditClass> {
+    AuditClass::ALL.get(usize::from(*subject.first()?)).copied()
+}
+
+/// Returns the key of the audit record with this sequence number, or else of the class's count.
+fn audit_key(class: AuditClass, sequence: Option<u64>) -> Vec<u8> {
+    let position = sequence.map(|sequence| (sequence % class.capacity()).to_le_bytes());
+    [AUDIT, &[class as u8], position.as_ref().map_or(&[], |bytes| bytes)].concat()
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -350,6 +377,21 @@ impl Catalog<'_> {
         });
         keys.iter().for_each(|key| self.remove(key));
         self.put(FLUSHES, &self.number(FLUSHES).wrapping_add(1).to_le_bytes());
+    }
+
+    fn add_audit(&mut self, class: AuditClass, lines: &[u8]) {
+        let mut total = self.number(&audit_key(class, None));
+        for line in lines.split(|byte| *byte == b'\n') {
+            self.put(&audit_key(class, Some(total)), line);
+            total = total.saturating_add(1);
+        }
+        self.put(&audit_key(class, None), &total.to_le_bytes());
+    }
+
+    fn audit_records(&self, class: AuditClass, count: u64) -> Vec<u8> {
+        let total = self.number(&audit_key(class, None));
+        let latest = total.saturating_sub(count.min(class.capacity()))..total;
+        Vec::from_iter(latest.map(|at| self.get(&audit_key(class, Some(at))))).join(&b'\n')
     }
 
     fn put_record(&mut self, record: CatalogRecord, subject: &[u8], content: &[u8]) {
@@ -467,5 +509,18 @@ mod tests {
             let mut get = |known| execute(&mut tables, CatalogQuery::Get(record, known)).content;
             assert_eq!([get(1), get(9)], [Some(vec![8]), None]);
         }
+    }
+
+    #[test]
+    fn each_class_of_audit_records_overwrites_only_its_own_oldest() {
+        let mut tables = Tables::new(quorate_store::tables::KeyHasher::new(1));
+        let (mut catalog, logins) = (Catalog(&mut tables), AuditClass::Login);
+        catalog.add_audit(AuditClass::Action, b"flush");
+        (0..2_500).for_each(|number| catalog.add_audit(logins, number.to_string().as_bytes()));
+        catalog.flush();
+        assert_eq!(catalog.audit_records(AuditClass::Action, u64::MAX), b"flush");
+        assert_eq!(catalog.audit_records(logins, 2), b"2498\n2499");
+        assert!(catalog.audit_records(logins, u64::MAX).starts_with(b"1500\n1501\n"));
+        assert!(tables.keyspace.len(TableIndex::CATALOG) < 1_010);
     }
 }

@@ -6,6 +6,7 @@
 //! request, because a client that follows `MOVED` expects the map to agree at once.
 
 use super::argv::{Argv, ArgvBuf, integer, table_index};
+use super::audit;
 use super::call::Call;
 use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
@@ -13,8 +14,8 @@ use super::command::node_query::{
 use super::command::{
     ADMIN, AWAITS_COMMITS, CLUSTER_MODE, CONNECTION, CONNECTION_STATE, CommandGroup, DANGEROUS,
     Doc, EXPORTS, FAST, Flags, LOADING, Merge, NAMES_KEYS, NEEDS_ORDER, NO_MULTI, NOSCRIPT,
-    NodeCall, PLAIN, READONLY, Run, SHOWS_SLOTS, STALE, SessionCall, Spec, Split, TableScope,
-    WRITE, data, data_with_keys, help,
+    NodeCall, PLAIN, REACHES_DATA, READONLY, Run, SHOWS_SLOTS, STALE, SessionCall, Spec, Split,
+    TableScope, WRITE, data, data_with_keys, help,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::key_spec::NO_KEYS;
@@ -56,6 +57,8 @@ const LIST_HOLDS: Split =
 
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
+    Spec { name: "audit", arity: -2, flags: ADMIN | NOSCRIPT | NO_MULTI | REACHES_DATA, keys: NO_KEYS, run: Run::Node(read_audit_log),
+        doc: doc("7.0.0", "Returns the cluster's audit records as JSON, newest first: up to count records of each class.", "[count]"), ..PLAIN },
     Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(codes::CLUSTER_CHECKPOINT, checkpoint::run, Split::Gather, checkpoint::visit_keys),
         doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") }, ..PLAIN },
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE | CLUSTER_MODE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
@@ -65,7 +68,8 @@ const CLUSTER: &[Spec] = &[
         tips: VARYING, ..PLAIN },
     Spec { name: "backup", arity: -3, flags: BACKUP | EXPORTS, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]"),
-        unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
+        unnamed_keys: Some(|_| Some("A backup")),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "image", arity: 5, flags: BACKUP | NAMES_KEYS, keys: NO_KEYS, run: data(codes::CLUSTER_IMAGE, image, Split::Partition),
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position"),
         unnamed_keys: Some(|_| Some("A backup")), ..PLAIN },
@@ -74,13 +78,16 @@ const CLUSTER: &[Spec] = &[
     Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _| Ok(Some(NodeQuery::RecordBackup))),
         doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", ""), ..PLAIN },
     Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_HOLD, holds::hold, CHANGE_CLASS),
-        doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name"), ..PLAIN },
+        doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name"),
+        audit: audit::TABLE, ..PLAIN },
     Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_UNHOLD, holds::unhold, CHANGE_CLASS),
-        doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]"), ..PLAIN },
+        doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]"),
+        audit: audit::TABLE, ..PLAIN },
     Spec { name: "holds", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLDS, holds::list, LIST_HOLDS),
         doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", ""), ..PLAIN },
     Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_FENCE, fence::raise, CHANGE_CLASS),
-        doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch"), ..PLAIN },
+        doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch"),
+        audit: audit::TABLE, ..PLAIN },
     Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::CLUSTER_FENCES, fence::list, LIST_FENCES),
         doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", ""), ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | CLUSTER_MODE, keys: NO_KEYS, run: Run::Session(help),
@@ -96,14 +103,18 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", ""),
         tips: VARYING, ..PLAIN },
     Spec { name: "reconfigure", arity: -3, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(reconfigure),
-        doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]"), ..PLAIN },
+        doc: doc("7.0.0", "Applies a JSON list of edits to the cluster map, and returns the new map.", "edits [DRYRUN]"),
+        audit: Some(|argv, _| audit::join(argv.from(2)).filter(|_| argv.len() == 3)), ..PLAIN },
     Spec { name: "shards", arity: 2, flags: STALE | LOADING | CLUSTER_MODE | SHOWS_SLOTS, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
         doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", ""),
         tips: VARYING, ..PLAIN },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
         doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", ""), ..PLAIN },
+    Spec { name: "status", arity: 2, flags: DANGEROUS | NOSCRIPT | NO_MULTI | LOADING | STALE, keys: NO_KEYS, run: Run::Node(|_, _| Ok(Some(NodeQuery::Status))),
+        doc: doc("7.0.0", "Returns this node's status and its view of the cluster as JSON.", ""), ..PLAIN },
     Spec { name: "transfer", arity: 4, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(transfer),
-        doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node"), ..PLAIN },
+        doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node"),
+        audit: Some(|argv, _| audit::join([b"partition", argv.get(2), b"to node", argv.get(3)].into_iter())), ..PLAIN },
     Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI | AWAITS_COMMITS, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
         doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token"), ..PLAIN },
     Spec { name: "writable", arity: 2, flags: MIGRATION | LOADING, keys: NO_KEYS, run: Run::Session(writable),
@@ -112,6 +123,18 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Returns the leader of each slot range.", ""),
         tips: VARYING, ..PLAIN },
 ];
+
+/// The number of records per class that `CLUSTER AUDIT` returns by default.
+const AUDIT_COUNT: u64 = 100;
+
+fn read_audit_log(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let count = match call.argv.len() {
+        2 => Some(AUDIT_COUNT),
+        3 => parse_int(call.argv.get(2)).and_then(|count| count.try_into().ok()),
+        _ => None,
+    };
+    Ok(Some(NodeQuery::Audit(count.ok_or("ERR expected one count, which is not negative")?)))
+}
 
 /// The number of hash table cells that one scan step visits while searching for the keys of a slot.
 const STEP: usize = 1024;

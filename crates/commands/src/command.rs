@@ -11,6 +11,7 @@ pub mod node_query;
 pub mod written;
 
 use super::argv::Argv;
+use super::audit::AuditFn;
 use super::call::DataFn;
 use super::codes;
 use super::error::{CommandResult, SYNTAX};
@@ -80,6 +81,8 @@ pub struct Spec {
     pub(crate) eventual: EventualUse,
     /// With [`BLOCKING`], the form of the arguments.
     pub(crate) blocking: Option<BlockingForm>,
+    /// Returns the target for the audit log, if the command is recorded there.
+    pub(crate) audit: Option<AuditFn>,
 }
 
 type RequestKeysFn = fn(Argv<'_>) -> Vec<&[u8]>;
@@ -108,6 +111,7 @@ pub(crate) const PLAIN: Spec = Spec {
     scan_cost: |_, bytes| bytes(),
     eventual: EventualUse::Unsupported,
     blocking: None,
+    audit: None,
 };
 
 /// A command's entry in `COMMAND DOCS`.
@@ -616,6 +620,12 @@ pub(super) fn counted_after_destination(
 }
 
 impl Spec {
+    /// Returns whether the audit log may record the command.
+    #[inline]
+    pub fn is_audited(&self) -> bool {
+        self.audit.is_some()
+    }
+
     /// Returns whether the command has any of these flags.
     #[inline]
     pub const fn has(&self, flags: Flags) -> bool {

@@ -66,6 +66,7 @@ pub mod acl;
 mod admin;
 pub mod archive;
 pub mod argv;
+pub mod audit;
 mod bits;
 pub mod blocked;
 mod blocking;

@@ -2,6 +2,7 @@
 //! because it needs a connection to that server.
 
 use super::argv::{Argv, integer};
+use super::audit;
 pub use super::command::node_query::Migration;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
@@ -30,7 +31,8 @@ pub(super) const COMMANDS: &[Spec] = &[
             summary: "Moves or copies keys to another server, one key at a time.",
             syntax: "host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]" },
         key_specs: &[key::all(key::TAKE), key::after(&["RW", "access", "delete", "incomplete"], "KEYS", -2, key::KeywordKeys::All)],
-        tips: VARYING, request_keys: Some(|argv| keys(argv).collect()), ..PLAIN },
+        tips: VARYING, request_keys: Some(|argv| keys(argv).collect()),
+        audit: Some(|argv, _| audit::join(argv.from(1).take(2))), ..PLAIN },
 ];
 
 fn migrate(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {

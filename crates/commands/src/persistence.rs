@@ -8,6 +8,7 @@
 //! replica would load the file and then silently fall behind, so it is refused.
 
 use super::argv::Argv;
+use super::audit;
 use super::command::client::SyncOptions;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
@@ -38,7 +39,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "Syncs this node's log to disk. It writes no RDB file.", ""), ..PLAIN },
     Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI | EXPORTS | REACHES_DATA | MANY_REPLIES, keys: NO_KEYS, run: Run::Node(sync),
         doc: Doc { complexity: "O(N), where N is the size of the data", ..doc("1.0.0", "Sends one moment of the whole cluster as an RDB file, for `redis-cli --rdb`. Replicas are refused.", "") },
-        unnamed_keys: Some(|_| Some("An export")), ..PLAIN },
+        unnamed_keys: Some(|_| Some("An export")),
+        audit: audit::NO_TARGET, ..PLAIN },
 ];
 
 fn save(status: &'static str, stats: &NodeStats) -> NodeResult {

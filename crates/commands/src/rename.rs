@@ -2,6 +2,7 @@
 //! and `SWAPDB`.
 
 use super::argv::{NO_TABLE, table_index};
+use super::audit;
 use super::call::Call;
 use super::command::{
     DANGEROUS, DENYOOM, FAST, GROWS_VALUES, KEYSPACE, MOVES_VALUE, Merge, PLAIN, RECREATES,
@@ -41,7 +42,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::CREATE, 2, 2)],
         events: Some(|change| change.by_key(events!["rename_from"], events!["rename_to"])), ..PLAIN },
     Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::SWAPDB, swapdb, EVERYWHERE),
-        doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2"), ..PLAIN },
+        doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2"),
+        audit: Some(|argv, _| audit::join([b"tables", argv.get(1), b"and", argv.get(2)].into_iter())), ..PLAIN },
 ];
 
 const SAME: CommandError = CommandError::new(&"ERR source and destination objects are the same");

@@ -1,6 +1,7 @@
 //! The specs of `EVAL`, `SCRIPT`, `FUNCTION` and related commands. The `scripting` crate runs them.
 
 use super::argv::Argv;
+use super::audit;
 use super::call::Call;
 pub use super::codes::{CALL, KILL, READ_ONLY_CALL, REVOKE};
 use super::command::{
@@ -57,11 +58,13 @@ pub(super) const COMMANDS: &[Spec] = &[
 #[rustfmt::skip]
 const FUNCTION: &[Spec] = &[
     Spec { name: "delete", arity: 3, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::DeleteLibrary),
-        doc: doc("7.0.0", "Deletes a library on all nodes.", "library-name"), ..PLAIN },
+        doc: doc("7.0.0", "Deletes a library on all nodes.", "library-name"),
+        audit: audit::FIRST_ARGUMENT, ..PLAIN },
     Spec { name: "dump", arity: 2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::DumpLibraries),
         doc: doc("7.0.0", "Serializes all libraries.", ""), ..PLAIN },
     Spec { name: "flush", arity: -2, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::FlushLibraries),
-        doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]"), ..PLAIN },
+        doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]"),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("7.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: true }),
@@ -70,9 +73,11 @@ const FUNCTION: &[Spec] = &[
         doc: doc("7.0.0", "Describes the libraries.", "[LIBRARYNAME library-name-pattern] [WITHCODE]"),
         tips: UNORDERED, ..PLAIN },
     Spec { name: "load", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::LoadLibrary),
-        doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code"), ..PLAIN },
+        doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code"),
+        audit: Some(|argv, _| audit::join(library_name(argv.get(argv.len() - 1)).into_iter())), ..PLAIN },
     Spec { name: "restore", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::RestoreLibraries),
-        doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]"), ..PLAIN },
+        doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]"),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "stats", arity: 2, flags: ABOUT | ALLOW_BUSY | NAMES_KEYS, keys: NO_KEYS, run: Run::Script(ScriptCommand::Stats),
         doc: doc("7.0.0", "Returns function counts and any long-running function on this node.", ""),
         tips: VARYING, ..PLAIN },
@@ -85,7 +90,8 @@ const SCRIPT: &[Spec] = &[
     Spec { name: "exists", arity: -3, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Exists),
         doc: doc("2.6.0", "Checks which of the given scripts are loaded.", "sha1 [sha1 ...]"), ..PLAIN },
     Spec { name: "flush", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Flush),
-        doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]"), ..PLAIN },
+        doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]"),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: false }),
@@ -160,4 +166,10 @@ fn debug(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
         _ => return Err("ERR Use SCRIPT DEBUG YES/SYNC/NO".into()),
     }
     Ok(())
+}
+
+/// Returns the name in a library's first line, which has the form `#!lua name=NAME`.
+fn library_name(source: &[u8]) -> Option<&[u8]> {
+    let line = source.split(|byte| *byte == b'\n').next()?;
+    line.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="))
 }

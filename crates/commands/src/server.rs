@@ -1,6 +1,7 @@
 //! Server commands: `COMMAND`, `CONFIG`, `INFO`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use super::argv::{Argv, ArgvBuf};
+use super::audit;
 use super::call::Call;
 use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
@@ -41,9 +42,11 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE | COUNTS_KEYS, keys: NO_KEYS, run: data(codes::DBSIZE, dbsize, COUNT_KEYS),
         doc: doc("1.0.0", "O(1)", "Counts the keys in the selected table.", ""), ..PLAIN },
     Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::FLUSHALL, flushall, FLUSH_ALL),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]"), ..PLAIN },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]"),
+        audit: audit::NO_TARGET, ..PLAIN },
     Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS | NEEDS_ORDER, keys: NO_KEYS, run: data(codes::FLUSHDB, flushdb, FLUSH),
-        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]"), ..PLAIN },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]"),
+        audit: audit::TABLE, ..PLAIN },
     Spec { name: "info", arity: -1, flags: LOADING | STALE | DANGEROUS | SENTINEL, keys: NO_KEYS, run: Run::Node(info),
         doc: doc("1.0.0", "O(1)", "Returns this node's status and statistics.", "[section [section ...]]"),
         tips: VARYING, ..PLAIN },
@@ -79,14 +82,16 @@ const CONFIG: &[Spec] = &[
     Spec { name: "overrides", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_overrides),
         doc: doc("7.0.0", "O(N), where N is the number of settings", "Lists the values stored by CONFIG SET, each with this node's configured value.", ""), ..PLAIN },
     Spec { name: "reset", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_reset),
-        doc: doc("7.0.0", "O(N), where N is the number of settings", "Returns settings to their configured values on all nodes.", "parameter [parameter ...]"), ..PLAIN },
+        doc: doc("7.0.0", "O(N), where N is the number of settings", "Returns settings to their configured values on all nodes.", "parameter [parameter ...]"),
+        audit: audit::ALL_ARGUMENTS, ..PLAIN },
     Spec { name: "resetstat", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_resetstat),
         doc: doc("2.0.0", "O(1)", "Resets the counters reported by INFO.", ""), ..PLAIN },
     Spec { name: "rewrite", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_rewrite),
         doc: doc("2.8.0", "O(1)", "Succeeds without writing the file, because CONFIG SET is already durable.", ""), ..PLAIN },
     Spec { name: "set", arity: -4, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_set),
         doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings durably on all nodes.", "parameter value [parameter value ...]"),
-        tips: EACH_NODE_OK, ..PLAIN },
+        tips: EACH_NODE_OK,
+        audit: audit::NAMES, ..PLAIN },
 ];
 
 fn dbsize(call: &mut Call<'_>) -> CommandResult {

@@ -18,11 +18,13 @@ pub use super::key_spec::{KEY, Keys};
 
 use self::name::{FoldedName, NameRow};
 use super::argv::Argv;
+use super::audit::AuditedAction;
 use super::{
     acl, admin, bits, blocking, catalog, cluster, connection, diagnostics, dump, eventual, fence,
     geo, hashes, hyperloglog, iteration, keys, lcs, lists, migrate, object, persistence, pubsub,
     rename, scripts, server, sets, sort, sorted_sets, streams, strings, waits, watch,
 };
+use quorate_base::ids::TableIndex;
 use quorate_batch::OpCode;
 
 /// The specs of all client commands, one slice per module. If two names collide in the name index,
@@ -179,6 +181,11 @@ pub fn full_name(spec: &Spec) -> String {
         Some(container) => format!("{}|{}", container.name, spec.name),
         None => spec.name.to_owned(),
     }
+}
+
+/// Returns what the audit log records about a request, if anything. `table` is the selected one.
+pub fn audited(spec: &Spec, argv: Argv<'_>, table: TableIndex) -> Option<AuditedAction> {
+    spec.audit?(argv, table).map(|target| AuditedAction::new(full_name(spec), &target))
 }
 
 /// Returns whether a request of `len` arguments for the command `name` begins with a key.

@@ -26,6 +26,7 @@
 //! locks are held.
 
 use super::argv::{Argv, ArgvBuf, table_index};
+use super::audit::AuditedAction;
 use super::command::client::Client;
 use super::command::{Data, Merge, Run, SELECTS_TABLE, SETS_CACHING, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
@@ -228,6 +229,8 @@ pub struct Queue {
     commands: Vec<(&'static Spec, ArgvBuf)>,
     bytes: usize,
     is_aborted: bool,
+    /// Whether any command is audited.
+    is_audited: bool,
     /// The table of the last valid `SELECT` in the queue.
     selected: Option<TableIndex>,
 }
@@ -310,6 +313,7 @@ impl Queue {
         if spec.has(SELECTS_TABLE) {
             self.selected = table_index(argv.get(1)).ok().or(self.selected);
         }
+        self.is_audited |= spec.is_audited();
         self.commands.push((spec, argv.from(0).collect()));
         Ok(())
     }
@@ -364,6 +368,20 @@ impl Queue {
                 table = table_index(argv_buf.argv().get(1)).unwrap_or(table);
             }
             client.written.record(spec, argv_buf.argv(), table);
+        }
+    }
+
+    /// Appends the queued commands that the audit log records, each with its position. `table` is
+    /// the one that was selected before `MULTI`.
+    pub fn audit(&self, mut table: TableIndex, out: &mut Vec<(Option<usize>, AuditedAction)>) {
+        if !self.is_audited {
+            return;
+        }
+        for (position, (spec, argv)) in self.commands().enumerate() {
+            if spec.has(SELECTS_TABLE) {
+                table = table_index(argv.get(1)).unwrap_or(table);
+            }
+            out.extend(crate::spec::audited(spec, argv, table).map(|one| (Some(position), one)));
         }
     }
 

@@ -27,18 +27,16 @@ impl ArchiveConfig {
     pub(crate) fn read(field: Field<'_>) -> Result<ArchiveConfig, YamlError> {
         let section =
             field.section(&["url", "retention", "key_file", "caches", "standby", "delay"])?;
+        let url = section.require("url", "give a directory, or a URL such as s3://bucket/path")?;
         Ok(ArchiveConfig {
-            url: section
-                .require("url", "give a directory, or a URL such as s3://bucket/path")?
-                .text()?
-                .to_owned(),
+            url: match url.text()? {
+                text if text.is_empty() || text.contains(":/") => text.to_owned(),
+                _ => url.file()?.display().to_string(),
+            },
             retention: section.get("retention").map_or(Ok(7 * DAY), |field| {
                 field.duration(Duration::from_secs(10)..=3650 * DAY)
             })?,
-            key_file: section
-                .get("key_file")
-                .map(|field| field.text().map(PathBuf::from))
-                .transpose()?,
+            key_file: section.get("key_file").map(|field| field.file()).transpose()?,
             caches: section.get("caches").map_or(Ok(false), |field| field.flag())?,
             standby: section.get("standby").map_or(Ok(false), |field| field.flag())?,
             delay: section

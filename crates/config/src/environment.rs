@@ -14,6 +14,8 @@
 
 use crate::machine;
 use crate::yaml::{Override, Tree, below};
+use quorate_sys::process::physical_memory;
+use std::path::PathBuf;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -23,6 +25,8 @@ pub struct Environment {
     pub(crate) overrides: Vec<Override>,
     /// The memory available to the process in bytes, or 0 if it is unknown.
     pub(crate) memory: u64,
+    /// The directory to which the file's paths are relative. It is empty for the working directory.
+    pub(crate) directory: PathBuf,
 }
 
 impl Environment {
@@ -31,8 +35,8 @@ impl Environment {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
         });
-
-        Environment::new(variables, machine::available_memory(&machine::read_file).unwrap_or(0))
+        let memory = machine::available_memory(&machine::read_file, physical_memory());
+        Environment::new(variables, memory.unwrap_or(0))
     }
 
     /// Returns an environment with the given variables and bytes of memory. Empty variables count
@@ -50,7 +54,7 @@ impl Environment {
         };
         let mut overrides: Vec<Override> = variables.filter_map(setting).collect();
         overrides.sort_by(|a, b| a.key.cmp(&b.key));
-        Environment { overrides, memory }
+        Environment { overrides, memory, directory: PathBuf::new() }
     }
 
     /// Returns whether the setting `key`, such as `LIMITS_MEMORY`, is overridden.

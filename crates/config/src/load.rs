@@ -8,11 +8,14 @@ use std::path::Path;
 
 impl Config {
     /// Reads and validates a configuration file, with the overrides of this process's environment.
+    /// The paths in the file are relative to its directory.
     pub fn load(path: &Path) -> Result<Config> {
         let bytes = read_bounded(path, "cluster.yaml")?;
         let text = String::from_utf8(bytes)
             .map_err(|_| unreadable(path, "the file is not valid UTF-8"))?;
-        let config = Config::parse_in(&path.display().to_string(), &text, &Environment::current())?;
+        let directory = path.parent().unwrap_or(path).to_owned();
+        let environment = Environment { directory, ..Environment::current() };
+        let config = Config::parse_in(&path.display().to_string(), &text, &environment)?;
         // Store the absolute path, because that is the form that Redis reports.
         let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         Ok(Config { file: Some(file), ..config })

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 /// A function that returns the contents of a file.
 type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
-/// Returns the available memory in bytes, or `None` on a system without `/proc`.
-pub(crate) fn available_memory(read: ReadFile<'_>) -> Option<u64> {
+/// Returns the available memory in bytes. `physical` is the machine's memory according to the C
+/// library, and applies on a system without `/proc`.
+pub(crate) fn available_memory(read: ReadFile<'_>, physical: Option<u64>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| field(&text, "MemTotal:"));
-    cgroup(read)
-        .map(|(limit, _)| limit)
-        .into_iter()
-        .chain(machine.map(|kibibytes| kibibytes << 10))
-        .min()
+    let machine = machine.map(|kibibytes| kibibytes << 10).or(physical);
+    cgroup(read).map(|(limit, _)| limit).into_iter().chain(machine).min()
 }
 
 /// Returns the contents of a file.
@@ -84,10 +82,14 @@ mod tests {
             ("/proc/self/cgroup", groups),
             ("/proc/self/mountinfo", mounts),
         ];
-        available_memory(&|path| {
-            let (_, text) = system.iter().chain(files).find(|(name, _)| Path::new(name) == path)?;
-            Some((*text).to_owned())
-        })
+        available_memory(
+            &|path| {
+                let (_, text) =
+                    system.iter().chain(files).find(|(name, _)| Path::new(name) == path)?;
+                Some((*text).to_owned())
+            },
+            None,
+        )
     }
 
     #[test]
@@ -100,7 +102,8 @@ mod tests {
 
     #[test]
     fn machine_memory_applies_without_a_lower_limit() {
-        assert_eq!(available_memory(&|_| None), None);
+        assert_eq!(available_memory(&|_| None, Some(7)), Some(7));
+        assert!(quorate_sys::process::physical_memory() > Some(1 << 20));
         assert_eq!(available("0::/a", V2, &[("/cg/a/memory.max", "max\n")]), Some(1_024_000));
         let unlimited = [("/cg/memory.limit_in_bytes", "9223372036854771712\n")];
         assert_eq!(available("4:memory:/docker/a", V1_CONTAINER, &unlimited), Some(1_024_000));

@@ -41,6 +41,7 @@ pub(super) fn config(
     let root = Section::root(
         &tree,
         &environment.overrides,
+        &environment.directory,
         &[
             "cluster",
             "nodes",
@@ -76,7 +77,7 @@ pub(super) fn config(
     let nodes = nodes(&root.require("nodes", "list at least one node")?, unix_socket.is_some())?;
     let data = match root.get("data") {
         Some(field) => data(&field)?,
-        None => PathBuf::from(DATA),
+        None => environment.directory.join(DATA),
     };
     let partitions =
         root.get("partitions").map(|field| field.number(1..=PARTITIONS_MAX)).transpose()?;
@@ -375,7 +376,7 @@ fn data(field: &Field<'_>) -> Result<PathBuf, YamlError> {
                      absolute path"
         )));
     }
-    Ok(PathBuf::from(path))
+    field.file()
 }
 
 fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<Table>, YamlError> {

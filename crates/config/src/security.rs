@@ -136,6 +136,21 @@ impl Security {
         self.has_users() || self.tls.is_some() || self.secret.is_some() || self.http_token.is_some()
     }
 
+    /// Returns the files with a node's passwords, keys and tokens.
+    pub fn secret_files(&self, node: NodeId) -> Vec<PathBuf> {
+        let passwords = self.users.iter().flat_map(|(_, passwords)| passwords);
+        let files = passwords.chain(&self.secret).chain(&self.http_token).filter_map(|secret| {
+            if let Secret::File(file) = secret { Some(file.clone()) } else { None }
+        });
+        let key = self.tls.as_ref().map(|tls| tls.identity(node)).map(|[_, key]| key);
+        files.chain(key).chain(self.acl_file.clone()).collect()
+    }
+
+    /// Returns whether the configuration file itself contains a secret.
+    pub fn has_plaintext(&self) -> bool {
+        !self.plaintext_fields.is_empty()
+    }
+
     /// Returns whether other nodes must present the secret or a certificate.
     pub(crate) fn authenticates_peers(&self) -> bool {
         self.secret.is_some() || self.tls.as_ref().is_some_and(|tls| tls.peers)

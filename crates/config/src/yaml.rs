@@ -14,6 +14,7 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A line and a column, both 1-based.
@@ -205,10 +206,12 @@ impl<'a> Section<'a> {
     pub(super) fn root(
         tree: &'a Tree,
         overrides: &'a [Override],
+        directory: &'a Path,
         known: &[&str],
     ) -> Result<Section<'a>, YamlError> {
         let nested = overrides.iter().map(|one| (one.key.as_str(), one)).collect();
-        Field { path: String::new(), tree, is_secret: false, source: None, nested }.section(known)
+        Field { path: String::new(), tree, is_secret: false, source: None, nested, directory }
+            .section(known)
     }
 
     /// Returns whether the override from `source` names a field of this mapping.
@@ -252,6 +255,8 @@ pub(super) struct Field<'a> {
     source: Option<&'a str>,
     /// The overrides of fields within this value.
     nested: Vec<Pending<'a>>,
+    /// The directory of the configuration file.
+    directory: &'a Path,
 }
 
 impl<'a> Field<'a> {
@@ -269,7 +274,7 @@ impl<'a> Field<'a> {
         {
             (tree, source) = (&ABSENT, Some(one.source.as_str()));
         }
-        Field { path, tree, is_secret: self.is_secret, source, nested }
+        Field { path, tree, is_secret: self.is_secret, source, nested, directory: self.directory }
     }
 
     /// Creates an error located at this value.
@@ -286,6 +291,12 @@ impl<'a> Field<'a> {
     /// Returns whether the value comes from the file.
     pub(super) fn is_in_file(&self) -> bool {
         self.source.is_none()
+    }
+
+    /// Reads the name of a file. In the configuration file, it is relative to that file. In a
+    /// variable or an option, it is relative to the working directory.
+    pub(super) fn file(&self) -> Result<PathBuf, YamlError> {
+        Ok(if self.is_in_file() { self.directory } else { Path::new("") }.join(self.text()?))
     }
 
     /// Marks the value as possibly containing secrets, so that error messages omit it and

@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod audit;
 mod charts;
 pub mod collector;
 pub mod events;

@@ -33,6 +33,10 @@ pub struct NodeStatus {
     pub disk: Option<DiskStatus>,
     /// Whether the write-ahead log has waited for the disk for several seconds.
     pub disk_stalled: bool,
+    /// The expiry of the node's certificate in seconds since the Unix epoch, if it has one.
+    pub certificate_expires: Option<i64>,
+    /// The newest cluster version that the node supports.
+    pub newest_version: u32,
     /// The state of the archive, if the cluster has one.
     pub archive: Option<ArchiveStatus>,
     /// The nodes whose links have closed.

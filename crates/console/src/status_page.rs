@@ -20,8 +20,6 @@ pub struct StatusPage {
     pub node: u16,
     /// The number that distinguishes this process from the node's earlier ones.
     pub incarnation: u64,
-    /// The newest cluster version that the node supports.
-    pub newest_version: u32,
     /// The part that the consoles of the other nodes collect too.
     #[serde(flatten)]
     pub own: NodeStatus,
@@ -83,7 +81,7 @@ pub struct ClassStatus {
     pub crdt_tables: Vec<u8>,
     /// The number of replicas of each key.
     pub replicas: usize,
-    /// The durability. It is unknown only to a tool that has probed a server without an HTTP port.
+    /// The durability.
     pub durability: Option<Durability>,
     /// Whether another node takes over a failed node's partitions, without their keys.
     pub failover: bool,

@@ -31,6 +31,8 @@ pub struct ClusterLayout {
     pub name: String,
     /// The node that renders the views.
     pub own: u16,
+    /// The active cluster version.
+    pub version: u32,
     /// The nodes, ordered by id.
     pub nodes: Vec<NodeAddresses>,
     /// The partitions as users know them: an eventual partition appears once.
@@ -52,6 +54,10 @@ pub struct NodeAddresses {
     pub client: String,
     /// The host and port for HTTP, if the node has one.
     pub http: Option<String>,
+    /// The node's failure domain.
+    pub zone: Option<String>,
+    /// Whether an operator has drained the node.
+    pub is_drained: bool,
 }
 
 /// A partition and the placement of its replicas.
@@ -118,6 +124,7 @@ impl CurrentReports<'_> {
             },
             "health": health,
             "moves": self.layout.moves,
+            "cluster_version": self.layout.version,
             "keys": tables.values().copied().fold(0, u64::saturating_add),
             "tables": tables.iter().map(table).collect::<Vec<_>>(),
             "nodes": self.layout.nodes.iter().map(|node| self.node(node)).collect::<Vec<_>>(),
@@ -130,6 +137,8 @@ impl CurrentReports<'_> {
         let status = |status: &NodeStatus| {
             json!({
                 "version": status.version,
+                "newest_version": status.newest_version,
+                "certificate_expires": status.certificate_expires,
                 "uptime_ms": status.uptime_ms,
                 "clients": status.clients,
                 "leads": self.layout.partitions.iter()
@@ -149,6 +158,8 @@ impl CurrentReports<'_> {
             "id": node.id,
             "address": node.client,
             "http": node.http,
+            "zone": node.zone,
+            "drained": node.is_drained,
             "state": self.collector.state(node.id, self.now),
             "state_since_ms": history.and_then(|history| history.changed_at),
             "status": self.collector.status(node.id, self.now).map(status),

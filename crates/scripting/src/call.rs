@@ -335,6 +335,9 @@ pub(super) const REPORTS_COMMANDS: ScriptFlags = ScriptFlags(1 << 6);
 /// The tag byte of [`Notice::Command`].
 const COMMAND_NOTICE: u8 = u8::MAX - 1;
 
+/// The tag byte of [`Notice::Audited`].
+const AUDITED_NOTICE: u8 = u8::MAX - 2;
+
 /// The tag bytes of results that are not a plain reply. No RESP reply starts with one of them.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
@@ -383,6 +386,8 @@ pub enum Notice<'a> {
     Log(u8, &'a [u8]),
     /// An ACL denial inside the script, for `ACL LOG`.
     Denied(DenialReason, &'a [u8]),
+    /// For the audit log: the name and the target of a command such as `FLUSHDB`.
+    Audited(&'a [u8], &'a [u8]),
     /// For `CLIENT TRACKING ... NOLOOP`: one command of the script changed this key.
     Changed(&'a [u8]),
     /// For `MONITOR`: the script executed this command, with this table selected.
@@ -426,6 +431,7 @@ impl Notice<'_> {
             Notice::PublishToShard(channel, message) => (1, *channel, *message),
             Notice::Log(level, line) => (2, std::slice::from_ref(level), *line),
             Notice::Denied(reason, object) => (3 + *reason as u8, &[][..], *object),
+            Notice::Audited(name, target) => (AUDITED_NOTICE, *name, *target),
             Notice::Changed(key) => (u8::MAX, *key, &[][..]),
             Notice::Command(table, args) => {
                 index = [u8::from(*table)];
@@ -455,6 +461,7 @@ impl<'a> Iterator for Notices<'a> {
             0 => Notice::Publish(subject, text),
             1 => Notice::PublishToShard(subject, text),
             2 => Notice::Log(*subject.first()?, text),
+            &AUDITED_NOTICE => Notice::Audited(subject, text),
             &u8::MAX => Notice::Changed(subject),
             &COMMAND_NOTICE => {
                 Notice::Command(TableIndex::new(*subject.first()?)?, NoticeWords(text))

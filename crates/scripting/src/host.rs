@@ -159,7 +159,7 @@ impl<'a> ScriptHost<'a> {
         done
     }
 
-    /// Counts an executed command, and reports it if the client's node has a monitor.
+    /// Counts an executed command, and reports it to any monitors and to the audit log.
     #[inline]
     fn record(&mut self, spec: &'static Spec, args: &[&[u8]], has_failed: bool) {
         // The Session has recorded the ordinary commands of a transaction when it queued them.
@@ -170,6 +170,17 @@ impl<'a> ScriptHost<'a> {
         self.buffers.tally.add(spec, counts);
         if self.call.flags.has(REPORTS_COMMANDS) && spec.flags & ADMIN == 0 {
             self.report_to_monitors(args);
+        }
+        if spec.is_audited() && !has_failed {
+            self.report_to_audit_log(spec, args);
+        }
+    }
+
+    #[cold]
+    fn report_to_audit_log(&mut self, spec: &Spec, args: &[&[u8]]) {
+        let args: ArgvBuf = args.iter().collect();
+        if let Some(action) = spec::audited(spec, args.argv(), self.place.table) {
+            Notice::Audited(action.name.as_bytes(), &action.target).write(&mut self.notices);
         }
     }
 

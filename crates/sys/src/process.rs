@@ -77,6 +77,20 @@ pub fn disk_space(path: &Path) -> Option<(u64, u64)> {
     Some((bytes(stats.f_bavail), bytes(stats.f_blocks)))
 }
 
+/// Returns the machine's memory in bytes. Unlike `/proc/meminfo`, this also works on macOS.
+pub fn physical_memory() -> Option<u64> {
+    // SAFETY: the calls take no pointers, and only read the system's configuration.
+    let [pages, page] =
+        [libc::_SC_PHYS_PAGES, libc::_SC_PAGESIZE].map(|name| unsafe { libc::sysconf(name) });
+    u64::try_from(pages).ok()?.checked_mul(page.try_into().ok()?)
+}
+
+/// Sends `SIGTERM` to this process.
+pub fn terminate() {
+    // SAFETY: the calls take no pointers, and signal only this process.
+    unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
+}
+
 /// Disables core dumps, which would contain the private key and recently received passwords.
 pub fn forbid_core_dumps() {
     let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };

@@ -3,10 +3,11 @@
 //! With `--csv`, a row is written at the end of each second, so a run can be watched live and an
 //! interrupted run keeps its data. The summary covers the whole run after the warm-up.
 
-use super::login::Login;
+use super::login::{Endpoint, Login};
 use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_config::duration::{parse_duration, parse_timeout};
+use quorate_config::host_and_port;
 use quorate_loadgen::keys::Distribution;
 use quorate_loadgen::operations::{ACCOUNTS_MAX, Audit};
 use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Preset, Workload};
@@ -26,16 +27,16 @@ mod chart;
 
 /// Benchmark a server that speaks the Redis protocol
 #[derive(Debug, Parser)]
-#[command(name = "quorate --role bench", disable_version_flag = true)]
+#[command(name = "quorate bench", disable_version_flag = true)]
 struct Bench {
-    /// Server host, if no --target is given
-    #[arg(long, default_value = "127.0.0.1")]
-    host: String,
-    /// Server port
-    #[arg(long, default_value_t = 7001)]
-    port: u16,
+    /// Server host, if no --target is given [default: 127.0.0.1]
+    #[arg(long)]
+    host: Option<String>,
+    /// Server port [default: 7001, or 6379 if only that is open]
+    #[arg(long)]
+    port: Option<u16>,
     /// Server address; repeat to distribute the connections round-robin over several servers
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["host", "port", "cluster_url"])]
     target: Vec<String>,
     /// Server that only replaces lost connections, such as a Redis replica once it is promoted
     #[arg(long, value_name = "HOST:PORT")]
@@ -336,8 +337,16 @@ impl Bench {
         if self.threads > self.clients {
             return Err(BenchError::Threads { threads: self.threads, clients: self.clients });
         }
+        let (targets, login) = match self.target.as_slice() {
+            [] => {
+                let endpoint = self.login.endpoint(self.host.as_deref(), self.port);
+                let Endpoint { host, port, login, .. } = endpoint.map_err(BenchError::Login)?;
+                (vec![host_and_port(&host, port)], login)
+            }
+            targets => (targets.to_vec(), self.login.clone()),
+        };
         let load =
-            Load { dialler: self.login.dialler().map_err(BenchError::Login)?, ..self.load() };
+            Load { dialler: login.dialler().map_err(BenchError::Login)?, ..self.load(targets) };
         let (keys, is_bank) = (load.workload.keys, load.workload.is_bank());
         if is_bank && !(2..=ACCOUNTS_MAX).contains(&keys) {
             return Err(BenchError::Accounts(keys));
@@ -384,11 +393,7 @@ impl Bench {
         }
     }
 
-    fn load(&self) -> Load {
-        let targets = match self.target.as_slice() {
-            [] => vec![format!("{}:{}", self.host, self.port)],
-            targets => targets.to_vec(),
-        };
+    fn load(&self, targets: Vec<String>) -> Load {
         let (keys, value_size) = match self.workload {
             None => (1_000_000, 64),
             Some(Preset::Bank) => (10_000, 0),

@@ -1,4 +1,4 @@
-//! `--role certs`: creates a certificate authority (CA) and certificates for a cluster's nodes and
+//! `quorate certs`: creates a certificate authority (CA) and certificates for a cluster's nodes and
 //! clients.
 //!
 //! Running it again renews the certificates. It keeps the CA and reissues the node and client
@@ -7,7 +7,7 @@
 
 use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
-use quorate_config::Config;
+use quorate_config::{Config, Node};
 use quorate_sys::clock::wall_clock;
 use quorate_wal::{RealDisk, private};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -25,12 +25,15 @@ use x509_parser::pem::parse_x509_pem;
 const DAY: Duration = Duration::from_secs(86_400);
 const AUTHORITY_DAYS: u32 = 3650;
 
-type CertResult<T> = Result<T, Box<dyn std::error::Error>>;
+/// The default validity of a certificate, which is the longest that Apple's systems accept.
+const DAYS: u32 = 825;
+
+pub(crate) type CertResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// Create a certificate authority, a certificate for each node, and a client certificate
 #[derive(Debug, Parser)]
-#[command(name = "quorate --role certs", disable_version_flag = true)]
-struct Certs {
+#[command(name = "quorate certs", disable_version_flag = true)]
+pub(crate) struct Certs {
     /// Output directory. An existing authority is reused, and all other certificates are renewed
     dir: PathBuf,
     /// Cluster configuration file, which supplies the nodes' host names
@@ -44,7 +47,7 @@ struct Certs {
     #[arg(long, value_name = "USER")]
     client: Vec<String>,
     /// Validity of the certificates in days; a new authority is valid for ten years
-    #[arg(long, default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=AUTHORITY_DAYS as i64))]
+    #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=AUTHORITY_DAYS as i64))]
     days: u32,
 }
 
@@ -65,6 +68,11 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 impl Certs {
+    /// Returns the default options for a directory, with additional names for the nodes.
+    pub(crate) fn in_directory(dir: PathBuf, name: Vec<String>) -> Certs {
+        Certs { dir, config: PathBuf::new(), name, client: Vec::new(), days: DAYS }
+    }
+
     fn make(&self) -> CertResult<()> {
         let config = Config::load(&self.config)
             .map_err(|error| format!("{error}; pass the cluster's file with --config"))?;
@@ -72,26 +80,7 @@ impl Certs {
         fs::create_dir_all(&self.dir).map_err(|error| format!("cannot create {dir}: {error}"))?;
         let authority = self.authority(config.cluster())?;
         for node in config.nodes() {
-            let mut hosts = [std::slice::from_ref(&node.host), &self.name].concat();
-            hosts.extend(node.advertise.host.clone());
-            if node.host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
-                hosts.push("localhost".into());
-            }
-            if self.name.is_empty() {
-                // Keep the old names only if the host is unchanged, so that a node that has moved
-                // cannot impersonate its old host.
-                let before = self.hosts_of(&format!("node-{}.crt", node.id));
-                hosts.extend(before.filter(|names| names.contains(&node.host)).unwrap_or_default());
-            }
-            hosts.sort_unstable();
-            hosts.dedup();
-            // The subject contains a space, so it cannot match a user name.
-            self.issue(
-                &format!("node-{}", node.id),
-                &format!("Quorate node {}", node.id),
-                hosts,
-                &authority,
-            )?;
+            self.issue_for_node(node, &authority)?;
         }
         self.issue("client", "Quorate client", Vec::new(), &authority)?;
         for user in &self.users()? {
@@ -108,6 +97,34 @@ impl Certs {
             self.days,
             self.config.display(),
         ))?)
+    }
+
+    /// Issues the certificate `node-ID.crt`, replacing any earlier one.
+    pub(crate) fn issue_for_node(
+        &self,
+        node: &Node,
+        authority: &Issuer<'_, KeyPair>,
+    ) -> CertResult<()> {
+        let mut hosts = [std::slice::from_ref(&node.host), &self.name].concat();
+        hosts.extend(node.advertise.host.clone());
+        if node.host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+            hosts.push("localhost".into());
+        }
+        if self.name.is_empty() {
+            // Keep the old names only if the host is unchanged, so that a node that has moved
+            // cannot impersonate its old host.
+            let before = self.hosts_of(&format!("node-{}.crt", node.id));
+            hosts.extend(before.filter(|names| names.contains(&node.host)).unwrap_or_default());
+        }
+        hosts.sort_unstable();
+        hosts.dedup();
+        // The subject contains a space, so it cannot match a user name.
+        self.issue(
+            &format!("node-{}", node.id),
+            &format!("Quorate node {}", node.id),
+            hosts,
+            authority,
+        )
     }
 
     /// Returns the users to issue client certificates for: those named by `--client`, and those
@@ -166,7 +183,8 @@ impl Certs {
         Ok(())
     }
 
-    fn authority(&self, cluster: &str) -> CertResult<Issuer<'static, KeyPair>> {
+    /// Loads the CA of the directory, or creates it.
+    pub(crate) fn authority(&self, cluster: &str) -> CertResult<Issuer<'static, KeyPair>> {
         let files = ["ca.crt", "ca.key"].map(|name| self.dir.join(name));
         if files.iter().any(|file| file.exists()) {
             let [certificate, key] = files.map(|file| {

@@ -4,15 +4,19 @@
 //! separate crate (`chat/`) that does not depend on this one and uses the cluster like any other
 //! application.
 
+use crate::admin::survey;
 use crate::login::{Login, client_port};
 use crate::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
+use quorate_base::ids::TableIndex;
+use quorate_base::schema::Schema;
 use quorate_chat::{Access, Load, Settings, TerminalOptions};
 use quorate_config::duration::{parse_duration, parse_timeout};
 use quorate_config::{Config, host_and_port};
 use quorate_sys::clock::wall_clock;
+use quorate_transport::dial::Dialler;
 use std::io::{self, IsTerminal};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -28,11 +32,18 @@ const PRESENCE: &str = "presence";
 
 /// Run a chat server on a cluster, a terminal client (--connect), or a load test (--bench)
 #[derive(Debug, Parser)]
-#[command(name = "quorate --role chat", disable_version_flag = true)]
+#[command(name = "quorate chat", disable_version_flag = true)]
 struct Chat {
+    /// Any node, as redis://USER:PASSWORD@HOST:PORT or rediss:// for TLS [default: QUORATE_URL, or
+    /// a local cluster or server on its default port]
+    #[arg(long, value_name = "URL", conflicts_with = "config")]
+    url: Option<String>,
     /// Cluster configuration file, which lists the nodes to connect to
-    #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
-    config: PathBuf,
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// CA certificate for verifying the nodes; by default that of --config, or the URL's
+    #[arg(long, value_name = "FILE")]
+    cluster_cacert: Option<PathBuf>,
     /// Address to listen on for browsers and other clients
     #[arg(long, default_value = LISTEN, value_name = "HOST:PORT")]
     listen: String,
@@ -84,7 +95,7 @@ struct Chat {
     /// Simulate users on the --connect servers, and print the measurements as CSV
     #[arg(long, conflicts_with = "user", help_heading = "Load test")]
     bench: bool,
-    /// Send the same messages directly to the cluster in --config, bypassing the chat servers
+    /// Send the same messages directly to the cluster, bypassing the chat servers
     #[arg(long, requires = "bench", conflicts_with = "connect", help_heading = "Load test")]
     direct: bool,
     /// Number of simulated users, each with its own connection
@@ -151,16 +162,18 @@ fn failed(problem: String) -> Error {
 
 /// Returns the default chat server settings for a cluster.
 pub fn settings(config: &Config) -> Settings {
-    let named = |name| config.tables().iter().find(|table| table.name.as_deref() == Some(name));
-    let eventual = || config.tables().iter().find(|table| table.class.is_eventual());
-    let presence = named(PRESENCE).or_else(eventual).map_or(0, |table| table.index.index() as i64);
+    let nodes = config.nodes().iter().map(|node| (node.host.clone(), client_port(config, node).0));
+    settings_of(nodes, config.schema())
+}
+
+fn settings_of(nodes: impl Iterator<Item = (String, u16)>, schema: &Schema) -> Settings {
+    let tables = || TableIndex::all().map(|table| (table, schema.definition(table)));
+    let named = tables().find(|(_, (_, options))| options.name.as_deref() == Some(PRESENCE));
+    let eventual = || tables().find(|(_, (class, _))| class.is_eventual());
+    let presence = named.or_else(eventual).map_or(0, |(table, _)| table.index() as i64);
     Settings {
         advertise: None,
-        nodes: config
-            .nodes()
-            .iter()
-            .map(|node| host_and_port(&node.host, client_port(config, node).0))
-            .collect(),
+        nodes: nodes.map(|(host, port)| host_and_port(&host, port)).collect(),
         access: Access::default(),
         tables: [0, presence],
         calls: NonZeroU32::new(50).unwrap_or(NonZeroU32::MIN),
@@ -169,17 +182,61 @@ pub fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Returns the default settings plus the credentials and TLS options. If either is in use, tries a
-/// login first, and fails if a node rejects it. Unreachable nodes are not an error.
-fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
-    let (user, password_file) =
-        (options.cluster_user.clone(), options.cluster_password_file.clone());
-    let (cert, key) = (options.cluster_cert.clone(), options.cluster_key.clone());
-    let mut login = Login { user, password_file, cert, key, ..Login::default() };
-    if config.nodes().iter().any(|node| client_port(config, node).1) {
-        login = login.with_cluster_ca(config);
+/// Returns the default settings plus the nodes, the credentials and the TLS options.
+fn settings_with_access(options: &Chat) -> Result<Settings> {
+    let login = Login {
+        url: options.url.clone(),
+        user: options.cluster_user.clone(),
+        password_file: options.cluster_password_file.clone(),
+        cacert: options.cluster_cacert.clone(),
+        cert: options.cluster_cert.clone(),
+        key: options.cluster_key.clone(),
+        ..Login::default()
+    };
+    let config = options.config.as_deref().map(Config::load).transpose()?;
+    let login = match &config {
+        Some(config) if config.nodes().iter().any(|node| client_port(config, node).1) => {
+            login.with_cluster_ca(config)
+        }
+        Some(_) => login,
+        None => login.endpoint(None, None).map_err(Error::Arguments)?.login,
+    };
+    if login.tls && login.cacert.is_none() {
+        return Err(Error::Arguments("a rediss:// URL needs --cluster-cacert".into()));
     }
     let dialler = login.dialler().map_err(Error::Arguments)?;
+    let settings = match &config {
+        Some(config) => check_login(config, &dialler).map(|()| settings(config))?,
+        // The password may have been typed, and must not be asked for again.
+        None => discover(&Login {
+            password: dialler.login.clone().map(|(_, typed)| typed),
+            ..login.clone()
+        })?,
+    };
+    let read = |file: Option<PathBuf>| {
+        file.map(std::fs::read).transpose().map_err(|error| failed(error.to_string()))
+    };
+    let access = Access {
+        login: dialler
+            .login
+            .map(|(user, password)| (user, String::from_utf8_lossy(&password).into_owned())),
+        authority: read(login.cacert)?,
+        identity: read(login.cert)?.zip(read(login.key)?),
+    };
+    Ok(Settings { access, ..settings })
+}
+
+/// Returns the default settings for the cluster of a running node.
+fn discover(login: &Login) -> Result<Settings> {
+    let nodes = survey(login, None).map_err(|failure| failed(failure.message))?;
+    let map = nodes.iter().find_map(|node| node.status.as_ref()?.map.as_ref());
+    let map = map.ok_or_else(|| failed("no node reports a cluster map".into()))?;
+    Ok(settings_of(nodes.iter().map(|node| node.address.clone()), &map.schema))
+}
+
+/// Tries any login or TLS handshake, and fails if a node rejects it. Unreachable nodes are not an
+/// error.
+fn check_login(config: &Config, dialler: &Dialler) -> Result<()> {
     for node in config.nodes().iter().filter(|_| dialler.login.is_some() || dialler.tls.is_some()) {
         match dialler.log_in(&node.host, client_port(config, node).0, Duration::from_secs(2)) {
             Ok(_) => break,
@@ -195,21 +252,10 @@ fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
             Err(_) => {}
         }
     }
-    let read = |file: Option<PathBuf>| {
-        file.map(std::fs::read).transpose().map_err(|error| failed(error.to_string()))
-    };
-    let access = Access {
-        login: dialler
-            .login
-            .map(|(user, password)| (user, String::from_utf8_lossy(&password).into_owned())),
-        authority: read(login.cacert)?,
-        identity: read(login.cert)?.zip(read(login.key)?),
-    };
-    Ok(Settings { access, ..settings(config) })
+    Ok(())
 }
 
 fn serve(options: &Chat) -> Result<()> {
-    let config = Config::load(&options.config)?;
     quorate_logging::init(options.log_level, quorate_logging::Format::Text, wall_clock)
         .map_err(Error::Arguments)?;
     let settings = Settings {
@@ -217,7 +263,7 @@ fn serve(options: &Chat) -> Result<()> {
         calls: options.calls,
         connections: options.connections as usize,
         session: options.session,
-        ..settings_with_access(options, &config)?
+        ..settings_with_access(options)?
     };
     let listener = quorate_chat::listen(&options.listen).map_err(failed)?;
     quorate_chat::serve(listener, &settings, &|address| {
@@ -253,10 +299,9 @@ fn run_terminal(options: &Chat, user: &str) -> Result<()> {
 }
 
 fn load(options: &Chat) -> Result<()> {
-    let config = options.direct.then(|| Config::load(&options.config)).transpose()?;
     let measured = quorate_chat::load(&Load {
         servers: options.connect.clone(),
-        direct: config.map(|config| settings_with_access(options, &config)).transpose()?,
+        direct: options.direct.then(|| settings_with_access(options)).transpose()?,
         clients: options.clients as usize,
         members: options.members as usize,
         idle_rooms: options.idle_rooms as usize,

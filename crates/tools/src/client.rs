@@ -9,8 +9,8 @@ pub(super) mod link;
 mod print;
 mod shell;
 
-use super::login::Login;
-use super::output;
+use super::login::{Endpoint, Login, prompt_password};
+use super::output::{self, FailureKind};
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
 use link::Link;
 use print::Style;
@@ -40,17 +40,29 @@ const HISTORY_FILE: &str = ".quorate_history";
 /// Send commands to a server that speaks the Redis protocol, from the arguments, a terminal or a
 /// pipe
 #[derive(Debug, Parser)]
-#[command(name = "quorate --role client", disable_version_flag = true, disable_help_flag = true)]
+#[command(name = "quorate client", disable_version_flag = true, disable_help_flag = true)]
 struct ShellOptions {
-    /// Server host
-    #[arg(short = 'h', long, default_value = "127.0.0.1")]
-    host: String,
-    /// Server port
-    #[arg(short, long, default_value_t = 7001)]
-    port: u16,
-    /// Number of the table to select at startup
-    #[arg(short = 'n', long, default_value_t = 0)]
-    table: u32,
+    /// Server host [default: 127.0.0.1]
+    #[arg(short = 'h', long)]
+    host: Option<String>,
+    /// Server port [default: 7001, or 6379 if only that is open]
+    #[arg(short, long)]
+    port: Option<u16>,
+    /// Password; other users of this machine can read it, unlike QUORATE_PASSWORD
+    #[arg(short = 'a', long, value_name = "PASSWORD", allow_hyphen_values = true)]
+    pass: Option<OsString>,
+    /// Prompt for the password
+    #[arg(long, conflicts_with = "pass")]
+    askpass: bool,
+    /// Do not warn about -a
+    #[arg(long)]
+    no_auth_warning: bool,
+    /// Number of the table to select at startup [default: 0]
+    #[arg(short = 'n', long)]
+    table: Option<u32>,
+    /// Use RESP2 (the default)
+    #[arg(short = '2', conflicts_with = "resp3")]
+    resp2: bool,
     /// Use RESP3
     #[arg(short = '3')]
     resp3: bool,
@@ -64,7 +76,7 @@ struct ShellOptions {
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
     /// Command and arguments; without them, commands are read line by line
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     argv: Vec<OsString>,
     #[command(flatten)]
     login: Login,
@@ -72,7 +84,23 @@ struct ShellOptions {
 
 /// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
-    ShellOptions::command()
+    ShellOptions::command().mut_arg("cluster_url", |url| url.short('u'))
+}
+
+impl ShellOptions {
+    /// Returns the link to the server, and the table to select.
+    fn link(&self) -> Result<(Link, u32), String> {
+        if self.pass.is_some() && !self.no_auth_warning {
+            output::eprint_line("warning: other users can see -a: set QUORATE_PASSWORD instead");
+        }
+        let password = match self.askpass {
+            true => Some(prompt_password()?),
+            false => self.pass.clone().map(OsString::into_encoded_bytes),
+        };
+        let Endpoint { host, port, table, login } =
+            Login { password, ..self.login.clone() }.endpoint(self.host.as_deref(), self.port)?;
+        Ok((Link::new(host, port, login.dialler()?), self.table.or(table).unwrap_or(0)))
+    }
 }
 
 /// Runs the client and returns the exit code.
@@ -83,14 +111,10 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     };
     let bare = options.raw || !(options.no_raw || io::stdout().is_terminal());
     let style = if bare { Style::Raw } else { Style::Terminal };
-    let link = match options.login.dialler() {
-        Ok(dialler) => Link::new(options.host, options.port, dialler),
-        Err(problem) => {
-            output::print_error(&problem);
-            return ExitCode::FAILURE;
-        }
+    let mut shell = match options.link() {
+        Ok((link, table)) => Shell::new(link, table, options.resp3, style),
+        Err(problem) => return FailureKind::Usage.with(problem).report(),
     };
-    let mut shell = Shell::new(link, options.table, options.resp3, style);
     let outcome = if !options.argv.is_empty() {
         let argv: Vec<Vec<u8>> =
             options.argv.into_iter().map(OsString::into_encoded_bytes).collect();
@@ -237,7 +261,10 @@ mod tests {
     #[test]
     fn a_command_keeps_its_own_dashes() {
         let options = parse("-h ::1 -p 6379 -n 3 -3 SET a -1 -n -p --raw");
-        assert_eq!((options.host.as_str(), options.port, options.table), ("::1", 6379, 3));
+        assert_eq!(
+            (options.host.as_deref(), options.port, options.table),
+            (Some("::1"), Some(6379), Some(3))
+        );
         assert!(options.resp3 && !options.raw);
         assert_eq!(options.argv, ["SET", "a", "-1", "-n", "-p", "--raw"]);
         assert_eq!(parse("--raw").argv, [""; 0]);

@@ -2,16 +2,11 @@
 //!
 //! Each role's module has `command`, which defines its options, and `run`, which returns its exit
 //! code. The binary selects one with `--role`. Some tools, such as `certs` and `admin recover`,
-//! work on local files. Most connect to a cluster as ordinary clients:
+//! work on local files. The others are ordinary clients of a cluster, and use only client ports.
 //!
-//! ```text
-//! admin ----------------------> HTTP port    (/status)
-//! admin, client, bench, chat -> client port  (Redis protocol)
-//! ```
-//!
-//! For example, `quorate --role admin backup DIR` reads the nodes from `cluster.yaml` and fetches
-//! the `/status` of each. It then sends `CLUSTER BACKUP` to a node that responded, and downloads
-//! each partition's snapshot into `DIR`.
+//! For example, `quorate admin --url redis://host:7001 backup DIR` learns the members from that
+//! node's `CLUSTER STATUS`, and asks each for its own. It then sends `CLUSTER BACKUP` to a node that
+//! responded, and downloads each partition's snapshot into `DIR`.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
@@ -20,8 +15,9 @@
 //! | [`certs`] | A certificate authority for nodes and clients |
 //! | [`chat`] | The options of the example chat service |
 //! | [`client`] | A shell that prints replies as redis-cli does |
-//! | [`login`] | The authentication and TLS options that the tools share |
-//! | [`output`] | Printing that does not panic on a closed pipe or a full disk |
+//! | [`init`] | The files of a new, secure cluster |
+//! | [`login`], [`url`] | The address, authentication and TLS options that the tools share |
+//! | [`output`] | Exit codes, and printing that does not panic on a closed pipe or a full disk |
 
 #![forbid(unsafe_code)]
 
@@ -30,5 +26,7 @@ pub mod bench;
 pub mod certs;
 pub mod chat;
 pub mod client;
+pub mod init;
 pub mod login;
 pub mod output;
+pub mod url;

@@ -1,10 +1,11 @@
 //! Writing to standard output and standard error without panicking.
 //!
 //! Either stream may be closed or full at any time. A closed pipe is not an error, because its
-//! reader has finished (`quorate --role admin status | head`), so the print functions ignore it. A
+//! reader has finished (`quorate status | head`), so the print functions ignore it. A
 //! full disk on standard output is an error, because the output is lost. `println!` and related
 //! macros panic in both cases, so clippy.toml forbids them.
 
+use crate::url::redact;
 use indicatif::MultiProgress;
 use quorate_base::error::Error;
 use std::io::{self, Write};
@@ -14,11 +15,70 @@ use std::sync::OnceLock;
 /// The error message for a failed write to standard output.
 pub const WRITE_FAILED: &str = "cannot write the output";
 
+/// The reason for a tool's failure. The number is its exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The command has failed for a reason that its message gives.
+    Failed = 1,
+    /// The arguments or the configuration file are invalid, or `--yes` is missing.
+    Usage = 2,
+    /// The cluster responds, but is not healthy.
+    Degraded = 3,
+    /// No node responds.
+    Unreachable = 4,
+    /// The login, a permission or a certificate was refused.
+    Refused = 5,
+    /// A comparison has found differences.
+    Different = 6,
+}
+
+impl FailureKind {
+    /// Returns the failure with this message.
+    pub fn with(self, message: impl ToString) -> Failure {
+        Failure { kind: self, message: message.to_string() }
+    }
+}
+
+/// A tool's failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The reason, for scripts.
+    pub kind: FailureKind,
+    /// The problem and its remedy, for people.
+    pub message: String,
+}
+
+impl Failure {
+    /// Returns the `error` field of a tool's JSON.
+    pub fn json(&self) -> serde_json::Value {
+        let kind = format!("{:?}", self.kind).to_lowercase();
+        serde_json::json!({ "kind": kind, "message": redact(&self.message) })
+    }
+
+    /// Prints the message, and returns the exit code.
+    pub fn report(&self) -> ExitCode {
+        print_error(&self.message);
+        ExitCode::from(self.kind as u8)
+    }
+}
+
+/// A command's message quotes the server's error, whose code shows a refusal.
+impl From<String> for Failure {
+    fn from(message: String) -> Failure {
+        let is_refusal =
+            ["NOAUTH ", "NOPERM ", "WRONGPASS "].iter().any(|code| message.contains(code));
+        Failure {
+            kind: if is_refusal { FailureKind::Refused } else { FailureKind::Failed },
+            message,
+        }
+    }
+}
+
 /// Writes all of `text` to standard output and flushes it.
 ///
 /// # Errors
 /// Returns any write error except a closed pipe.
-pub(crate) fn print(text: &str) -> io::Result<()> {
+pub fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match suspend(|| out.write_all(text.as_bytes()).and_then(|()| out.flush())) {
         Err(error) if !is_closed(&error) => Err(error),
@@ -36,14 +96,14 @@ pub fn print_line(text: &str) -> io::Result<()> {
 
 /// Writes a line to standard error. Write errors are ignored, since there is nowhere to report
 /// them.
-pub(crate) fn eprint_line(text: &str) {
+pub fn eprint_line(text: &str) {
     // Use one write per line, so that lines from different processes do not interleave.
     let _ = suspend(|| io::stderr().write_all(format!("{text}\n").as_bytes()));
 }
 
 /// Prints an error message to standard error, prefixed with the program name.
 pub fn print_error(problem: &str) {
-    eprint_line(&format!("quorate: {problem}"));
+    eprint_line(&format!("quorate: {}", redact(problem)));
 }
 
 /// Returns the exit code after a failed write to the output. A closed pipe returns `closed`

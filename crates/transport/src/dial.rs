@@ -44,8 +44,13 @@ impl Dialler {
         socket.set_write_timeout(Some(timeout))?;
         let mut tls = self.tls.as_ref().map(|tls| tls.begin(host).map(Box::new)).transpose()?;
         while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
-            tls.complete_io(&mut socket)
-                .map_err(|error| io::Error::other(format!("TLS: {error}")))?;
+            tls.complete_io(&mut socket).map_err(|error| match error.kind() {
+                // A frozen server has refused nothing.
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                    io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake has timed out")
+                }
+                _ => io::Error::other(format!("TLS: {error}")),
+            })?;
         }
         Ok(Channel { socket, tls })
     }

@@ -1,5 +1,6 @@
 //! The messages that the Metrics actor receives from Sessions.
 
+use crate::net::http::NodeRequest;
 use actix::Message;
 use quorate_commands::stats::NodeStats;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 address! {
     /// The address of the Metrics actor.
     MetricsAddress:
-    Refresh, ResetStats,
+    HttpQuery, Refresh, ResetStats,
 }
 
 /// Collects fresh statistics for a command such as `INFO`.
@@ -19,3 +20,8 @@ pub struct Refresh;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ResetStats;
+
+/// A request for health, status or metrics, which has come over HTTP or from `CLUSTER STATUS`.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct HttpQuery(pub NodeRequest);

@@ -4,6 +4,7 @@
 //! [`Session::execute`] runs any [`Plan`] and appends its reply. It also serves the backup requests
 //! of `SYNC`, and queued commands such as `PUBLISH`, which `EXEC` runs after its commit.
 
+use super::audit::{NOT_RECORDED, NOT_STARTED};
 use super::next::Barrier;
 use super::outcome::write_result;
 use super::retry::may_plan_again;
@@ -25,7 +26,19 @@ impl Session {
         let (begun, start) = (Instant::now(), self.out.len());
         let (mut buffer, mut pages) = (std::mem::take(&mut self.out), Vec::new());
         let out = &mut buffer;
+        self.state.audited.user = self.state.client.user.clone();
+        let mut may_start = true;
+        if let Barrier::Query(
+            query @ (NodeQuery::Monitor | NodeQuery::SendRdb | NodeQuery::Shutdown(_)),
+        ) = &barrier
+        {
+            let records = self.record_pending(b"+OK");
+            // A node without a quorum must still be able to stop.
+            may_start =
+                self.await_records(records).await || matches!(query, NodeQuery::Shutdown(_));
+        }
         match barrier {
+            _ if !may_start => Reply::new(out, false).error(NOT_STARTED),
             Barrier::Plan(plan, args) => {
                 // Subscription confirmations are pushes, so `CLIENT REPLY` does not suppress them.
                 self.mute &= !matches!(plan, Plan::PubSub(call) if call.is_pushed());
@@ -47,6 +60,11 @@ impl Session {
                 Box::pin(self.sync_invalidations()).await?;
                 self.serve_later(spec, args.argv(), out).await?;
             }
+        }
+        let records = self.record_pending(&buffer[start..]);
+        if !self.await_records(records).await {
+            buffer.truncate(start);
+            Reply::new(&mut buffer, false).error(NOT_RECORDED);
         }
         self.out = buffer;
         self.write_out_from(start).await?;
@@ -126,7 +144,7 @@ impl Session {
             Plan::PubSub(call) => Box::pin(self.serve_call(call, argv, out)).await?,
             Plan::Script(command) => {
                 let is_repeatable = client.is_cluster_mode;
-                Box::pin(catalog::serve(
+                let is_new = Box::pin(catalog::serve(
                     &self.worker,
                     command,
                     argv,
@@ -134,6 +152,10 @@ impl Session {
                     &mut reply,
                 ))
                 .await;
+                // Some clients load their library on every connection.
+                if !is_new {
+                    self.state.audited.forget_unchanged();
+                }
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Rejected(error) => reply.error(&error),
@@ -173,7 +195,7 @@ impl Session {
                     (self.state.client.user_name(), false),
                     &mut reply,
                 ))
-                .await
+                .await;
             }
             plan => self.execute(plan, argv, out).await?,
         }

@@ -232,19 +232,19 @@ async fn compile_all(
 }
 
 /// Executes a subcommand of `SCRIPT` or `FUNCTION`. See [`LibraryChange::is_repeatable`] for
-/// `is_repeatable`.
+/// `is_repeatable`. Returns false if it was asked to load libraries that are already stored.
 pub(super) async fn serve(
     worker: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
     reply: &mut Reply<'_>,
-) {
-    if command.check_options(argv, reply)
-        && let Err(error) = execute(worker, command, argv, (user, is_repeatable), reply).await
-    {
-        reply.error_bytes(&error);
+) -> bool {
+    if !command.check_options(argv, reply) {
+        return true;
     }
+    let executed = execute(worker, command, argv, (user, is_repeatable), reply).await;
+    executed.inspect_err(|error| reply.error_bytes(error)).unwrap_or(true)
 }
 
 async fn execute(
@@ -253,7 +253,7 @@ async fn execute(
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
     reply: &mut Reply<'_>,
-) -> Result<(), Refused> {
+) -> Result<bool, Refused> {
     let budget = &mut RetryBudget::default();
     match command {
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
@@ -304,7 +304,7 @@ async fn execute(
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
-            swap(worker, budget, &change, &added).await?;
+            let is_new = swap(worker, budget, &change, &added).await? || added.is_empty();
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {
                 Some(library) => reply.bulk(library.name()),
                 None => reply.ok(),
@@ -313,19 +313,20 @@ async fn execute(
             // This is needed even if nothing has changed: a cache may hold a library that another
             // client has just removed.
             end_leases(worker).await;
+            return Ok(is_new);
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Changes the libraries with a compare-and-swap, and retries if another client has changed them
-/// first.
+/// first. Returns whether they had to be written.
 async fn swap(
     worker: &Rc<WorkerState>,
     budget: &mut RetryBudget,
     change: &LibraryChange,
     added: &[Library],
-) -> Result<(), Refused> {
+) -> Result<bool, Refused> {
     for _ in 0..SWAPS_MAX {
         let (before, stamp) = match change.flushes {
             // Do not load the libraries: the flush may be meant to remove one that no longer
@@ -340,7 +341,7 @@ async fn swap(
         let payload = after.dump();
         // Skip an unchanged library, so that clients that load it at the same time do not conflict.
         if !change.flushes && payload == before.dump() {
-            return Ok(());
+            return Ok(false);
         }
         // Every thread has a copy, and every change logs all libraries.
         let bytes_max = worker.setup.scripts_bytes_max();
@@ -358,7 +359,7 @@ async fn swap(
             &payload,
         );
         if swap.await.map_err(|error| CommandError::from(error).as_ref().to_vec())? {
-            return Ok(());
+            return Ok(true);
         }
     }
     Err(CONTENDED.into())

@@ -55,6 +55,7 @@ async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::R
         never = kill_when_ended => never,
         served = output.flush_during(session.run()) => served,
     };
+    session.record_pending(b"");
     forget_watched(&mut session.state, &session.worker);
     forget_topics(&mut session.state, &session.worker);
     served

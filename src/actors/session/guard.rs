@@ -9,6 +9,7 @@ use crate::net::listen::{TcpStream, reject};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::TableIndex;
 use quorate_commands::argv::Argv;
+use quorate_commands::audit::{AuditClass, AuditedAction};
 use quorate_commands::client::Client;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{CLUSTER_MODE, NO_AUTH, RESETS, Spec};
@@ -141,7 +142,11 @@ pub(super) async fn receive(
         }
         // Probably a load balancer's port check.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-        Err(error) => worker.logins.refuse(format!("refused {}: {error}", client.address)),
+        Err(error) => {
+            worker.logins.refuse(format!("refused {}: {error}", client.address));
+            let handshake = AuditedAction::new("tls".into(), b"");
+            worker.audit.refuse(AuditClass::Login, (None, client), handshake);
+        }
     }
     stream.ok()
 }

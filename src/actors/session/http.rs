@@ -11,6 +11,8 @@ use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use crate::net::http::{Admit, Caller, ClientCredentials, Command, CommandReply};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_acl::ticket;
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
@@ -35,11 +37,20 @@ const UNKNOWN: &str = "UNKNOWN the node stopped during the write: it may have be
 
 /// Authenticates an HTTP request, and replies with the caller's identity or an error.
 pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
-    let Admit { address, proof, is_for_keys, mut reply } = admit;
+    let Admit { address, proof, is_for_keys, wants_ticket, mut reply } = admit;
     let client = Client::new(0, address.to_string(), String::new(), worker.setup.steady());
     let is_certified = matches!(proof, ClientCredentials::Certificate(_));
+    // A ticket must not renew itself.
+    let wants_ticket = wants_ticket
+        && matches!(proof, ClientCredentials::Password(..) | ClientCredentials::Token(_));
+    let issue = |user: Option<&User>| {
+        let (name, now) = (user.map_or(&[][..], |user| user.name()), (worker.setup.clock)().mono);
+        let ticket = worker.logins.tickets()?.issue(name, &credentials(user, &worker)?, now);
+        Some(BASE64_STANDARD.encode(ticket))
+    };
     let caller = |user: Option<Arc<User>>| Caller {
         address,
+        ticket: wants_ticket.then(|| issue(user.as_deref())).flatten(),
         is_authenticated: is_certified
             || user.as_ref().is_none_or(|user| !user.takes_any_password()),
         user: user.as_ref().map(|user| user.name().clone()),
@@ -50,6 +61,11 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
         found = identify(proof, is_for_keys, client, &worker) => drop(reply.send(found.map(caller))),
         () = reply.closed() => {}
     }
+}
+
+/// Returns what a ticket of `user`, or else of the token, depends on.
+fn credentials(user: Option<&User>, worker: &WorkerState) -> Option<Vec<u8>> {
+    user.map(User::line).or_else(|| Some(worker.setup.credentials.borrow().token?.hex().into()))
 }
 
 /// Returns the permissions of the HTTP token in the console: all keys, but no administration.
@@ -81,7 +97,9 @@ async fn identify(
             Some(user) => user.is_on().then(|| user.clone()),
             None => users.authenticate(DEFAULT, None).cloned(),
         },
-        ClientCredentials::None | ClientCredentials::Token(_) if is_open => {
+        ClientCredentials::None | ClientCredentials::Token(_) | ClientCredentials::Ticket(_)
+            if is_open =>
+        {
             users.get(DEFAULT).cloned()
         }
         // The credentials are probably meant for a proxy in front of the node.
@@ -106,6 +124,14 @@ async fn identify(
             worker.logins.refuse(format!("invalid HTTP token from {}", client.address));
             None
         }
+        ClientCredentials::Ticket(ticket) => {
+            let (user, now) = (users.get(ticket::user_of(&ticket)), (worker.setup.clock)().mono);
+            let signed = worker.logins.tickets().zip(credentials(user.map(Arc::as_ref), worker));
+            match signed.is_some_and(|(key, signed)| key.accepts(&ticket, &signed, now)) {
+                true if user.is_none() => return Ok(None),
+                is_valid => user.filter(|_| is_valid).cloned(),
+            }
+        }
         ClientCredentials::None => None,
     };
     let user = user.ok_or(
@@ -125,7 +151,8 @@ fn check(argv: Argv<'_>, client: &Client, worker: &WorkerState) -> Result<(), Co
     let users = worker.logins.users();
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
     user.rights().check(spec, argv).map_err(|denial| {
-        worker.logins.deny(denial.clone(), "toplevel", client);
+        let client = Client { last: Some(spec), ..client.clone() };
+        worker.logins.deny(denial.clone(), "toplevel", &client);
         denial.error(user.name()).into()
     })
 }

@@ -3,8 +3,9 @@
 use super::{Session, catalog};
 use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
 use crate::actors::messages::map_store::{Edit, EditError};
-use crate::actors::messages::metrics::{Refresh, ResetStats};
+use crate::actors::messages::metrics::{HttpQuery, Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
+use crate::net::http::NodeRequest;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
@@ -103,6 +104,14 @@ impl Session {
                 match self.edit_map(&edits, is_dry_run).await {
                     Ok(map) => Reply::new(out, false).bulk(map.text().as_bytes()),
                     Err(error) => Reply::new(out, false).error(&error),
+                }
+            }
+            NodeQuery::Status => self.reply_with_status(out).await?,
+            NodeQuery::Audit(count) => {
+                let (_turn, reply) =
+                    (self.wait_for_query_turn().await?, &mut Reply::new(out, false));
+                if let Err(error) = self.list_audit_records(count, reply).await {
+                    reply.error(&error);
                 }
             }
             NodeQuery::Collect(show, argv) => self.reply_with_stats(show, &argv, out).await?,
@@ -233,6 +242,21 @@ impl Session {
             spec::full_name,
             &mut Reply::new(out, self.state.client.resp3),
         );
+        Ok(())
+    }
+
+    async fn reply_with_status(&self, out: &mut Vec<u8>) -> io::Result<()> {
+        let _turn = self.wait_for_query_turn().await?;
+        let (request, status) = oneshot::channel();
+        if let Some(metrics) = &*self.worker.metrics.borrow() {
+            metrics.do_send(HttpQuery(NodeRequest::Status(request)));
+        } else {
+            drop(request);
+        }
+        match status.await.ok().and_then(|page| serde_json::to_vec(&page).ok()) {
+            Some(json) => Reply::new(out, false).bulk(&json),
+            None => Reply::new(out, false).error("LOADING the node is starting or stopping"),
+        }
         Ok(())
     }
 

@@ -228,7 +228,9 @@ fn plan_control(
     }
     let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
     match control_transaction(control, state, worker, &mut reply) {
-        Some(Barrier::Exec(work, plan)) if can_pipeline_exec(&work, &plan) => {
+        Some(Barrier::Exec(work, plan))
+            if state.audited.actions.is_empty() && can_pipeline_exec(&work, &plan) =>
+        {
             state.info_changed = true;
             executor.add_transaction(work, Finish::Exec(plan), spec, argv, &state.client);
             None
@@ -307,6 +309,7 @@ fn plan_other(
     };
     Break(match plan {
         Plan::Rejected(error) => fail(spec, &error, worker, executor),
+        plan if spec.is_audited() => plan_audited(plan, spec, argv, state, worker, executor),
         Plan::One(head) => return Continue(head),
         Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
             executor.add_transaction(work, Finish::One(layout), spec, argv, client);
@@ -325,6 +328,28 @@ fn plan_other(
         }
         plan => plan_local(plan, spec, argv, state, worker, executor),
     })
+}
+
+/// Makes an audited command a barrier, which records it. An invalid command is answered at once,
+/// and is not recorded.
+#[cold]
+fn plan_audited(
+    plan: Plan,
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &Rc<WorkerState>,
+    executor: &mut Executor,
+) -> Option<Next> {
+    let next = match plan {
+        Plan::One(_) | Plan::MultiPartition { .. } | Plan::FanOut { .. } => {
+            Next::Run(Barrier::Plan(plan, argv.into()))
+        }
+        plan => plan_local(plan, spec, argv, state, worker, executor)?,
+    };
+    let action = spec::audited(spec, argv, state.client.table);
+    state.audited.actions.extend(action.map(|action| (None, action)));
+    Some(next)
 }
 
 /// Answers a command that accesses no keys, or makes it a barrier if it has to wait.

@@ -6,6 +6,7 @@
 //! `GET a`, the leader of `a` executes all three in order, and one log entry can commit them. A
 //! following `GET b` on another partition waits, because the script might write `b`.
 
+use super::audit::NOT_RECORDED;
 use super::outcome::write_result;
 use super::transaction::{forget_watched, write_exec_result};
 use super::{Session, State, catalog, place, script_batch, slowlog_args};
@@ -19,12 +20,14 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::audit::AuditedAction;
 use quorate_commands::plan::{self, Plan, RoutingContext};
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::spec::{self, BLOCKING, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_commands::{Redis, session};
+use quorate_console::audit::AuditOutcome;
 use quorate_pubsub::TopicKind;
 use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
 use quorate_scripting::call::{CallList, CallResult, Notice, is_call};
@@ -371,7 +374,7 @@ impl Session {
                 break;
             }
         }
-        self.publish_notices(&replies).await;
+        self.publish_notices(&replies).await?;
         let mut done = 0;
         while done < group.len()
             && let OpResult::Answered(answer) = replies.result(done)
@@ -450,7 +453,7 @@ impl Session {
                     Replies::default()
                 }
             };
-            self.publish_notices(&answers).await;
+            self.publish_notices(&answers).await?;
             for index in 0..together {
                 let answer = if failure.is_empty() { answers.get(index) } else { &failure };
                 self.answer_call(calls, answer).await?;
@@ -482,9 +485,14 @@ impl Session {
     }
 
     /// Processes the side effects that finished scripts report: publishes their messages, writes
-    /// their log lines, feeds the monitors, and records ACL denials and changed keys. All are
-    /// processed, even if the client has disconnected.
-    async fn publish_notices(&mut self, answers: &Replies) {
+    /// their log lines and audit records, feeds the monitors, and records ACL denials and changed
+    /// keys. All are processed, even if the client has disconnected.
+    ///
+    /// # Errors
+    /// Fails if an audit record is not committed in time. The connection then closes without the
+    /// replies, whose outcome is unknown to the client.
+    async fn publish_notices(&mut self, answers: &Replies) -> io::Result<()> {
+        let mut audited = BTreeSet::new();
         let notices =
             (0..answers.len()).filter_map(|index| match CallResult::read(answers.get(index)) {
                 CallResult::Reply(_, notices) => Some(notices),
@@ -496,6 +504,11 @@ impl Session {
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
                 Notice::Denied(reason, object) => {
                     self.worker.logins.deny(Denial::new(reason, object), "lua", &self.state.client);
+                    continue;
+                }
+                Notice::Audited(name, target) => {
+                    let action = AuditedAction::new(String::from_utf8_lossy(name).into(), target);
+                    audited.insert((action, AuditOutcome::Ok));
                     continue;
                 }
                 Notice::Changed(key) => {
@@ -526,6 +539,15 @@ impl Session {
             if count.is_multiple_of(NOTICES_PER_TURN) {
                 tokio::task::yield_now().await;
             }
+        }
+        if audited.is_empty() {
+            return Ok(());
+        }
+        let client = &self.state.client;
+        let records = self.worker.audit.record((client.user_name(), &client.address), audited);
+        match Box::pin(self.await_records(records)).await {
+            true => Ok(()),
+            false => Err(io::Error::other(NOT_RECORDED)),
         }
     }
 
@@ -614,7 +636,7 @@ impl Session {
                         (self.state.client.user_name(), false),
                         &mut reply,
                     )
-                    .await
+                    .await;
                 }
                 Run::Data(_) => {
                     homes.insert(match plan::plan(spec, argv, &place) {
@@ -658,14 +680,16 @@ impl Session {
             Err(ended) => write_exec_result(ended, &mut reply, |_, _| {}),
             Ok(results) => {
                 let answers = self.record_writes(results);
-                self.publish_notices(&answers).await;
+                self.publish_notices(&answers).await?;
                 reply.array(steps.len());
                 for step in steps {
+                    let start = out.len();
                     match step {
                         From::Known(known) => out.extend(known),
                         From::Call(index) => out.extend(reply_of(answers.get(index))),
                         From::Later(spec, args) => self.serve_later(spec, args.argv(), out).await?,
                     }
+                    self.state.audited.note_step(&out[start..]);
                     self.charge(2 * out.capacity())?;
                 }
             }

@@ -63,13 +63,14 @@ impl Session {
             Reply::new(out, self.state.client.resp3).array(script.steps.len());
             let mut counts = Counts::default();
             for step in &script.steps {
-                let resp3 = self.state.client.resp3;
+                let (resp3, start) = (self.state.client.resp3, out.len());
                 step.merge(&replies, &mut counts, &mut Reply::new(out, resp3));
                 if let Step::Deferred(spec, argv_buf) = step {
                     self.serve_later(spec, argv_buf.argv(), out).await?;
                     // Check after each step, because a single reply may list every key.
                     self.charge(2 * out.capacity())?;
                 }
+                self.state.audited.note_step(&out[start..]);
             }
         } else {
             write_exec_result(ended, &mut Reply::new(out, self.state.client.resp3), |_, _| {});
@@ -158,6 +159,7 @@ pub(super) fn control_transaction(
             state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);
             state.watching.invalidate_closed(&*worker.closed_at.borrow());
+            queue.audit(state.client.table, &mut state.audited.actions);
             if queue.calls_scripts() {
                 return Some(Barrier::ScriptedExec(queue));
             }
@@ -165,6 +167,7 @@ pub(super) fn control_transaction(
                 // The watched keys are cleared after execution.
                 Exec::Run(work, script) => return Some(Barrier::Exec(work, script)),
                 Exec::Rejected(error) => {
+                    state.audited.actions.clear();
                     forget_watched(state, worker);
                     reply.error(&error);
                 }

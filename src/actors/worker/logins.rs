@@ -7,16 +7,19 @@
 //! Expendable clients may use half of the slots that the other clients leave free. With one thread,
 //! 100 slots and 60 ordinary clients, a 21st expendable client displaces the oldest one.
 
+use super::audit::AuditWriter;
 use super::clients::{ClientEntry, Clients};
 use super::login::UserAccount;
 use super::setup::WorkerSetup;
 use crate::actors::router::Router;
 use crate::metrics::Counters;
+use crate::net::credentials::random;
 use crate::net::listen::network_of;
 use quorate_acl::denials::{Denial, DenialLog, DenialReason, LoggedDenial};
 use quorate_acl::lease::{Freshness, LEASE, LeaseDeadlines, ROUND_MS};
 use quorate_acl::password::PasswordHash;
 use quorate_acl::throttle::{LoginSource, LoginThrottle};
+use quorate_acl::ticket::TicketKey;
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
 use quorate_base::governor::SharedSlots;
@@ -24,12 +27,13 @@ use quorate_base::ids::{Millis, Now};
 use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::link::LogRateLimiter;
 use quorate_commands::argv::ArgvBuf;
+use quorate_commands::audit::{AuditClass, AuditedAction};
 use quorate_commands::client::Client;
 use quorate_commands::settings::Settings;
 use quorate_commands::{CommandError, spec};
 use quorate_config::Limits;
 use quorate_pubsub::TopicKind;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -52,6 +56,7 @@ pub struct Logins {
     clock: fn() -> Now,
     setup: Rc<WorkerSetup>,
     clients: Rc<Clients>,
+    audit: Rc<AuditWriter>,
     limits: Cell<Limits>,
     users: RefCell<Arc<Users>>,
     term: Cell<LeaseDeadlines>,
@@ -69,6 +74,8 @@ pub struct Logins {
     /// Whether more than one user is enabled.
     is_shared: Cell<bool>,
     throttle: RefCell<LoginThrottle>,
+    /// Created at the first login to the console.
+    tickets: OnceCell<Option<TicketKey>>,
     denials: RefCell<DenialLog>,
     /// The value of `acllog-max-len`.
     denials_max: Cell<usize>,
@@ -105,11 +112,17 @@ impl ClientEntry {
 }
 
 impl Logins {
-    pub(super) fn new(router: Arc<Router>, setup: Rc<WorkerSetup>, clients: Rc<Clients>) -> Logins {
+    pub(super) fn new(
+        router: Arc<Router>,
+        setup: Rc<WorkerSetup>,
+        clients: Rc<Clients>,
+        audit: Rc<AuditWriter>,
+    ) -> Logins {
         Logins {
             router,
             clock: setup.clock,
             clients,
+            audit,
             limits: Cell::new(setup.limits),
             users: RefCell::new(setup.users.clone()),
             term: Cell::default(),
@@ -121,6 +134,7 @@ impl Logins {
             throttle: RefCell::default(),
             accounts: RefCell::default(),
             is_shared: Cell::new(has_several(&setup.users)),
+            tickets: OnceCell::new(),
             denials: RefCell::default(),
             denials_max: Cell::default(),
             log_limiter: RefCell::default(),
@@ -150,6 +164,11 @@ impl Logins {
     /// Returns the current users.
     pub fn users(&self) -> Arc<Users> {
         self.users.borrow().clone()
+    }
+
+    /// Returns the key of the console's tickets, unless the system has no randomness for it.
+    pub fn tickets(&self) -> Option<&TicketKey> {
+        self.tickets.get_or_init(|| random().ok().map(|secret| TicketKey::new(&secret))).as_ref()
     }
 
     /// Returns whether this copy of the users is known to include every acknowledged change.
@@ -258,8 +277,14 @@ impl Logins {
     ) -> Result<Option<T>, CommandError> {
         let (source, begun) = (LoginSource::new(network_of(&client.address), name), Instant::now());
         let delay = || self.throttle.borrow().delay(source, (self.clock)().mono);
+        let audit = || {
+            let user = self.users().get(name).map(|_| name);
+            let action = AuditedAction::new("auth".into(), b"");
+            self.audit.refuse(AuditClass::Login, (user, client), action);
+        };
         while let ms @ 1.. = delay() {
             if begun.elapsed() >= THROTTLED_MAX {
+                audit();
                 return Err("TRYAGAIN too many logins from this address have failed".into());
             }
             sleep(Duration::from_millis(ms)).await;
@@ -267,6 +292,7 @@ impl Logins {
         let found = check();
         if found.is_none() {
             self.throttle.borrow_mut().fail(source, (self.clock)().mono);
+            audit();
         }
         Ok(found)
     }
@@ -330,9 +356,19 @@ impl Logins {
         self.clients.get(client).into_iter().for_each(|entry| entry.signal.kill());
     }
 
-    /// Counts a denied command and records it for `ACL LOG`.
+    /// Counts a denied command and records it for `ACL LOG` and the audit log.
     pub fn deny(&self, denial: Denial, context: &'static str, client: &Client) {
         self.denied.set(self.denied.get() + 1);
+        // The name of a key or a channel can be a secret, such as a session's token.
+        let command = client.last.map(spec::full_name).unwrap_or_default();
+        let action = match denial.reason {
+            DenialReason::Command => {
+                AuditedAction::new(String::from_utf8_lossy(&denial.object).into(), b"")
+            }
+            DenialReason::Channel => AuditedAction::new(command, b"a channel"),
+            _ => AuditedAction::new(command, b"a key"),
+        };
+        self.audit.refuse(AuditClass::Permission, (Some(client.user_name()), client), action);
         self.log_denial(denial, context, client.user_name(), client);
     }
 

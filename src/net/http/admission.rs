@@ -58,6 +58,8 @@ pub enum ClientCredentials {
     Token(PasswordHash),
     /// A user and a password (RFC 7617).
     Password(Vec<u8>, PasswordHash),
+    /// A [ticket](quorate_acl::ticket) from an earlier login to the console.
+    Ticket(Vec<u8>),
     /// A client certificate with this common name.
     Certificate(String),
 }
@@ -72,6 +74,8 @@ pub struct Admit {
     /// Whether the request accesses keys or the console, as opposed to node status or metrics.
     /// The user's permissions are then checked later, for each command or view.
     pub is_for_keys: bool,
+    /// Whether a caller with a password or the token gets a ticket.
+    pub wants_ticket: bool,
     /// The channel for the result: the caller's identity, or the text of a RESP error.
     pub reply: oneshot::Sender<Result<Caller, CommandError>>,
 }
@@ -90,6 +94,8 @@ pub struct Caller {
     /// Whether the caller authenticated with a secret or a certificate. If not, its requests are
     /// checked for DNS rebinding.
     pub is_authenticated: bool,
+    /// The ticket in Base64, if one was requested.
+    pub ticket: Option<String>,
 }
 
 impl Caller {
@@ -134,13 +140,15 @@ pub(super) async fn admit(
     }
     let is_for_keys =
         is_for_console || matches!(path, "/get" | "/put") || path.starts_with("/tables/");
+    let wants_ticket = path == "/api/session";
     let proof = authorization(request.headers())
+        .filter(|proof| is_for_console || !matches!(proof, ClientCredentials::Ticket(_)))
         .or(common_name.map(ClientCredentials::Certificate))
         .unwrap_or(ClientCredentials::None);
     let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
     let (reply, replied) = oneshot::channel();
     site.node_requests
-        .send(NodeRequest::Admit(Admit { address, proof, is_for_keys, reply }))
+        .send(NodeRequest::Admit(Admit { address, proof, is_for_keys, wants_ticket, reply }))
         .await
         .map_err(|_| silent())?;
     let caller = replied.await.map_err(|_| silent())?.map_err(HttpError::from_command_error)?;
@@ -166,6 +174,9 @@ fn authorization(headers: &HeaderMap) -> Option<ClientCredentials> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(ClientCredentials::Token(PasswordHash::of(value.trim().as_bytes())));
+    }
+    if scheme.eq_ignore_ascii_case("ticket") {
+        return STANDARD.decode(value.trim()).ok().map(ClientCredentials::Ticket);
     }
     let pair =
         STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;

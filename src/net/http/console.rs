@@ -13,6 +13,7 @@ mod prompt;
 pub(super) use self::connection::SessionPermits;
 pub use self::connection::{SESSIONS_MAX, SessionRequest};
 
+use self::connection::Connection;
 use super::error::HttpError;
 use super::keys::read_query;
 use super::{Caller, HttpState, NodeRequest};
@@ -20,9 +21,11 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json};
+use quorate_base::ids::TableIndex;
 use quorate_console::views::ClusterView;
 use quorate_console::workload::view::{self, WorkloadAccess};
 use quorate_console::workload::{ClusterWorkload, KeyPrefix};
+use quorate_resp::Value as RespValue;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -58,6 +61,7 @@ pub(super) fn routes() -> Vec<(&'static str, MethodRouter<HttpState>)> {
         ("/api/series", get(series)),
         ("/api/partitions", get(partitions)),
         ("/api/events", get(events)),
+        ("/api/audit", get(audit)),
         ("/api/workload", get(workload)),
         ("/api/keys", get(browser::list)),
         ("/api/key", get(browser::show)),
@@ -78,7 +82,12 @@ async fn session(State(site): Site, Extension(caller): Extension<Caller>) -> Jso
         "node": catalog.node,
         "version": env!("CARGO_PKG_VERSION"),
         "client_address": catalog.client_address,
-        "may": { "monitor": caller.may(&["info"]), "browse": caller.may(&["scan", "0"]) },
+        "ticket": caller.ticket,
+        "may": {
+            "monitor": caller.may(&["info"]),
+            "browse": caller.may(&["scan", "0"]),
+            "audit": caller.may(&["cluster", "audit"]),
+        },
         "tables": tables.collect::<Vec<_>>(),
     }))
 }
@@ -99,6 +108,21 @@ async fn partitions(site: Site, caller: Extension<Caller>) -> ApiResult {
 async fn events(site: Site, caller: Extension<Caller>) -> ApiResult {
     let shows_settings = caller.may(&["config", "get", "*"]);
     show(&site, &caller, ClusterView::Events { shows_settings }).await
+}
+
+/// Handles `GET /api/audit`, which returns the latest records of `CLUSTER AUDIT`.
+async fn audit(State(site): Site, Extension(caller): Extension<Caller>) -> ApiResult {
+    let mut session = Connection::open(&site, caller, TableIndex::default()).await?;
+    let records = match session.call(&[b"CLUSTER", b"AUDIT"]).await? {
+        RespValue::Array(records) => records,
+        RespValue::Error(error) => return Err(HttpError::from_command_error(error)),
+        _ => return Err(silent()),
+    };
+    let parse = |record: &RespValue| match record {
+        RespValue::Bulk(json) => serde_json::from_slice::<Value>(json).ok(),
+        _ => None,
+    };
+    Ok(Json(json!({ "records": records.iter().filter_map(parse).collect::<Vec<_>>() })))
 }
 
 async fn show(site: &HttpState, caller: &Caller, view: ClusterView) -> ApiResult {

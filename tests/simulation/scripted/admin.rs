@@ -18,11 +18,12 @@ impl Cluster {
         trace!("admin", "{arguments}");
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, self.yaml()).unwrap();
-        let options = ["admin", "--config", file.path().to_str().unwrap()];
+        let options = ["admin", "--yes", "--config", file.path().to_str().unwrap()];
         let matches =
             admin::command().get_matches_from(options.into_iter().chain(arguments.split(' ')));
-        let (code, output) =
-            capture(|| admin::run(&matches, |_, _, _, _| panic!("recover needs a process test")));
+        let (code, output) = capture(|| {
+            admin::run(&matches, |_, _, _, _, _| panic!("recover needs a process test"))
+        });
         let output = output.replace(file.path().to_str().unwrap(), "cluster.yaml");
         output.lines().for_each(|line| trace!("admin", "> {line}"));
         if code == ExitCode::SUCCESS { Ok(output) } else { Err(output) }

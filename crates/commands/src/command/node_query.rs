@@ -37,6 +37,10 @@ pub enum NodeQuery {
         /// Whether to check the edits without applying them.
         is_dry_run: bool,
     },
+    /// Replies with the JSON of `/status`.
+    Status,
+    /// Replies with up to this many audit records of each class.
+    Audit(u64),
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.

@@ -29,7 +29,7 @@ pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, Y
             return Err(field
                 .error("declare users either in the ACL file, or in `users` and `requirepass`"));
         }
-        security.acl_file = Some(field.text()?.into());
+        security.acl_file = Some(field.file()?);
     }
     security.secret = root.get("secret").map(|field| security.read_secret(field)).transpose()?;
     security.http_token =
@@ -122,7 +122,7 @@ impl Security {
             .section(&["file", "env"])
             .map(|section| (section.get("file"), section.get("env")))
         {
-            Ok((Some(file), None)) => Ok(Secret::File(file.text()?.into())),
+            Ok((Some(file), None)) => Ok(Secret::File(file.file()?)),
             Ok((None, Some(name))) => Ok(Secret::Env(name.text()?.to_owned())),
             _ => Err(wrong),
         }
@@ -141,17 +141,17 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, YamlError> {
         "http",
     ])?;
     let path = |name, within_dir| match section.get("dir").filter(|_| section.get(name).is_none()) {
-        Some(dir) => Ok(format!("{}/{within_dir}", dir.text()?)),
+        Some(dir) => Ok(dir.file()?.join(within_dir).display().to_string()),
         None => {
             let field = section.require(
                 name,
-                "set a PEM file, or set `dir` to a directory created by --role certs",
+                "set a PEM file, or set `dir` to a directory created by `quorate certs`",
             )?;
             match field.text()? {
                 text if text.contains("-----") => {
                     Err(field.error("expected the path of a file, not its content"))
                 }
-                path => Ok(path.to_owned()),
+                _ => Ok(field.file()?.display().to_string()),
             }
         }
     };

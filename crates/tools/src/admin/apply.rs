@@ -4,6 +4,7 @@
 //! budgets. The nodes follow, with any replica counts that need new nodes. A [`Claim`], a
 //! compare-and-swap token in the cluster's metadata, stops a run once another run has taken a step.
 
+use super::dialogue::confirm;
 use super::membership::remaining_moves;
 use super::{Cluster, call, partitions, settings, show, unexpected_reply};
 use crate::client::link::Link;
@@ -89,7 +90,8 @@ pub(super) fn run(
         replicas(&next, range) < replicas(&map.schema, range)
             && map.schema.ids_of(range).any(|id| map.is_used(id))
     };
-    if !options.dry_run && !options.force && ranges.any(is_lowered) {
+    let lowers_replicas = ranges.any(is_lowered);
+    if !options.dry_run && !options.force && lowers_replicas {
         return Err("nothing was changed: pass --force to lower the number of replicas".into());
     }
     // The file may simply predate a join, and a removal cannot be undone.
@@ -101,7 +103,7 @@ pub(super) fn run(
     if !options.dry_run && !options.force && !missing.is_empty() {
         return Err(format!(
             "nothing was changed: add {} to the file, or pass --force to decommission",
-            numbered("node", missing)
+            numbered("node", missing.clone())
         ));
     }
     let mut resized = map.schema.clone();
@@ -128,6 +130,13 @@ pub(super) fn run(
     let planned = if edits.is_empty() { None } else { Some(cluster.edit(&edits, true)?) };
     if options.dry_run {
         return show(&conclusion(planned, true).join("\n"));
+    }
+    let mut losses =
+        Vec::from_iter(dropped.iter().map(|at| format!("delete all keys of table {at}")));
+    losses.extend(lowers_replicas.then(|| "delete replicas".to_owned()));
+    losses.extend(missing.iter().map(|node| format!("remove node {node} for good")));
+    if !losses.is_empty() {
+        confirm(&format!("change cluster '{}', and {}", cluster.name, losses.join(", ")))?;
     }
     let mut claim = Claim::of(&map);
     for table in dropped {

@@ -2,7 +2,7 @@
 //! the history.
 
 use super::progress::{Unit, reporter};
-use super::show;
+use super::{set_field, show};
 use crate::output;
 use clap::Args;
 use quorate_archive::archive::Archive;
@@ -21,6 +21,7 @@ use quorate_store::image::ImageStream;
 use quorate_store::image::merged::MergedReplicas;
 use quorate_store::pages::PagedItem;
 use quorate_sys::clock::wall_clock;
+use serde_json::json;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use tokio::runtime::Runtime;
@@ -128,7 +129,7 @@ pub(super) struct OpenArchive {
 impl OpenArchive {
     /// Prints the restorable range, and the newest `count` landmarks and gaps.
     pub(super) fn show_history(&self, count: usize) -> Result<(), String> {
-        let mut lines = Vec::new();
+        let (mut lines, mut entries) = (Vec::new(), Vec::new());
         let (oldest, newest, loss) = self.run(async {
             let history = History::read(&self.archive).await?;
             let loss = history
@@ -137,6 +138,9 @@ impl OpenArchive {
                         format!("{:>8}  {}  until {}", "gap", time::format(from), time::format(to))
                     });
                     let landmarks = manifest.events.landmarks.iter().rev();
+                    entries.extend(landmarks.clone().map(|(number, one)| {
+                        json!({ "number": number, "time_ms": one.time.0, "command": one.command })
+                    }));
                     lines.extend(
                         landmarks
                             .map(|(number, one)| {
@@ -157,6 +161,11 @@ impl OpenArchive {
                 loss,
             ))
         })?;
+        entries.truncate(count);
+        entries.reverse();
+        set_field("landmarks", entries);
+        set_field("oldest_ms", oldest.0);
+        set_field("newest_ms", newest.time.0);
         let (cluster, without) = (&newest.manifest.cluster, describe_omitted(newest.tables));
         show(&format!(
             "cluster '{cluster}'{without} is restorable from {} to {}",

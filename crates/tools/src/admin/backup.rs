@@ -10,6 +10,7 @@
 //! point in time, for at most five attempts.
 
 use super::archive::{Location, describe_omitted, runtime};
+use super::dialogue::set_field;
 use super::progress::{Progress, Unit};
 use super::retry::{Request, RetryingClient, is_transient};
 use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply, users};
@@ -137,6 +138,7 @@ pub(super) fn take(
     if skipped.is_empty() {
         record_completion(&mut client);
     }
+    set_field("keys", keys);
     show(&format!("backed up {keys} keys of cluster '{}'{without}: {}", cluster.name, location.url))
 }
 

@@ -15,25 +15,22 @@ mod reader;
 
 use self::key::{CLUSTER, Difference, KeyCheck, Rules, SOURCE, Stop, presence, quote};
 use self::reader::Reader;
+use super::dialogue::set_field;
 use super::progress::{Progress, Unit};
 use super::selection::Selection;
 use super::source::{Shard, SourceOptions};
 use super::tables::ClusterTables;
 use super::{Cluster, show};
 use crate::output;
+use crate::output::{Failure, FailureKind};
 use clap::Args;
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::slot_of;
 use quorate_config::duration::parse_duration;
 use quorate_transport::socket::blocking;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The exit codes, which are those of diff(1).
-const DIFFERENT: u8 = 1;
-pub(super) const FAILED: u8 = 2;
 
 /// The limits of one pipeline: the number of keys, and the estimated size of the replies in bytes.
 const PIPELINE_KEYS_MAX: usize = 1_000;
@@ -73,8 +70,8 @@ pub(super) struct CompareOptions {
     timeout: Duration,
 }
 
-/// Runs the comparison, prints the differences, and returns the exit code.
-pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<ExitCode, String> {
+/// Runs the comparison, and prints the differences.
+pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<(), Failure> {
     let source = options.source.source()?;
     let (server, shards) = (source.server()?, source.settled_shards()?);
     let primaries: Vec<Cluster> = shards.iter().map(|shard| shard.primary.as_cluster()).collect();
@@ -102,7 +99,9 @@ pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<ExitCod
         count => format!("{count} differences"),
     };
     show(&format!("compared {keys} keys of {server} at {source}{skipped}: {result}"))?;
-    Ok(if differences == 0 { ExitCode::SUCCESS } else { ExitCode::from(DIFFERENT) })
+    set_field("keys", keys);
+    set_field("differences", differences);
+    if differences == 0 { Ok(()) } else { Err(FailureKind::Different.with("the two sides differ")) }
 }
 
 /// The location of a key on both sides.

@@ -5,6 +5,7 @@
 //! write to a key that was already read may be missed. The copy is therefore sure to be exact only
 //! if nothing writes to the source meanwhile.
 
+use super::dialogue::{confirm, set_field};
 use super::load::{Loader, OnExisting};
 use super::progress::{Progress, Unit};
 use super::restore::count_keys;
@@ -46,6 +47,12 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
     let timeout = args.timeout;
     let has_version_7 = source.server()?.version >= [7, 0, 0];
     let shards = source.settled_shards()?;
+    if args.replace {
+        confirm(&format!(
+            "overwrite the keys of cluster '{}' that {source} has too",
+            cluster.name
+        ))?;
+    }
     let mut client = RetryingClient::new(cluster, timeout);
     let mut databases = Vec::new();
     for Shard { primary, .. } in &shards {
@@ -94,6 +101,7 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
             .into());
     }
     let report = loader.report();
+    set_field("keys", report.keys());
     show(&format!("{report}\ncopied {} keys from {source}\n{GUARANTEE}", report.keys()))
 }
 

@@ -6,6 +6,7 @@
 
 use super::archive::{Location, MomentChoice, Rebuilt};
 use super::backup::{Failure, Moment, read_moment};
+use super::dialogue::set_field;
 use super::progress::{Progress, Unit};
 use super::retry::RetryingClient;
 use super::{Cluster, show, unexpected_reply};
@@ -63,11 +64,15 @@ fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
     })
 }
 
-/// Exports the archive, or else the cluster that `find` returns.
-pub(super) fn run(
-    find: impl FnOnce() -> Result<Cluster, String>,
-    args: &ExportArgs,
-) -> Result<(), String> {
+impl ExportArgs {
+    /// Returns whether the source is a running cluster.
+    pub(super) fn needs_cluster(&self) -> bool {
+        self.archive.is_none()
+    }
+}
+
+/// Exports the archive, or else the cluster.
+pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), String> {
     let (path, target) = (args.file.display(), args.target());
     match args.file.symlink_metadata() {
         Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file")),
@@ -87,7 +92,7 @@ pub(super) fn run(
             (backup.moment.manifest.cluster.clone(), convert_archive(&backup, args)?)
         }
         None => {
-            let cluster = find()?;
+            let cluster = cluster.ok_or("--archive is needed without a cluster")?;
             (cluster.name.clone(), convert_cluster(&cluster, args)?)
         }
     };
@@ -109,6 +114,7 @@ pub(super) fn run(
     }
     args.publish(file).map_err(|error| args.describe(&error))?;
     let keys = export.keys_written();
+    set_field("keys", keys);
     show(&format!("exported {keys} keys of cluster '{name}' for {target}: {path}"))
 }
 

@@ -32,6 +32,7 @@ mod stream;
 mod target;
 mod topology;
 
+use super::dialogue::confirm;
 use super::progress::{Progress, Unit};
 use super::source::SourceOptions;
 pub(super) use super::tables::first_tables;
@@ -152,6 +153,7 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
         ));
     }
     if options.force {
+        confirm(&format!("delete all keys and functions of cluster '{}'", cluster.name))?;
         for source in topology.shards.iter().map(|shard| &shard.primary) {
             psync::probe(&mut source.channel(psync::SOURCE_TIMEOUT)?)
                 .map_err(|stop| format!("{source}: {}; nothing was deleted", stop.reason()))?;

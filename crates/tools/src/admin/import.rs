@@ -3,6 +3,7 @@
 //! The files are read twice. The first pass checks the format and looks for unsupported keys, so
 //! that most bad files are rejected before the cluster is changed. The second pass writes.
 
+use super::dialogue::{confirm, set_field};
 use super::load::{Loader, OnExisting, Purpose};
 use super::progress::{Progress, Unit};
 use super::restore::{count_keys, report_remaining};
@@ -10,7 +11,7 @@ use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::writer::KEY_EXISTS;
 use super::{Cluster, show};
-use crate::output;
+use crate::output::{self, Failure};
 use clap::Args;
 use quorate_config::duration::parse_duration;
 use std::fs::File;
@@ -50,21 +51,30 @@ pub(super) struct Import {
 
 impl Import {
     /// Runs the import. A dry run also works if `cluster` is the reason that none was found.
-    pub(super) fn run(&self, cluster: Result<Cluster, String>) -> Result<(), String> {
+    pub(super) fn run(&self, cluster: Result<Cluster, Failure>) -> Result<(), Failure> {
         let files = self.open()?;
-        if self.dry_run {
-            return self.dry_run(&files, cluster);
-        }
-        let cluster = cluster?;
+        Ok(match self.dry_run {
+            true => self.dry_run(&files, cluster.map_err(|failure| failure.message)),
+            false => self.write(&files, cluster?),
+        }?)
+    }
+
+    fn write(&self, files: &[(File, u64)], cluster: Cluster) -> Result<(), String> {
         let mut loader = self.loader(Some(&cluster), Purpose::Verify)?;
-        self.read(&files, "verifying", &mut loader)
+        self.read(files, "verifying", &mut loader)
             .and_then(|()| self.check_start(&cluster, &loader))
             .map_err(|problem| format!("{problem}; nothing was written"))?;
+        if self.replace {
+            confirm(&format!(
+                "overwrite the keys of cluster '{}' that are in the files",
+                cluster.name
+            ))?;
+        }
         let replaces = self.replace || self.from.is_some();
         let existing = if replaces { OnExisting::Replace } else { OnExisting::Fail };
         let mut loader = self.loader(Some(&cluster), Purpose::Write(existing))?;
         loader.resume_after(self.from.unwrap_or(0));
-        self.read(&files, "importing", &mut loader).map_err(|problem| {
+        self.read(files, "importing", &mut loader).map_err(|problem| {
             let cause = match problem.ends_with(KEY_EXISTS) {
                 true => ", because it is in several files or databases, or a client has written it",
                 false => "",
@@ -76,6 +86,7 @@ impl Import {
             )
         })?;
         let report = loader.report();
+        set_field("keys", report.keys());
         show(&format!(
             "{report}\nimported {} keys into cluster '{}'",
             report.keys(),
@@ -98,6 +109,7 @@ impl Import {
         let mut loader = self.loader(cluster.as_ref().ok(), Purpose::DryRun)?;
         self.read(files, "verifying", &mut loader)?;
         let report = loader.report();
+        set_field("keys", report.keys());
         show(&report.to_string())?;
         if report.unsupported > 0 && !self.selection.skip_unsupported {
             return Err(format!(

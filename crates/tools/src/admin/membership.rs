@@ -4,6 +4,7 @@
 //! The edits are sent with `CLUSTER RECONFIGURE`. The cluster checks and stores them, and carries
 //! them out by itself, so interrupting the tool stops only its wait.
 
+use super::dialogue::confirm;
 use super::{Cluster, Node, call, partitions, show, unexpected_reply};
 use crate::client::link::Link;
 use clap::{Args, Subcommand};
@@ -208,7 +209,10 @@ pub(super) fn decommission(
         edit::check_removal(&before, &after, &running)
             .map_err(|risk| format!("{risk}, or pass --force"))?;
     }
-    let (map, named) = (cluster.edit(&edits, false)?, numbered("node", nodes.iter().copied()));
+    let named = numbered("node", nodes.iter().copied());
+    let loss = if accept_loss { ", with the keys that no other node holds" } else { "" };
+    confirm(&format!("remove {named} from cluster '{}' for good{loss}", cluster.name))?;
+    let map = cluster.edit(&edits, false)?;
     if no_wait {
         return show(&format!("decommissioning {named}: `admin status` shows the progress"));
     }

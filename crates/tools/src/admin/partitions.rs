@@ -1,5 +1,6 @@
 //! `admin partitions`: lists the partitions, and splits or merges them on request.
 
+use super::dialogue::set_field;
 use super::{Cluster, show};
 use clap::Subcommand;
 use indicatif::HumanBytes;
@@ -80,7 +81,7 @@ fn replace(mut cluster: Cluster, parent: PartitionId, edit: MapEdit) -> Result<(
 
 /// Returns the partitions of all tables, and the latest decisions.
 fn list(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
-    let (schema, mut lines) = (&map.schema, Vec::new());
+    let (schema, mut lines, mut entries) = (&map.schema, Vec::new(), Vec::new());
     for (range, class) in schema.classes().filter(|(range, _)| !schema.tables_of(*range).is_empty())
     {
         let partitions = schema.slots_of(range);
@@ -98,6 +99,14 @@ fn list(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
             let mut nodes: Vec<u16> =
                 map.placement.replicas(id).iter().map(|node| node.0).collect();
             nodes.sort_unstable();
+            entries.push(serde_json::json!({
+                "id": id.0,
+                "tables": Vec::from_iter(schema.tables_of(range).iter().map(u8::from)),
+                "slots": [slots.first, slots.last],
+                "bytes": bytes(cluster, id),
+                "nodes": nodes,
+                "leader": cluster.leader(id.0),
+            }));
             lines.push(format!(
                 "  partition {id}: slots {slots}, {}, on {}, {leader}",
                 HumanBytes(bytes(cluster, id)),
@@ -105,6 +114,7 @@ fn list(cluster: &Cluster, map: &ClusterMap) -> Vec<String> {
             ));
         }
     }
+    set_field("partitions", entries);
     // An eventual class has one range per replica.
     lines.dedup();
     lines.extend(progress(map));

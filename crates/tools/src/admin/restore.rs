@@ -8,6 +8,7 @@
 
 use super::archive::{Location, MomentChoice, Rebuilt, describe_omitted};
 use super::capacity::SpaceNeeded;
+use super::dialogue::{confirm, set_field};
 use super::progress::{Progress, Unit};
 use super::retry::{RetryingClient, is_transient};
 use super::selection::Selection;
@@ -91,6 +92,8 @@ pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), S
         Verified::new(archive.rebuild(choice, |all| all)?, &Selection::default())?;
     let (cluster, settings) =
         (&backup.moment.manifest.cluster, backup.contents.metadata.settings.len());
+    set_field("cluster", cluster);
+    set_field("keys", selected);
     show(&format!(
         "the backup of cluster '{cluster}'{} is intact: {selected} keys, {libraries} function \
          libraries, {users} users, {settings} settings",
@@ -207,6 +210,7 @@ impl Verified {
         } else {
             String::new()
         };
+        set_field("keys", selected);
         show(&format!("restored {selected} keys of cluster '{name}'{without} from {url}"))?;
         // A backup of an eventual table counts each replica's keys and tombstones.
         let expected = if self.copies.is_empty() { *selected } else { u64::MAX };
@@ -235,6 +239,9 @@ impl Verified {
             self.space
                 .check(cluster, client, &restored, !is_whole)
                 .map_err(|problem| problem + advice)?;
+        }
+        if args.force && held > 0 {
+            confirm(&format!("delete the {held} keys of cluster '{}'", cluster.name))?;
         }
         if is_whole {
             fence::end_all_epochs(cluster, client)?;

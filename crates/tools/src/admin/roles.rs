@@ -3,6 +3,7 @@
 
 use super::apply::{delete_keys, expect_success};
 use super::archive::{Location, MomentChoice};
+use super::dialogue::confirm;
 use super::restore::{RestoreArgs, Verified, count_keys};
 use super::retry::RetryingClient;
 use super::selection::Selection;
@@ -38,7 +39,7 @@ pub(super) struct PromoteArgs {
     /// is unreachable
     #[arg(long)]
     force: bool,
-    /// Archive from which to restore the eventual tables [default: that of the configuration file]
+    /// Archive from which to restore the eventual tables [default: that of --config]
     #[arg(long, value_name = "LOCATION")]
     archive: Option<String>,
     /// File with its encryption key
@@ -87,6 +88,13 @@ pub(super) fn promote(
         }
         ClusterRole::Promoting | ClusterRole::Resuming | ClusterRole::Restoring => state,
     };
+    if next != state {
+        confirm(&format!(
+            "make cluster '{}' the primary; unless the old primary was demoted, its unarchived \
+             writes are lost",
+            cluster.name
+        ))?;
+    }
     set_role(&cluster, next)?;
     let mut state = wait(
         &mut cluster,
@@ -154,6 +162,10 @@ pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Stri
     };
     if next.role == ClusterRole::Demoting && next != state && !args.accept_loss {
         check_unarchived(&cluster)?;
+    }
+    if args.force || args.accept_loss {
+        let keys = if args.force { "keys" } else { "unarchived tables" };
+        confirm(&format!("discard the {keys} of cluster '{}'", cluster.name))?;
     }
     set_role(&cluster, next)?;
     match wait(&mut cluster, args.timeout, "`admin promote` cancels the demotion")?.role {
@@ -237,8 +249,7 @@ fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleSt
         }) {
             return Ok(state);
         }
-        // A standalone server may have no HTTP port.
-        if printed.elapsed() >= PROGRESS_INTERVAL && cluster.map().is_some() {
+        if printed.elapsed() >= PROGRESS_INTERVAL {
             cluster.refresh_statuses();
             super::status::describe_archive(cluster)
                 .iter()

@@ -1,17 +1,11 @@
 //! The Redis or Valkey server that `admin follow`, `cutover`, `copy` and `compare` connect to.
 //!
-//! The user names the server with a URL, as for `redis-cli -u`:
-//!
-//! ```text
-//! redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]     rediss:// for TLS
-//! ```
-//!
-//! The URL may contain a password, so no message repeats it. Messages name a server by its host
-//! and port.
+//! The user names the server with a [`Url`]. Messages name it by its host and port.
 
 use super::{Cluster, Node, call, unexpected_reply};
 use crate::client::link::Link;
 use crate::login::Login;
+use crate::url::Url;
 use clap::Args;
 use quorate_config::Secret;
 use quorate_resp::Value;
@@ -25,8 +19,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_SOURCE_PASSWORD";
-
-const DEFAULT_PORT: u16 = 6379;
 
 /// The number of hash slots in a Redis Cluster.
 const SLOTS: usize = 16_384;
@@ -66,7 +58,7 @@ impl fmt::Debug for SourceOptions {
 impl SourceOptions {
     /// Parses the URL and loads the password and certificates, without connecting.
     pub(super) fn source(&self) -> Result<Source, String> {
-        let Url { is_tls, user, password, host, port, database } = Url::parse(&self.url)?;
+        let Url { is_tls, user, password, host, port, database, .. } = Url::parse(&self.url)?;
         let password = match &self.source_password_file {
             Some(file) => Some(Secret::File(file.clone()).read().map_err(|e| e.to_string())?),
             None => password.or_else(|| Secret::Env(PASSWORD_VARIABLE.into()).read().ok()),
@@ -295,99 +287,9 @@ pub(super) fn parse_info(text: &[u8]) -> BTreeMap<String, String> {
     fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The parts of a URL. An empty `user` stands for the default user.
-#[cfg_attr(test, derive(Debug, PartialEq))]
-struct Url {
-    is_tls: bool,
-    user: String,
-    password: Option<Vec<u8>>,
-    host: String,
-    port: u16,
-    database: Option<u32>,
-}
-
-impl Url {
-    fn parse(url: &str) -> Result<Url, String> {
-        let invalid = |problem: &str| format!("invalid URL: {problem}, as in redis://HOST:6379/0");
-        let (is_tls, rest) = match url.split_once("://") {
-            Some(("redis" | "valkey", rest)) => (false, rest),
-            Some(("rediss" | "valkeys", rest)) => (true, rest),
-            _ => return Err(invalid("it must start with redis:// or rediss://")),
-        };
-        // Split at the last `@`, so that a password may contain an unescaped `@` or `/`.
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
-        let (host, port) = match address.rsplit_once(':') {
-            Some((host, port)) if !address.ends_with(']') => {
-                (host, port.parse().map_err(|_| invalid("the port must be a number"))?)
-            }
-            _ => (address, DEFAULT_PORT),
-        };
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        if host.is_empty() {
-            return Err(invalid("it must name a host"));
-        }
-        let database = (!database.is_empty()).then(|| database.parse()).transpose();
-        Ok(Url {
-            is_tls,
-            user: String::from_utf8_lossy(&percent_decode(user)).into_owned(),
-            password: (!password.is_empty()).then(|| percent_decode(password)),
-            host: host.to_owned(),
-            port,
-            database: database.map_err(|_| invalid("the database must be a number"))?,
-        })
-    }
-}
-
-/// Replaces each `%XX` with its byte. Any other `%` is kept.
-fn percent_decode(text: &str) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if let (b'%', [high, low, tail @ ..]) = (first, tail)
-            && let (Some(high), Some(low)) = (digit(high), digit(low))
-        {
-            decoded.push((high * 16 + low) as u8);
-            rest = tail;
-        } else {
-            decoded.push(*first);
-        }
-    }
-    decoded
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn url_parts_are_optional() {
-        let plain = || Url::parse("redis://cache").unwrap();
-        assert_eq!((plain().host.as_str(), plain().port, plain().database), ("cache", 6379, None));
-        assert_eq!(Url::parse("redis://cache/"), Ok(plain()));
-        let password = Some(b"a@/b c%".to_vec());
-        assert_eq!(
-            Url::parse("redis://:a@/b%20c%@cache"),
-            Ok(Url { password: password.clone(), ..plain() })
-        );
-        let (user, host) = ("ann".into(), "::1".into());
-        assert_eq!(
-            Url::parse("rediss://ann:a%40%2fb%20c%25@[::1]:7000/3"),
-            Ok(Url { is_tls: true, user, password, host, port: 7000, database: Some(3) })
-        );
-        assert_eq!(Url::parse("redis://[::1]").unwrap().port, 6379);
-    }
-
-    #[test]
-    fn errors_do_not_repeat_the_password() {
-        for url in ["http://:secret@h", "redis://:secret@", "redis://u:secret", "redis://h/secret"]
-        {
-            let error = Url::parse(url).unwrap_err();
-            assert!(error.starts_with("invalid URL") && !error.contains("secret"), "{error}");
-        }
-    }
 
     #[test]
     fn valkey_is_recognised_despite_its_redis_version() {

@@ -2,7 +2,8 @@
 //! partitions that have a problem.
 
 use super::progress::human_bytes;
-use super::{Cluster, Node, show};
+use super::{Cluster, Node, set_field, show};
+use crate::output::{Failure, FailureKind};
 use indicatif::HumanCount;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
@@ -13,7 +14,7 @@ use quorate_console::layout::{ReplicaPlace, TableLayout};
 use quorate_console::status::{FollowerStatus, ReplicaStatus};
 use quorate_console::status_page::{ClassMode, ClassStatus, StatusPage};
 use quorate_transport::socket::blocking;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -28,10 +29,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints the cluster's status. Fails unless the cluster is healthy, so that a script can wait for
 /// the exit code 0 before it stops a node.
-pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Result<(), String> {
+pub(super) fn status(mut cluster: Cluster, lists_all: bool) -> Result<(), Failure> {
     let judge = |nodes: &[Node]| {
         let statuses: Vec<_> = nodes.iter().map(|node| (node.id, node.status.as_ref())).collect();
-        StatusPage::assess(&statuses).ok_or("no node is reachable")
+        StatusPage::assess(&statuses)
+            .ok_or_else(|| FailureKind::Unreachable.with("no node is reachable"))
     };
     let mut health = judge(&cluster.nodes)?;
     for _ in 0..RETRIES_MAX {
@@ -44,28 +46,23 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         health = judge(&cluster.nodes)?;
     }
     let role = cluster.statuses().find_map(|status| Some(status.own.archive.as_ref()?.role));
-    if as_json {
-        let nodes =
-            cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
-        let nodes: Vec<Json> = nodes.collect();
-        show(&format!(
-            "{:#}",
-            json!({ "cluster": cluster.name, "health": health, "nodes": nodes })
-        ))?;
-    } else {
-        if role.is_some_and(|role| role != ClusterRole::Primary) {
-            show("This cluster is not the primary, and rejects writes: see the last line.")?;
-        }
-        show(&describe(&cluster, &health, lists_all))?;
-        describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
+    let nodes = cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
+    set_field("nodes", Vec::from_iter(nodes));
+    set_field("cluster", &cluster.name);
+    set_field("health", &health);
+    if role.is_some_and(|role| role != ClusterRole::Primary) {
+        show("This cluster is not the primary, and rejects writes: see the last line.")?;
     }
-    match health.level {
+    show(&describe(&cluster, &health, lists_all))?;
+    describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
+    let problem = match health.level {
         _ if role == Some(ClusterRole::Fenced) => {
-            Err("the cluster is fenced, and may have the only copy of its last writes".into())
+            "the cluster is fenced, and may have the only copy of its last writes"
         }
-        HealthLevel::Healthy => Ok(()),
-        _ => Err("the cluster is not healthy".into()),
-    }
+        HealthLevel::Healthy => return Ok(()),
+        _ => "the cluster is not healthy",
+    };
+    Err(FailureKind::Degraded.with(problem))
 }
 
 /// Returns a line about the archive, if the cluster has one. A lagging archive does not make a
@@ -156,7 +153,7 @@ fn node_table(cluster: &Cluster) -> String {
     let row = |node: &Node| {
         let mut cells = vec![node.id.to_string(), format!("{}:{}", node.host, node.client)];
         let Some(status) = &node.status else {
-            cells.push(if node.refusal.is_some() { "refused" } else { "unreachable" }.into());
+            cells.push(if node.refusal().is_some() { "refused" } else { "unreachable" }.into());
             return cells;
         };
         let (own, bytes) = (&status.own, |n: u64| if n > 0 { human_bytes(n) } else { "-".into() });
@@ -279,7 +276,7 @@ fn leaders(cluster: &Cluster) -> BTreeMap<u32, &ReplicaStatus> {
 }
 
 /// Formats rows under a header of space-separated names. A `>` aligns its column to the right.
-fn align(header: &str, rows: impl Iterator<Item = Vec<String>>) -> String {
+pub(super) fn align(header: &str, rows: impl Iterator<Item = Vec<String>>) -> String {
     let names = header.split(' ').map(|name| name.trim_start_matches('>').to_owned());
     let mut rows: Vec<Vec<String>> = std::iter::once(names.collect()).chain(rows).collect();
     for (column, name) in header.split(' ').enumerate() {

@@ -4,11 +4,10 @@
 //! (concurrent versions of a value) and CRDT state each need their own kind of eventually
 //! consistent table. All other values need a strongly consistent table.
 
-use super::{Cluster, call};
-use crate::client::link::Link;
+use super::Cluster;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::eventual::VALUES_BYTES_MAX;
-use quorate_console::status_page::{ClassMode, ClassStatus, StatusPage};
+use quorate_console::status_page::{ClassMode, ClassStatus};
 use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value};
 
@@ -82,25 +81,6 @@ impl TablesNeeded {
         }
         Ok(())
     }
-}
-
-/// Returns the `tables` part of a status, for a server without an HTTP port. Each table appears as
-/// a storage class of its own.
-pub(super) fn probe(link: &mut Link) -> Result<StatusPage, String> {
-    let mut classes = Vec::new();
-    for table in 0..TABLES {
-        if call(link, &["SELECT", &table.to_string()])?.is_error() {
-            continue;
-        }
-        let mode = match call(link, &["CLUSTER", "FENCES"])? {
-            quorate_resp::Value::Error(error) if error.contains("on eventual tables") => {
-                ClassMode::Eventual
-            }
-            _ => ClassMode::Strong,
-        };
-        classes.push(ClassStatus { mode, tables: vec![table as u8], ..ClassStatus::default() });
-    }
-    Ok(StatusPage { tables: classes, ..StatusPage::default() })
 }
 
 /// The kind of each table in a cluster, or `None` if no node has reported it.

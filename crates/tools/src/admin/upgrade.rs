@@ -1,9 +1,11 @@
 //! `admin upgrade`: shows the versions of a cluster and of its nodes, and finalizes an upgrade.
 
+use super::dialogue::{confirm, set_field};
 use super::{Cluster, Node, show};
 use clap::Subcommand;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_console::health::numbered;
+use serde_json::json;
 
 /// The subcommands of `admin upgrade`.
 #[derive(Debug, Subcommand)]
@@ -16,7 +18,7 @@ pub(super) enum UpgradeCommand {
 
 /// Returns the newest version that a node supports, unless it is down.
 fn newest(node: &Node) -> Option<u32> {
-    Some(node.status.as_ref()?.newest_version)
+    Some(node.status.as_ref()?.own.newest_version)
 }
 
 /// Returns a line on the upgrade in progress, if any node supports more than the active version.
@@ -45,6 +47,12 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
             }
             _ => format!("node {}: unreachable", node.id),
         };
+        let entry = |node: &Node| {
+            let release = node.status.as_ref().map(|status| &status.own.version);
+            json!({ "id": node.id, "release": release, "newest_version": newest(node) })
+        };
+        set_field("version", active);
+        set_field("nodes", Vec::from_iter(cluster.nodes.iter().map(entry)));
         let mut lines = vec![format!("The active version is {active}.")];
         lines.extend(cluster.nodes.iter().map(describe).chain(summary(&cluster)));
         return show(&lines.join("\n"));
@@ -55,6 +63,7 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
             "version {active} is already active, and no node supports a newer one"
         ));
     }
+    confirm(&format!("activate version {target}, so no node can return to the previous release"))?;
     let revision = cluster.edit(&[MapEdit::Finalize(target)], false)?.revision;
     cluster.wait(revision, |cluster, _| {
         check_support(cluster, target)?;

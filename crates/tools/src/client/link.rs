@@ -56,6 +56,8 @@ pub(crate) struct Link {
     stream: Option<Channel<TcpStream>>,
     /// The read and write timeout. `None` waits indefinitely.
     timeout: Option<Duration>,
+    /// The timeout for each step of connecting and logging in.
+    pub(crate) connect_timeout: Duration,
     /// The received bytes that have not yet been returned as a reply.
     input: Vec<u8>,
     reader: ReplyReader,
@@ -65,7 +67,16 @@ impl Link {
     /// Creates a link to a server, without connecting.
     pub(crate) fn new(host: String, port: u16, dialler: Dialler) -> Link {
         let (input, reader) = (Vec::new(), ReplyReader::new());
-        Link { host, port, dialler, stream: None, timeout: None, input, reader }
+        Link {
+            host,
+            port,
+            dialler,
+            stream: None,
+            timeout: None,
+            connect_timeout: CONNECT_TIMEOUT,
+            input,
+            reader,
+        }
     }
 
     /// Sets the read and write timeout of later connections. It does not apply to connecting or
@@ -106,7 +117,7 @@ impl Link {
         self.input.clear();
         self.reader = ReplyReader::new();
         let dialled =
-            self.dialler.log_in(&self.host, self.port, CONNECT_TIMEOUT).and_then(|stream| {
+            self.dialler.log_in(&self.host, self.port, self.connect_timeout).and_then(|stream| {
                 stream.socket.set_read_timeout(self.timeout)?;
                 stream.socket.set_write_timeout(self.timeout)?;
                 Ok(stream)

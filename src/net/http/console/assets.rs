@@ -25,6 +25,7 @@ const FILES: &[(&str, &str)] = embed![
     "vendor/LICENSE-uPlot",
     "vendor/uPlot.esm.js",
     "vendor/uPlot.min.css",
+    "views/audit.js",
     "views/data.js",
     "views/events.js",
     "views/overview.js",

@@ -1,7 +1,7 @@
 // Requests to the node that served the page. `openapi.json` describes the endpoints.
 //
-// Every request carries the credentials. They are kept only in this module's memory, so reloading
-// or closing the page logs out.
+// Every request carries the credentials. A password or token is kept only in this module's memory.
+// After a reload, the page uses a ticket instead, which the tab keeps until it is closed.
 
 /** How long a periodic request may take before the node counts as not responding. */
 export const POLL_TIMEOUT_MS = 4000;
@@ -9,7 +9,18 @@ export const POLL_TIMEOUT_MS = 4000;
 /** How long a request for keys or a command may take. Either can wait for an election. */
 export const COMMAND_TIMEOUT_MS = 30_000;
 
-let authorization = null;
+const TICKET = "quorate-ticket";
+
+let authorization = storage()?.getItem(TICKET) ?? null;
+
+/** Returns the tab's storage, unless the browser's settings forbid it. */
+function storage() {
+  try {
+    return sessionStorage;
+  } catch {
+    return null;
+  }
+}
 
 /** A failed request. `status` is the HTTP status, or 0 if there was no response. */
 export class ApiError extends Error {
@@ -28,7 +39,12 @@ export function useToken(token) {
   authorization = `Bearer ${token}`;
 }
 
+export function keepTicket(ticket) {
+  if (ticket) storage()?.setItem(TICKET, `Ticket ${ticket}`);
+}
+
 export function forgetCredentials() {
+  storage()?.removeItem(TICKET);
   authorization = null;
 }
 

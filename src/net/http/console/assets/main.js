@@ -14,6 +14,7 @@ import * as api from "./api.js";
 import { h, render } from "./dom.js";
 import * as format from "./format.js";
 import { loginForm } from "./login.js";
+import { Audit } from "./views/audit.js";
 import { Data } from "./views/data.js";
 import { Events } from "./views/events.js";
 import { HEALTH_TONES, Overview } from "./views/overview.js";
@@ -28,8 +29,9 @@ const VIEWS = {
   workload: Workload,
   data: Data,
   events: Events,
+  audit: Audit,
 };
-const COMMANDS_NEEDED = { monitor: "INFO", browse: "SCAN" };
+const COMMANDS_NEEDED = { monitor: "INFO", browse: "SCAN", audit: "CLUSTER AUDIT" };
 
 /** The state that the views share. */
 const app = {
@@ -59,6 +61,7 @@ document.addEventListener("visibilitychange", poll);
 poll();
 
 function startSession(session) {
+  api.keepTicket(session.ticket);
   Object.assign(app, { session, overview: null, failure: null });
   views = Object.fromEntries(Object.entries(VIEWS).map(([name, View]) => [name, new View(app)]));
   login = null;
@@ -71,6 +74,11 @@ function showLogin(error) {
   [views, login] = [{}, { error }];
   draw();
   document.querySelector("input").focus();
+}
+
+function logOut() {
+  api.forgetCredentials();
+  location.reload();
 }
 
 function navigate() {
@@ -175,7 +183,7 @@ function sessionBar(tone, word) {
     h("span", { id: "status", role: "status" }, word && state(tone, word)),
     h("span.muted.optional", who),
     h("button", { id: "pause", onclick: togglePause }, isPaused ? "Resume" : "Pause"),
-    authenticated && h("button", { id: "logout", onclick: () => location.reload() }, "Log out"),
+    authenticated && h("button", { id: "logout", onclick: logOut }, "Log out"),
     !authenticated && isRestricted && h("button", { onclick: () => showLogin() }, "Log in"),
   );
 }

@@ -19,6 +19,9 @@ const NODE_TONES = { up: "good", starting: "warn", stopping: "warn" };
 const PERIODS = [60, 300, HISTORY_SECONDS].map((seconds) => [seconds, `${seconds / 60} min`]);
 const SHORTEST_PERIOD = PERIODS[0][0];
 
+/** A certificate with fewer days left is marked, as it is in the log. */
+const CERTIFICATE_WARNING_DAYS = 30;
+
 export class Overview {
   needs = "monitor";
   #app;
@@ -70,6 +73,7 @@ export class Overview {
     const isEmpty = overview.keys === 0 && overview.health.level === "healthy";
     return [
       healthBanner(overview, failure),
+      upgradeBanner(overview),
       isEmpty && firstCommands(session),
       figures(overview, points.at(-1)?.cluster ?? {}),
       h("section.card", { key: "nodes", "aria-label": "Nodes" }, nodeTable(overview)),
@@ -137,6 +141,18 @@ function healthBanner({ health, missing, moves }, failure) {
         "Memory, load and latency cover only the other nodes.",
       ),
   );
+}
+
+/** Reports a rolling upgrade that has begun, but has not been finalized. */
+function upgradeBanner({ nodes, cluster_version }) {
+  const newest = (node) => node.status?.newest_version ?? 0;
+  const target = Math.max(...nodes.map(newest));
+  if (target <= cluster_version) return null;
+  const behind = nodes.filter((node) => newest(node) < target).map((node) => node.id);
+  const text = behind.length
+    ? `The upgrade to version ${target} waits for ${format.nodeList(behind)}.`
+    : `All nodes support version ${target}. Run quorate admin upgrade finalize to activate it.`;
+  return banner("info", { key: "upgrade", id: "upgrade" }, h("p", text));
 }
 
 function firstCommands({ client_address, authenticated }) {
@@ -250,10 +266,21 @@ function nodeTable({ nodes, node: serving, now_ms }) {
     return h("abbr", { title: lines.join("\n") }, format.bytes(resident));
   };
   const disk = ({ disk_free }) => (disk_free === null ? format.UNKNOWN : format.bytes(disk_free));
+  const certificate = ({ certificate_expires }) => {
+    if (certificate_expires === null) return format.UNKNOWN;
+    const days = Math.floor((certificate_expires - now_ms / 1000) / 86_400);
+    if (days < 0) return state("bad", "Expired");
+    const left = format.plural(days, "day");
+    return days < CERTIFICATE_WARNING_DAYS ? state("warn", left) : left;
+  };
+  const hasZones = nodes.some((node) => node.zone);
+  const hasCertificates = nodes.some((node) => node.status?.certificate_expires);
   const columns = [
     ["Node", "", name],
     ["State", "", condition],
     ["Address", "optional", (node) => node.address],
+    hasZones && ["Zone", "optional", (node) => node.zone ?? format.UNKNOWN],
+    hasCertificates && ["Certificate", "number optional", reported(certificate)],
     ["Version", "optional", reported((status) => status.version)],
     ["Uptime", "number optional", reported((status) => format.duration(status.uptime_ms / 1000))],
     ["Leads", "number", reported((status) => `${status.leads} of ${status.replicas}`)],
@@ -262,15 +289,16 @@ function nodeTable({ nodes, node: serving, now_ms }) {
     ["Resident", "number optional", reported(resident)],
     ["Free disk", "number optional", reported(disk)],
     ["Memory", "number", reported(memory)],
-  ];
+  ].filter(Boolean);
   return table(nodes, columns, { row: (node) => ({ class: nodeCondition(node)[0] }) });
 }
 
 /** Returns the tone and the word for a node's state. */
-function nodeCondition({ state, status }) {
+function nodeCondition({ state, status, drained }) {
   if (status?.disk_stalled) return ["bad", "Disk stalled"];
   if (status?.memory_alarm) return ["warn", "Memory alarm"];
   if (status?.disk_low) return ["warn", "Disk low"];
+  if (drained && state === "up") return ["info", "Drained"];
   return [NODE_TONES[state] ?? "bad", format.capitalised(state)];
 }
 
