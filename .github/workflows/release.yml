@@ -1,9 +1,8 @@
-# Publishes Linux binaries and a multi-arch container image for a version tag. CONTRIBUTING.md
-# describes how to cut a release.
+# Publishes the packages and a multi-arch container image for a version tag. CONTRIBUTING.md describes
+# how to cut a release.
 #
-# Each architecture builds deploy/Containerfile on a native runner, and the archive takes its binary
-# from that image. The archive and the image therefore contain the same binary, linked against
-# Debian 12's glibc 2.36. Only the publish job has write permissions, and it runs no project code.
+# Each platform runs packages/build on a native runner, so all of its packages and its image contain
+# the same binary. Only the publishing jobs have write permissions, and they run no project code.
 name: release
 
 on:
@@ -65,8 +64,10 @@ jobs:
     strategy:
       matrix:
         include:
-          - { arch: x86_64, runner: ubuntu-24.04 }
-          - { arch: aarch64, runner: ubuntu-24.04-arm }
+          - { os: linux, arch: x86_64, runner: ubuntu-24.04 }
+          - { os: linux, arch: aarch64, runner: ubuntu-24.04-arm }
+          # For development only. The extended tier does not run on it.
+          - { os: darwin, arch: aarch64, runner: macos-15 }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     permissions:
@@ -78,38 +79,48 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - run: rustup toolchain install
+      - name: Build and test the packages
+        if: matrix.os == 'linux'
+        run: .ci/extended packages
+      - name: Build the packages, and start a cluster from the wheel
+        if: matrix.os == 'darwin'
+        run: |
+          packages/build
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install target/dist/*.whl
+          "$RUNNER_TEMP/venv/bin/python" -c 'import quorate; quorate.start(3).stop()'
       - name: Build the image
+        if: matrix.os == 'linux'
         run: |
           docker build --file deploy/Containerfile --tag "quorate:$ARCH" --provenance=false \
+            --build-context files=target/packages/stage/archive \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --label "org.opencontainers.image.version=$VERSION" \
             --label "org.opencontainers.image.licenses=MIT OR Apache-2.0" .
+          docker save --output "target/dist/image-$ARCH.tar" "quorate:$ARCH"
       - name: Smoke-test the image
+        if: matrix.os == 'linux'
         run: .ci/smoke docker run --rm --network host "quorate:$ARCH"
       - name: Test the default command and the health check
+        if: matrix.os == 'linux'
         timeout-minutes: 2
         run: |
           id=$(docker run --detach --publish 6379:6379 --env QUORATE_REQUIREPASS=secret "quorate:$ARCH")
           until [[ $(docker inspect --format '{{.State.Health.Status}}' "$id") == healthy ]]; do sleep 1; done
           docker run --rm --network host --env QUORATE_PASSWORD=secret "quorate:$ARCH" client --port 6379 set a 1
           docker stop "$id"
-      - name: Package the image and the binary
+      # All platforms build the same main npm package, and the checksums are computed again over all.
+      - name: Leave out the files that would collide
+        env:
+          PLATFORM: ${{ matrix.os }}-${{ matrix.arch }}
         run: |
-          name=quorate-$VERSION-linux-$ARCH
-          mkdir dist "$name"
-          docker save --output "dist/image-$ARCH.tar" "quorate:$ARCH"
-          docker cp "$(docker create "quorate:$ARCH"):/usr/bin/quorate" "$name/"
-          cp -r LICENSE-APACHE LICENSE-MIT README.md CHANGELOG.md cluster.yaml deploy docs "$name/"
-          cp src/net/http/console/assets/vendor/LICENSE-uPlot "$name/"
-          tar --create --gzip --owner=0 --group=0 --file "dist/$name.tar.gz" "$name"
-      - name: Smoke-test the archive
-        run: |
-          tar --extract --file dist/quorate-*.tar.gz --directory "$RUNNER_TEMP"
-          .ci/smoke "$RUNNER_TEMP/quorate-$VERSION-linux-$ARCH/quorate"
+          rm target/dist/SHA256SUMS
+          [[ $PLATFORM == linux-x86_64 ]] || rm "target/dist/quorate-$VERSION.tgz"
       - uses: actions/upload-artifact@v7
         with:
-          name: ${{ matrix.arch }}
-          path: dist/
+          name: ${{ matrix.os }}-${{ matrix.arch }}
+          path: target/dist/
           if-no-files-found: error
           retention-days: 7
 
@@ -149,8 +160,36 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          sha256sum quorate-*.tar.gz >SHA256SUMS
+          sha256sum quorate[-_]* >SHA256SUMS
           options=(--repo "$GITHUB_REPOSITORY" --verify-tag --title "Quorate $VERSION")
           [[ $VERSION != *-* ]] || options+=(--prerelease)
           gh release create "$GITHUB_REF_NAME" "${options[@]}" --notes-file notes.md \
-            quorate-*.tar.gz SHA256SUMS
+            quorate[-_]* SHA256SUMS
+
+  # This needs the names on PyPI and npm, each with this workflow as its trusted publisher. A
+  # maintainer then sets the variable.
+  registries:
+    needs: [check, publish]
+    if: vars.PUBLISH_TO_REGISTRIES == 'true'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      id-token: write # Proves this workflow's identity to the registries.
+    env:
+      VERSION: ${{ needs.check.outputs.version }}
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          merge-multiple: true
+      - run: mkdir dist && mv ./*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 24
+      - name: Publish to npm, the main package last
+        run: |
+          tag=latest
+          [[ $VERSION != *-* ]] || tag=next
+          for package in quorate-{darwin,linux}-*.tgz "quorate-$VERSION.tgz"; do
+            npm publish --access public --tag "$tag" "./$package"
+          done
