@@ -264,5 +264,5 @@ fn selection_expiry_lag_and_failures() {
         );
     }
     cluster.ids().for_each(|id| cluster.kill(id));
-    assert_eq!(compare(&cluster, &with_login(":sesame"), &[]).0, 5);
+    assert_eq!(compare(&cluster, &with_login(":sesame"), &[]).0, 4);
 }

@@ -34,7 +34,7 @@ fn servers_that_refuse_psync_are_copied() {
     assert_eq!(client.call("KEYS *"), "[\"kept\"]");
     assert_eq!(source.connect().call("ACL SETUSER default -dump"), "OK");
     let (code, _, error) = admin(&cluster, &["copy", &url]);
-    assert!(code == Some(1) && error.contains("NOPERM"), "{error}");
+    assert!(code == Some(5) && error.contains("NOPERM"), "{error}");
 
     assert_eq!(client.call("FLUSHALL"), "OK");
     let shards = Source::start_cluster(VALKEY);

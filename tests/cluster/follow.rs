@@ -54,7 +54,8 @@ impl Follower {
 
     #[track_caller]
     fn fails_with(mut self, text: &str) {
-        assert_eq!(self.process.wait().code(), Some(1));
+        let code = self.process.wait().code();
+        assert_eq!(code, Some(if self.log().contains("NOPERM") { 5 } else { 1 }));
         assert!(self.log().contains(text), "no {text:?}");
     }
 }
@@ -397,7 +398,7 @@ fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
     assert_eq!(code, Some(0), "{err}");
     assert_eq!(control.call("ACL SETUSER default -client|pause"), "OK");
     let (code, _, err) = admin(&cluster, &["cutover", &url]);
-    assert!(code == Some(1) && err.contains("must stay with the cluster"), "{err}");
+    assert!(code == Some(5) && err.contains("must stay with the cluster"), "{err}");
     let mut straggler = source.connect();
     straggler.send(&["SET", "late", "1"]);
     eventually("the write is blocked", TIMEOUT, || {

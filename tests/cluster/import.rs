@@ -403,10 +403,8 @@ fn source_with_an_unknown_issuer_names_the_option_for_its_authority() {
     );
     cluster.start_all();
     let url = format!("rediss://127.0.0.1:{}", cluster.ports(1).client);
-    let (ca, token) = (other.join("ca.crt"), cluster.write("token", TOKEN));
-    let [ca, token] = [&ca, &token].map(|path| path.to_str().unwrap());
-    let (_, _, err) =
-        admin(&cluster, &["copy", &url, "--source-cacert", ca, "--token-file", token]);
+    let ca = other.join("ca.crt");
+    let (_, _, err) = admin(&cluster, &["copy", &url, "--source-cacert", ca.to_str().unwrap()]);
     assert_contains(&err, &["invalid peer certificate", "as --source-cacert"]);
 }
 

@@ -5,7 +5,7 @@
 //! it also runs in a cgroup of that size, if the machine allows it.
 
 use crate::harness::{
-    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying,
+    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying, show,
 };
 use quorate_commands::spec::{self, CommandGroup, Spec};
 use std::io::Write;
@@ -591,9 +591,14 @@ fn clients_share_one_copy_of_the_libraries() {
             "#!lua name=l{n}\nredis.register_function('f{n}',function() end)--{}",
             "x".repeat(1_000_000)
         );
-        client.query(&["FUNCTION", "LOAD", &source]).is_ok()
+        // The limit for compiling is in real time, so a busy machine can exceed it.
+        eventually("the library compiles in time", TIMEOUT, || {
+            let reply = show(&client.query(&["FUNCTION", "LOAD", &source]));
+            (!reply.contains("timeout")).then_some(reply)
+        })
     });
-    assert_eq!(loads, [true, true, true, true, false]);
+    assert_eq!(loads[..4], ["\"l0\"", "\"l1\"", "\"l2\"", "\"l3\""]);
+    assert!(loads[4].contains("exceed this node's limit"), "{}", loads[4]);
     let _clients = target.flood(2, 100, b"FCALL f0 0\r\n");
     assert_eq!(target.0.connect(2).call("FUNCTION DELETE l0"), "OK");
     target.assert_fits("calls with a cold cache");

@@ -32,7 +32,7 @@ fn silent_connection_to_a_tls_port_does_not_delay_a_change_of_the_tables() {
     const TOKEN: &str = "a-token-that-is-long-enough";
     let mut cluster = Cluster::new(3);
     let file = cluster.write("cluster.yaml", &yaml_of(&cluster, &[1, 2, 3], ""));
-    let (certs, token) = (file.with_file_name("certs"), cluster.write("token", TOKEN));
+    let certs = file.with_file_name("certs");
     let made = run(&["certs", certs.to_str().unwrap(), "--config", file.to_str().unwrap()]);
     assert_eq!(made.0, Some(0), "{made:?}");
     let tls = "clients: optional, client_certificates: false, http: false";
@@ -41,7 +41,7 @@ fn silent_connection_to_a_tls_port_does_not_delay_a_change_of_the_tables() {
     cluster.start_all();
     let _silent = dial(cluster.ports(2).client);
     write_tables(&cluster, &format!("{secure}tables: [{{ index: 5, durability: interval }}]\n"));
-    admin_ok(&cluster, &["apply", "--token-file", token.to_str().unwrap()]);
+    admin_ok(&cluster, &["apply"]);
 }
 
 /// Starts to move table 1 into memory, without the tool's check that the table is empty.
