@@ -382,10 +382,11 @@ fn archive_starts_from_snapshots_under_transactions_and_leaves_out_caches() {
             cluster.admin("snapshot");
             cluster.advance(seconds(2));
             cluster.set_yaml(&format!("{}\n{ARCHIVE}", cluster.yaml()));
+            // After the restart, a moving leadership could give two nodes the same key.
+            let keys = cluster.keys_everywhere("k");
             with_store(|store| store.is_down = true);
             cluster.kill_all(&[1, 2, 3]);
             cluster.start_all();
-            let keys = cluster.keys_everywhere("k");
             let load = cluster.start_load(&keys, &keys);
             with_store(|store| store.is_down = false);
             let moment = archived(cluster);

@@ -511,6 +511,7 @@ mod tests {
                         .for_each(|tables| tables.backups.release(&mut tables.keyspace, hex(2)));
                     Some(b"+OK\r\n".to_vec())
                 }
+                "STATUS" => Some(b"-LOADING no status\r\n".to_vec()),
                 "BACKUPDONE" => {
                     assert_eq!(read(dir).keys(), 2 * KEYS, "only a complete backup is recorded");
                     Some(b"+OK\r\n".to_vec())

@@ -691,6 +691,7 @@ mod tests {
         }
         fs::write(&path, original).unwrap();
         keys.insert((3, b"other".to_vec()), (Vec::new(), None));
+        crate::admin::dialogue::begin(false, true);
         restore(dir.path(), "--force", well, &mut keys).unwrap();
         assert!(keys == expected);
     }
