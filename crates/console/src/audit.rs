@@ -1,9 +1,9 @@
-//! The records of the audit log, which say who did what.
+//! The audit log's records, each with a user, an action and its outcome.
 //!
 //! A record is an entry in the log of the catalog's partition, as a landmark is one in the log of
 //! its table. It is therefore replicated, kept over restarts and archived like a write.
 //!
-//! Anybody who reaches a port can cause refusals, so a [`RefusalSummary`] limits their records.
+//! A refusal needs no valid login, so a [`RefusalSummary`] limits the number of their records.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

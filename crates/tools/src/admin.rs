@@ -75,7 +75,7 @@ struct Admin {
     /// Print the result or the error as one JSON object
     #[arg(long, global = true)]
     json: bool,
-    /// Do not ask before a step that destroys data or cannot be undone
+    /// Skip the confirmation of destructive or irreversible steps
     #[arg(long, short, global = true)]
     yes: bool,
     #[command(subcommand)]
@@ -96,7 +96,7 @@ enum AdminCommand {
         #[arg(long)]
         verify: bool,
     },
-    /// List who changed users, settings or the cluster, flushed or exported data, or was refused
+    /// List the audit records of changes, exports and refused requests
     Audit(audit::AuditOptions),
     /// Make a node the leader of a partition, until that node restarts
     TransferLeader {

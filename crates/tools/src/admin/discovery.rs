@@ -36,11 +36,11 @@ pub struct NodeSurvey {
     /// The node's status, unless it has not responded.
     pub status: Option<StatusPage>,
     /// The ms by which the node's clock is certainly ahead of this machine's, or behind it if
-    /// negative. `None` if the node has not told its time.
+    /// negative. `None` if `TIME` has failed.
     pub clock_ahead_ms: Option<i64>,
 }
 
-/// Finds a cluster, from `config` if there is one, and asks each member for its status and time.
+/// Finds a cluster, from `config` if there is one, and fetches each member's status and time.
 ///
 /// # Errors
 /// Fails if no node returns its status.
@@ -162,7 +162,7 @@ impl Cluster {
         Ok(Cluster::of(name, listed.iter(), Box::new(connect)))
     }
 
-    /// Asks one node for the members, and uses the addresses that they advertise to clients.
+    /// Reads the members from one node's status, and uses their advertised client addresses.
     ///
     /// Through a tunnel, these addresses may lead nowhere, or to another cluster on this machine.
     /// Such a member counts as down, except that the URL itself still reaches the first node.
