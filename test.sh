@@ -16,10 +16,12 @@ step_unit() { cargo_test --lib --test tidy --test fuzz_corpus -- --quiet; }
 # Whole clusters in simulated time.
 step_scenarios() {
     yield_cpu
-    scenario_test -- --quiet --skip history::
+    scenario_test -- --quiet --skip history:: "${slow_scenarios[@]/#/--skip=}"
 }
 
 # Real processes.
-step_processes() { process_test --test cluster -- --quiet "${basic_process_tests[@]}"; }
+step_processes() {
+    process_test --test cluster -- --quiet "${basic_process_tests[@]}" "${slow_process_tests[@]/#/--skip=}"
+}
 
 run_steps "build processes+unit+scenarios" "$@"

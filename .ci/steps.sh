@@ -16,9 +16,19 @@ export PROPTEST_RNG_SEED=1
 # shellcheck disable=SC2034
 basic_process_tests=(binary:: durability:: standalone::)
 
-# The process tests that belong to .ci/extended, because they compute for a long time.
+# The process tests and the scenarios that belong to .ci/extended, because they compute for a long time.
 # shellcheck disable=SC2034
-slow_process_tests=(a_script_that_fails_on_every_guess two_redis_servers_agree)
+slow_process_tests=(
+    a_script_that_fails_on_every_guess two_redis_servers_agree replies_match_redis_during_splits
+    every_write_command_of_every_server redis_cluster_is_followed_shard_by_shard
+    clients_that_hold_too_much request_that_needs_too_much_memory scattered_members_can_be_removed
+    large_message_is_stored_once replies_that_combine_many_parts many_large_replies_break_no_link
+)
+# shellcheck disable=SC2034
+slow_scenarios=(
+    archive::{dead_eventual_replica_,retention_deletes_old_,archive_starts_from_snapshots_}
+    archive::{damaged_segment_hides_,idle_cluster_sends_few_,long_outage_blocks_,parent_deleted_during_}
+)
 
 # Every command selects the whole workspace, so that all of them share one build of the dependencies.
 cargo_test() { cargo test --locked --workspace --no-fail-fast "$@"; }
