@@ -98,16 +98,18 @@ impl Doctor {
         let config = file.map(|file| self.examine_file(file, findings)).transpose()?;
         // With a file, QUORATE_URL is ignored, because it may name another cluster.
         let uses_url = config.is_none() || self.login.url.is_some();
-        let has_run = config.as_ref().is_some_and(|config| {
-            config.nodes().iter().any(|node| config.data_dir(node.id).exists())
-        });
+        // The data directories may be on other hosts, but a login suggests a running cluster.
+        let should_run = self.login.has_credentials()
+            || config.as_ref().is_some_and(|config| {
+                config.nodes().iter().any(|node| config.data_dir(node.id).exists())
+            });
         match survey(&self.login, config.filter(|_| !uses_url)) {
             Ok(nodes) => {
                 cluster::examine(&nodes, findings);
                 return Ok(nodes);
             }
             Err(failure) if uses_url => findings.error("cluster", failure),
-            Err(Failure { kind: FailureKind::Unreachable, message }) if has_run => {
+            Err(Failure { kind: FailureKind::Unreachable, message }) if should_run => {
                 findings.warn("cluster", message);
             }
             // A file is often checked before the first start, or without the password at hand.
@@ -135,6 +137,7 @@ impl Doctor {
         let summary = format!("{} is valid: cluster '{name}', {count} nodes", file.display());
         findings.ok("configuration", summary);
         config.security.warnings().into_iter().for_each(|text| findings.warn("security", text));
+        machine::check_permissions(&config, own.as_ref(), findings);
         match own {
             Some(own) => machine::examine(config.clone(), &own, findings),
             None => findings.skip("machine", "add --id to check this machine as a node's host"),

@@ -1,9 +1,11 @@
 //! What an operator types: shortcuts, URLs, exit codes, confirmations, `init` and `doctor`.
 
 use crate::harness::{Cluster, Process, TIMEOUT, binary, eventually, run};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -102,13 +104,13 @@ fn destructive_command_asks_on_a_terminal_and_refuses_without_one() {
 
     let restore = ["admin", "--url", &url, "restore", text(dir.path()), "--force"];
     let (code, _, err) = run(&restore);
-    assert!(code == Some(2) && err.contains("delete the 2 keys") && err.contains("--yes"), "{err}");
+    assert!(code == Some(2) && err.contains("now 2;") && err.contains("--yes"), "{err}");
     for (answer, remains) in [("y", "1"), ("yes", "0")] {
         // script(1) runs the command on a pseudo-terminal.
         let line = format!("{} {}", binary().display(), restore.join(" "));
         let typed = format!("echo {answer} | script -qc '{line}' /dev/null");
         let shown = Command::new("sh").args(["-c", &typed]).output().unwrap().stdout;
-        assert!(String::from_utf8_lossy(&shown).contains("This will delete the 2 keys"));
+        assert!(String::from_utf8_lossy(&shown).contains("This will delete all keys"));
         assert_eq!(client.call("EXISTS new"), remains, "after {answer}");
     }
 }
@@ -120,7 +122,8 @@ fn init_writes_a_secure_cluster_that_can_grow() {
     let host = |id: u16| format!("{network}.{id}");
     let (temporary, hosts) = (TempDir::new().unwrap(), [1, 2, 3, 4].map(host));
     let dir = temporary.path().join("cluster");
-    let init = ["init", "--dir", text(&dir), &hosts[0], &hosts[1], &hosts[2]];
+    assert_eq!(run(&["init", "--dir", text(&dir), "--name", "bälancer", &hosts[0]]).0, Some(2));
+    let init = ["init", "--dir", text(&dir), "--name", "db.test", &hosts[0], &hosts[1], &hosts[2]];
     assert_eq!(run(&init).0, Some(0));
     let written = files(&dir);
     assert_eq!(run(&init).0, Some(2));
@@ -129,6 +132,9 @@ fn init_writes_a_secure_cluster_that_can_grow() {
     assert_eq!(run(&["init", "--dir", text(&dir), "--add", &hosts[3]]).0, Some(0));
 
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap().trim().to_owned();
+    let pem = read("certs/node-4.crt");
+    let der = STANDARD.decode(String::from_iter(pem.lines().filter(|line| !line.starts_with('-'))));
+    assert!(String::from_utf8_lossy(&der.unwrap()).contains("db.test"), "--name is inherited");
     let start = |id: usize| {
         let own = dir.join("hosts").join(&hosts[id - 1]);
         let others =
@@ -212,6 +218,28 @@ fn doctor_warns_of_few_descriptors_a_short_certificate_and_a_readable_key() {
     };
     assert_eq!(examine(256, "1", 0o644), (Some(3), "warning warning warning".into()));
     assert_eq!(examine(2048, "90", 0o640).1, "ok ok ok");
+    for (path, unsafe_mode) in [(certs.join("ca.key"), 0o644), (file.clone(), 0o666)] {
+        fs::set_permissions(&path, fs::Permissions::from_mode(unsafe_mode)).unwrap();
+        assert_eq!(examine(2048, "90", 0o600).1, "ok ok warning", "{path:?}");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    }
+}
+
+#[test]
+fn doctor_fails_for_a_wrong_password_and_for_a_stopped_cluster() {
+    let mut cluster = Cluster::new(1);
+    let file = cluster.write("cluster.yaml", &cluster.yaml(cluster.name(), 1));
+    let wrong = cluster.write("wrong.pass", "wrong");
+    let examine = |options: &[&str]| {
+        let (code, report) = run_json(&[&["doctor", "--config", text(&file)], options].concat());
+        (code, level(&report, "cluster").to_owned())
+    };
+    assert_eq!(examine(&[]), (0, "skipped".into()), "before the first start");
+    cluster.start_all();
+    assert_eq!(cluster.connect(1).call(&format!("ACL SETUSER ann on >{SECRET} +@all")), "OK");
+    assert_eq!(examine(&["--user", "ann", "--password-file", text(&wrong)]), (5, "error".into()));
+    cluster.kill(1);
+    assert_eq!(examine(&[]), (3, "warning".into()));
 }
 
 #[test]
@@ -244,9 +272,12 @@ fn environment_of_another_cluster_does_not_redirect_a_file() {
     let (mut running, other) = (Cluster::new(1), Cluster::new(1));
     running.start_all();
     let url = format!("redis://127.0.0.1:{}", running.ports(1).client);
-    let file = other.write("other.yaml", &other.yaml("other", 1));
-    let (code, output) = run_with(("QUORATE_URL", &url), &["admin", "apply", text(&file), "--yes"]);
-    assert!(code == Some(2) && output.contains("lists no member"), "{output}");
+    let file = other.write("other.yaml", &other.yaml(running.name(), 1));
+    let renamed = other.write("renamed.yaml", &running.yaml("staging", 1));
+    for (file, problem) in [(&file, "lists no member"), (&renamed, "is for cluster 'staging'")] {
+        let (code, output) = run_with(("QUORATE_URL", &url), &["admin", "apply", text(file), "-y"]);
+        assert!(code == Some(2) && output.contains(problem), "{output}");
+    }
     let (_, output) = run_with(("QUORATE_URL", &url), &["doctor", "--config", text(&file)]);
     assert!(output.contains("no node is running"), "{output}");
 }
@@ -277,4 +308,30 @@ fn url_does_not_follow_an_advertised_address_into_another_cluster() {
             (ids.len() == count && ids.iter().all(|id| *id == ids[0])).then_some(())
         });
     }
+}
+
+/// The restore has found its cluster, and waits for `yes`. Then another cluster takes the address.
+#[test]
+fn url_does_not_reach_a_cluster_that_takes_over_its_address() {
+    let (mut cluster, dir) = (Cluster::new(1), TempDir::new().unwrap());
+    cluster.start_all();
+    let url = format!("redis://127.0.0.1:{}", cluster.ports(1).client);
+    assert_eq!(run_json(&["admin", "--url", &url, "backup", text(dir.path())]).0, 0);
+    let (program, backup) = (binary().display().to_string(), text(dir.path()));
+    let line = format!("{program} admin --url {url} restore {backup} --force --timeout 2s");
+    let mut command = Command::new("script");
+    command.args(["-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let (mut input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let (mut restore, mut lines) = (Process::adopt(child), BufReader::new(output).lines());
+    assert!(lines.any(|line| line.unwrap().contains("Type yes")));
+
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.data(1)).unwrap();
+    cluster.start_all();
+    assert_eq!(cluster.connect(1).call("SET foreign 1"), "OK");
+    input.write_all(b"yes\n").unwrap();
+    let shown = String::from_iter(lines.map(Result::unwrap));
+    assert!(!restore.wait().success() && shown.contains("not a member"), "{shown}");
+    assert_eq!(cluster.connect(1).call("EXISTS foreign"), "1");
 }

@@ -153,7 +153,7 @@ impl Codec {
     /// Fails if the object is damaged or foreign, or needs another key.
     pub fn open(&self, name: &str, object: &[u8]) -> Result<Vec<u8>> {
         let damaged = |problem| ArchiveError::damaged(name, problem);
-        let usage = |problem| ArchiveError::Usage(format!("the archive {problem} (object {name})"));
+        let usage = |problem| ArchiveError::Usage(format!("the archive {problem}"));
         let intact = object
             .split_last_chunk()
             .filter(|(rest, sum)| checksum(name, rest) == **sum && rest.starts_with(MAGIC));
@@ -173,7 +173,7 @@ impl Codec {
             (None, 0) => {}
             (None, _) => {
                 return Err(usage(
-                    "is encrypted: name its key with --key-file or archive.key_file",
+                    "is encrypted: pass --key-file to a tool, or set archive.key_file for a node",
                 ));
             }
             (Some(_), 0) => {

@@ -41,7 +41,7 @@ mod writer;
 
 pub use discovery::{NodeSurvey, survey};
 
-use super::client::link::Link;
+use super::link::Link;
 use super::login::Login;
 use super::output::{Failure, FailureKind};
 use archive::{Location, MomentChoice};
@@ -211,28 +211,41 @@ impl Admin {
     /// `apply`: it may describe another cluster than the operator has in mind.
     fn cluster(&self) -> Result<Cluster, Failure> {
         let is_applying = matches!(self.verb, AdminCommand::Apply(_));
+        if self.config.as_deref().is_some_and(|config| config != self.file()) {
+            return Err(FailureKind::Usage.with("pass either FILE or --config, but not both"));
+        }
         let uses_file = match self.config {
             Some(_) => self.login.url.is_none(),
             None => is_applying && self.login.given_url().is_none(),
         };
         let config = uses_file.then(|| load_config(self.file())).transpose()?;
         let cluster = Cluster::find(&self.login, config, is_applying)?;
-        // A variable that was set for another cluster must not make it receive this file.
-        if is_applying && !uses_file && self.login.url.is_none() {
-            let (file, map) = (load_config(self.file())?, cluster.required_map()?);
-            let is_member = |node: &quorate_config::Node| {
-                let member = map.members.get(&node.id).map(|member| &member.node);
-                member.is_some_and(|member| (&member.host, member.peer) == (&node.host, node.peer))
-            };
-            if !file.nodes().iter().any(is_member) {
-                return Err(FailureKind::Usage.with(format!(
-                    "{} lists no member of the cluster at QUORATE_URL: unset the variable, or \
-                     confirm the cluster with --url",
-                    self.file().display()
-                )));
-            }
+        if is_applying && !uses_file {
+            self.check_file_describes(&cluster)?;
         }
         Ok(cluster)
+    }
+
+    /// Keeps a URL that was meant for another cluster from making it receive the file.
+    fn check_file_describes(&self, cluster: &Cluster) -> Result<(), Failure> {
+        let (file, map) = (load_config(self.file())?, cluster.required_map()?);
+        let is_member = |node: &quorate_config::Node| {
+            let member = map.members.get(&node.id).map(|member| &member.node);
+            member.is_some_and(|member| (&member.host, member.peer) == (&node.host, node.peer))
+        };
+        let advice = "at QUORATE_URL: unset the variable, or confirm the cluster with --url";
+        let problem = if file.cluster() != cluster.name {
+            format!("is for cluster '{}', but the URL leads to '{}'", file.cluster(), cluster.name)
+        } else if self.login.url.is_some() {
+            return Ok(());
+        } else if !file.nodes().iter().any(is_member) {
+            format!("lists no member of the cluster {advice}")
+        } else if cluster.nodes.iter().any(|node| node.client == 0) {
+            format!("has addresses that lead to another cluster than the one {advice}")
+        } else {
+            return Ok(());
+        };
+        Err(FailureKind::Usage.with(format!("{} {problem}", self.file().display())))
     }
 }
 
@@ -345,9 +358,7 @@ impl Node {
     }
 
     fn link(&self) -> Result<Link, String> {
-        let mut link = Link::new(self.host.clone(), self.client, self.dialler.clone());
-        link.connect().map_err(|error| error.to_string())?;
-        Ok(link)
+        self.open(Link::new(self.host.clone(), self.client, self.dialler.clone()))
     }
 
     /// Returns the error, if the node is reachable but has rejected the request for its status.

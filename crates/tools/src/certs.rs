@@ -41,7 +41,7 @@ pub(crate) struct Certs {
     config: PathBuf,
     /// Additional name or address under which clients reach the nodes, such as a load balancer. If
     /// omitted, a renewed certificate for the same host keeps its names
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_parser = host_name)]
     name: Vec<String>,
     /// Also create client-USER.crt, which authenticates as this user over HTTP
     #[arg(long, value_name = "USER")]
@@ -49,6 +49,14 @@ pub(crate) struct Certs {
     /// Validity of the certificates in days; a new authority is valid for ten years
     #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=AUTHORITY_DAYS as i64))]
     days: u32,
+}
+
+/// Checks that a certificate can contain a name, before any file is written.
+pub(crate) fn host_name(name: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_*".contains(&byte);
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_allowed);
+    let is_valid = name.parse::<IpAddr>().is_ok() || name.split('.').all(is_label);
+    is_valid.then(|| name.to_owned()).ok_or("expected a DNS name or an IP address")
 }
 
 /// Returns the role's command-line definition.
@@ -71,6 +79,13 @@ impl Certs {
     /// Returns the default options for a directory, with additional names for the nodes.
     pub(crate) fn in_directory(dir: PathBuf, name: Vec<String>) -> Certs {
         Certs { dir, config: PathBuf::new(), name, client: Vec::new(), days: DAYS }
+    }
+
+    /// Adds the additional names of a node's certificate, so that later nodes also get them.
+    pub(crate) fn inherit_names(&mut self, node: &Node) {
+        let mut names = self.hosts_of(&format!("node-{}.crt", node.id)).unwrap_or_default();
+        names.retain(|name| *name != node.host && Some(name) != node.advertise.host.as_ref());
+        self.name.extend(names);
     }
 
     fn make(&self) -> CertResult<()> {

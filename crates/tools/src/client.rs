@@ -5,14 +5,13 @@
 //! or a pipe. Unlike in redis-cli, an error reply sets the exit status to 1, except in an
 //! interactive session.
 
-pub(super) mod link;
 mod print;
 mod shell;
 
+use super::link::Link;
 use super::login::{Endpoint, Login, prompt_password};
 use super::output::{self, FailureKind};
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
-use link::Link;
 use print::Style;
 use quorate_commands::acl::public_arg_count;
 use quorate_commands::argv::ArgvBuf;
@@ -90,6 +89,9 @@ pub fn command() -> clap::Command {
 impl ShellOptions {
     /// Returns the link to the server, and the table to select.
     fn link(&self) -> Result<(Link, u32), String> {
+        if self.argv.first().is_some_and(|word| word.to_string_lossy().contains("://")) {
+            return Err("a URL is not a command: pass it with -u".into());
+        }
         if self.pass.is_some() && !self.no_auth_warning {
             output::eprint_line("warning: other users can see -a: set QUORATE_PASSWORD instead");
         }

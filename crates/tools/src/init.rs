@@ -10,7 +10,7 @@
 //! Only `hosts/HOST` leaves the operator's machine. It has the hashes of the passwords and its own
 //! node's key, so a stolen copy can neither issue certificates nor log in as a user.
 
-use crate::certs::{CertResult, Certs};
+use crate::certs::{CertResult, Certs, host_name};
 use crate::output::{self, FailureKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_acl::password::PasswordHash;
@@ -49,8 +49,9 @@ struct Init {
     /// share
     #[arg(long, value_name = "URL", conflicts_with = "add")]
     archive: Option<String>,
-    /// Additional name or address under which clients reach the nodes, such as a load balancer
-    #[arg(long, value_name = "HOST")]
+    /// Additional name or address under which clients reach the nodes, such as a load balancer.
+    /// If omitted, added hosts get the names of the last one
+    #[arg(long, value_name = "HOST", value_parser = host_name)]
     name: Vec<String>,
 }
 
@@ -194,7 +195,10 @@ impl Init {
         for (name, secret) in &plan.secrets {
             create_file(&self.dir.join(name), format!("{secret}\n").as_bytes(), 0o600)?;
         }
-        let issuer = Certs::in_directory(certs, self.name.clone());
+        let mut issuer = Certs::in_directory(certs, self.name.clone());
+        if let Some(last) = plan.nodes(false).last().filter(|_| self.name.is_empty()) {
+            issuer.inherit_names(last);
+        }
         let authority = issuer.authority(plan.config.cluster())?;
         for node in plan.nodes(true) {
             issuer.issue_for_node(node, &authority)?;
@@ -240,7 +244,7 @@ impl Init {
         let address = first.map(|node| host_and_port(&node.host, node.client)).unwrap_or_default();
         let root = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
         format!(
-            "Wrote {dir}/hosts/HOST for {}.\n\
+            "Wrote one directory in {dir}/hosts for each of {}.\n\
              Keep {dir} safe, and off the hosts: it has the CA's key and the passwords.\n\n\
              1. Install Quorate on each host. Copy the host's directory there, and run its\n   \
              install.sh as root.\n\

@@ -27,6 +27,7 @@ pub mod certs;
 pub mod chat;
 pub mod client;
 pub mod init;
+mod link;
 pub mod login;
 pub mod output;
 pub mod url;

@@ -1,10 +1,11 @@
 //! The address, authentication and TLS options that the tools share. They follow redis-cli.
 
+use crate::link::{Link, LinkError};
 use crate::url::Url;
 use clap::Args;
 use quorate_config::{Config, Encryption, Node, Secret};
+use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
-use quorate_transport::socket::blocking;
 use quorate_transport::tls::{Authorities, Identity, TlsClient};
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ const URL_VARIABLE: &str = "QUORATE_URL";
 /// because it may belong to a Redis server.
 const DEFAULT_PORTS: [u16; 4] = [7001, 7002, 7003, 6379];
 
-/// The timeout for finding out whether a default port is open.
+/// The timeout for each step of probing a default port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One server's address, and the means of logging in to it.
@@ -81,15 +82,13 @@ impl Login {
     /// Returns the server to connect to. Separate options take precedence over the parts of a URL.
     ///
     /// With a `host` or a `port`, the URL of the environment is ignored, so that its password goes
-    /// to no other server. Without any port, this chooses the first default one that is open.
+    /// to no other server. Without any port, this [probes](Login::probe) the default ones.
     pub fn endpoint(&self, host: Option<&str>, port: Option<u16>) -> Result<Endpoint, String> {
         let url =
             if host.is_some() || port.is_some() { self.url.clone() } else { self.given_url() };
         let Some(url) = url.as_deref().map(Url::parse).transpose()? else {
             let host = host.unwrap_or("127.0.0.1").to_owned();
-            let is_open = |port: &u16| blocking::connect(&host, *port, PROBE_TIMEOUT).is_ok();
-            let port = port.or_else(|| DEFAULT_PORTS.into_iter().find(is_open));
-            let port = port.unwrap_or(DEFAULT_PORTS[0]);
+            let port = port.map_or_else(|| self.probe(&host), Ok)?;
             return Ok(Endpoint { host, port, table: None, login: self.clone() });
         };
         let login = Login {
@@ -101,6 +100,30 @@ impl Login {
         };
         let (host, port) = (host.map_or(url.host, str::to_owned), port.unwrap_or(url.port));
         Ok(Endpoint { host, port, table: url.database, login })
+    }
+
+    /// Returns the first default port that is open, and skips a Redis server that reveals itself.
+    /// The probe sends no password. If no port is open, the caller's attempt reports that.
+    fn probe(&self, host: &str) -> Result<u16, String> {
+        let mut foreign = None;
+        for port in DEFAULT_PORTS {
+            let mut link = Link::new(host.to_owned(), port, Dialler::default());
+            link.connect_timeout = PROBE_TIMEOUT;
+            let mut link = link.with_timeout(PROBE_TIMEOUT);
+            if link.connect().is_err() {
+                continue;
+            }
+            let request = [b"CLUSTER".to_vec(), b"STATUS".to_vec()];
+            match (!self.wants_tls()).then(|| link.send(&request).and_then(|()| link.receive())) {
+                Some(Ok(Value::Error(error))) if is_from_another_server(&error) => {}
+                Some(Err(LinkError::Protocol(_))) => {}
+                _ => return Ok(port),
+            }
+            foreign.get_or_insert(port);
+        }
+        foreign.map_or(Ok(DEFAULT_PORTS[0]), |port| {
+            Err(format!("{host}:{port} is not a Quorate node: name a server with --url"))
+        })
     }
 
     /// Returns whether the options or the environment provide a password or a certificate.
@@ -152,6 +175,11 @@ impl Login {
             (password, _) => Ok(password),
         }
     }
+}
+
+/// Returns whether an error for `CLUSTER STATUS` comes from a server that lacks the command.
+pub(crate) fn is_from_another_server(error: &str) -> bool {
+    error.contains("unknown") || error.contains("cluster support")
 }
 
 /// Reads a password from the terminal, without showing it.

@@ -83,11 +83,19 @@ fn percent_decode(text: &str) -> Vec<u8> {
 
 /// Hides the credentials of any URL in a message, such as one about a misplaced argument.
 pub fn redact(text: &str) -> String {
-    let hide = |line: &str| {
+    let hide_login = |line: &str| {
         let start = line.find("://")? + "://".len();
         Some(format!("{}***{}", &line[..start], &line[start + line[start..].rfind('@')?..]))
     };
-    text.split_inclusive('\n').map(|line| hide(line).unwrap_or_else(|| line.to_owned())).collect()
+    // redis-py also takes the password as a parameter.
+    let hide_parameter = |word: &str| {
+        let start = ["?password=", "&password="].iter().filter_map(|name| word.find(name)).min()?;
+        Some(format!("{}password=***{}", &word[..=start], &word[word.trim_end().len()..]))
+    };
+    let lines = text.split_inclusive('\n').map(|line| hide_login(line).unwrap_or(line.to_owned()));
+    let text = String::from_iter(lines);
+    let words = text.split_inclusive(char::is_whitespace);
+    words.map(|word| hide_parameter(word).unwrap_or(word.to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -132,5 +140,9 @@ mod tests {
     #[test]
     fn credentials_are_redacted() {
         assert_eq!(redact("no 'redis://u:a@b c@h'\ns3://b\n"), "no 'redis://***@h'\ns3://b\n");
+        assert_eq!(
+            redact("no redis://h?db=1&password=pw here"),
+            "no redis://h?db=1&password=*** here"
+        );
     }
 }

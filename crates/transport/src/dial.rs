@@ -45,7 +45,7 @@ impl Dialler {
         let mut tls = self.tls.as_ref().map(|tls| tls.begin(host).map(Box::new)).transpose()?;
         while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
             tls.complete_io(&mut socket).map_err(|error| match error.kind() {
-                // A frozen server has refused nothing.
+                // A timeout is not a refusal: the server may be frozen.
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
                     io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake has timed out")
                 }

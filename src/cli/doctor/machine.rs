@@ -10,7 +10,7 @@ use quorate_sys::clock::wall_clock;
 use quorate_sys::process::{disk_space, raise_open_files_limit};
 use quorate_tools::output::FailureKind;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -46,7 +46,6 @@ pub(super) fn examine(mut config: Config, own: &Node, findings: &mut Findings) {
         let remedy = "raise it with ulimit -n, or with LimitNOFILE in the unit";
         findings.judge("open files", fit >= clients.min(CLIENTS_MIN), fact, remedy);
     }
-    check_permissions(&config, own, findings);
     check_memory(&config, findings);
     if let Err(error) = check_disk(&config, own, findings) {
         findings.cannot_start("disk", &error);
@@ -71,18 +70,36 @@ pub(super) fn check_certificate(node: u16, expires: i64, findings: &mut Findings
     findings.judge("certificate", days >= protection::WARNING_DAYS, fact, remedy);
 }
 
-fn check_permissions(config: &Config, own: &Node, findings: &mut Findings) {
-    let mut files = config.security.secret_files(own.id);
-    files.extend(config.archive.as_ref().and_then(|archive| archive.key_file.clone()));
-    files.extend(config.file.clone().filter(|_| config.security.has_plaintext()));
-    files.push(config.data_dir(own.id));
-    // The group may read, so that root can own the files of a service.
-    files.retain(|file| file.metadata().is_ok_and(|found| found.mode() & 0o027 != 0));
-    for file in files.iter().map(|file| file.display()) {
-        let problem = format!("other users can read or change {file}; run chmod g-w,o= {file}");
-        findings.warn("permissions", problem);
+/// Checks the configuration and the CA's key, and on a node's host also that node's files.
+pub(super) fn check_permissions(config: &Config, own: Option<&Node>, findings: &mut Findings) {
+    let tls = config.security.tls.as_ref();
+    let mut files = Vec::from_iter(tls.map(|tls| tls.ca.with_extension("key")));
+    // Other users may read these, but not change them.
+    let mut public = Vec::from_iter(config.file.clone());
+    if let Some(own) = own {
+        files.extend(config.security.secret_files(own.id));
+        files.extend(config.file.clone().filter(|_| config.security.has_plaintext()));
+        files.push(config.data_dir(own.id));
     }
-    if files.is_empty() {
+    if let Some(archive) = config.archive.as_ref().filter(|_| own.is_some()) {
+        files.extend(archive.key_file.clone());
+        let list = if archive.key_file.is_some() { &mut public } else { &mut files };
+        list.extend(quorate_archive::store::directory(&archive.url).map(PathBuf::from));
+    }
+    public.retain(|file| !files.contains(file));
+    let mut is_safe = true;
+    // The group may read, so that root can own the files of a service.
+    for (files, mask, verbs, mode) in
+        [(files, 0o027, "read or change", "g-w,o="), (public, 0o002, "change", "o-w")]
+    {
+        let is_open = |file: &&PathBuf| file.metadata().is_ok_and(|found| found.mode() & mask != 0);
+        for file in files.iter().filter(is_open).map(|file| file.display()) {
+            is_safe = false;
+            let problem = format!("other users can {verbs} {file}; run chmod {mode} {file}");
+            findings.warn("permissions", problem);
+        }
+    }
+    if is_safe && own.is_some() {
         findings.ok("permissions", "other users can read no secret and no data");
     }
 }
@@ -111,7 +128,8 @@ fn check_disk(config: &Config, own: &Node, findings: &mut Findings) -> Result<()
     if let Some((free, _)) = disk_space(existing) {
         // A new snapshot is written before the old one is deleted.
         let fact = format!("{} MiB are free", free >> 20);
-        let remedy = "a snapshot of full tables would not fit: add space, or lower limits.memory";
+        let remedy =
+            "a snapshot of full tables would not fit: add space, or set a lower limits.memory";
         findings.judge("disk", free >= config.limits.memory as u64, fact, remedy);
     }
     Ok(())

@@ -7,7 +7,7 @@
 use super::dialogue::confirm;
 use super::membership::remaining_moves;
 use super::{Cluster, call, partitions, settings, show, unexpected_reply};
-use crate::client::link::Link;
+use crate::link::Link;
 use indicatif::HumanBytes;
 use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
@@ -405,8 +405,9 @@ fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), St
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.
 pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), String> {
     expect_success(link, &["SELECT", &table.to_string()])?;
-    if expect_success(link, &["FLUSHDB"]).is_ok() {
-        return Ok(());
+    match expect_success(link, &["FLUSHDB"]) {
+        Err(error) if !error.contains("NOPERM") => {}
+        flushed => return flushed.map(drop),
     }
     let mut cursor = "0".to_owned();
     loop {

@@ -44,6 +44,26 @@ pub(super) struct Location {
     pub key_file: Option<PathBuf>,
 }
 
+// The options of a command that reads either a running cluster, or a moment of its archive.
+#[derive(Args, Debug)]
+#[command(mut_arg("at", |arg| arg.requires("archive")), mut_arg("before", |arg| arg.requires("archive")))]
+pub(super) struct OptionalArchive {
+    /// Read from this archive or backup, without a cluster
+    #[arg(long, value_name = "LOCATION")]
+    archive: Option<String>,
+    /// File with the archive's encryption key
+    #[arg(long, value_name = "FILE", requires = "archive")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub choice: MomentChoice,
+}
+
+impl OptionalArchive {
+    pub(super) fn location(&self) -> Option<Location> {
+        Some(Location { url: self.archive.clone()?, key_file: self.key_file.clone() })
+    }
+}
+
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct MomentChoice {
     /// Use the state at this time, such as 2027-01-01T12:00:05Z [default: the newest]

@@ -1,6 +1,6 @@
 //! `admin audit`: lists the audit log of a running cluster, or of its archive.
 
-use super::archive::{Location, MomentChoice};
+use super::archive::OptionalArchive;
 use super::status::align;
 use super::{Cluster, call, set_field, show, unexpected_reply};
 use crate::output::Failure;
@@ -8,13 +8,11 @@ use quorate_base::ids::{Millis, TableSet};
 use quorate_console::audit::{AuditOutcome, AuditRecord, parse_records};
 use quorate_logging::time;
 use quorate_resp::Value;
-use std::path::PathBuf;
 
 /// The arguments of `admin audit`.
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("at", |arg| arg.requires("archive")), mut_arg("before", |arg| arg.requires("archive")))]
 pub(super) struct AuditOptions {
-    /// Most actions to list, and also most refusals
+    /// Most actions to list; refusals are counted separately
     #[arg(long, default_value_t = 50)]
     count: usize,
     /// List only this user's records
@@ -23,14 +21,8 @@ pub(super) struct AuditOptions {
     /// List only actions whose name starts with this, such as flush, acl or auth
     #[arg(long, value_name = "NAME")]
     action: Option<String>,
-    /// Read the records from this archive, without a cluster
-    #[arg(long, value_name = "LOCATION")]
-    archive: Option<String>,
-    /// File with the archive's encryption key
-    #[arg(long, value_name = "FILE", requires = "archive")]
-    key_file: Option<PathBuf>,
     #[command(flatten)]
-    choice: MomentChoice,
+    archive: OptionalArchive,
 }
 
 /// Lists the records of the archive, or else of the cluster that `find` returns.
@@ -38,10 +30,10 @@ pub(super) fn run(
     find: impl FnOnce() -> Result<Cluster, Failure>,
     options: &AuditOptions,
 ) -> Result<(), Failure> {
-    let lines = match options.archive.clone() {
-        Some(url) => {
-            let archive = Location { url, key_file: options.key_file.clone() }.open()?;
-            archive.rebuild(&options.choice, |_| TableSet::default())?.contents.audit
+    let lines = match options.archive.location() {
+        Some(location) => {
+            let choice = &options.archive.choice;
+            location.open()?.rebuild(choice, |_| TableSet::default())?.contents.audit
         }
         None => fetch(&find()?)?,
     };

@@ -13,7 +13,7 @@ use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::source::{Shard, Source, SourceOptions, info, parse_time};
 use super::{Cluster, call, show, show_key, unexpected_reply};
-use crate::client::link::Link;
+use crate::link::Link;
 use crate::output;
 use clap::Args;
 use quorate_base::ids::Millis;

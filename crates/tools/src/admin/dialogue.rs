@@ -19,13 +19,13 @@ use std::process::ExitCode;
 /// The number of lines that `messages` keeps. Earlier ones are dropped.
 const MESSAGES_MAX: usize = 10_000;
 
-const NEEDS_YES: &str = "; nothing was changed: pass --yes to proceed without a terminal";
-
 /// The state of the running command. Only its main thread reports.
 #[derive(Default)]
 struct State {
     is_json: bool,
     is_confirmed: bool,
+    /// Whether a question could not be asked, which makes the failure one of usage.
+    needs_yes: bool,
     fields: Map<String, Json>,
     messages: VecDeque<String>,
 }
@@ -67,7 +67,10 @@ pub(super) fn confirm(loss: &str) -> Result<(), String> {
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(format!("this will {loss}{NEEDS_YES}"));
+        STATE.with_borrow_mut(|state| state.needs_yes = true);
+        return Err(format!(
+            "this will {loss}; nothing was changed: pass --yes to proceed without a terminal"
+        ));
     }
     output::eprint_line(&format!("This will {loss}.\nType yes to continue:"));
     let mut answer = String::new();
@@ -79,11 +82,11 @@ pub(super) fn confirm(loss: &str) -> Result<(), String> {
 
 /// Reports the end of the command, and returns its exit code.
 pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
-    let failure = result.err().map(|failure| match failure.message.contains(NEEDS_YES) {
+    let State { is_json, needs_yes, mut fields, messages, .. } = STATE.take();
+    let failure = result.err().map(|failure| match needs_yes {
         true => FailureKind::Usage.with(failure.message),
         false => failure,
     });
-    let State { is_json, mut fields, messages, .. } = STATE.take();
     if !is_json {
         return failure.map_or(ExitCode::SUCCESS, |failure| failure.report());
     }

@@ -1,11 +1,11 @@
 //! Finds the nodes of a cluster, from one node's URL or from a configuration file.
 //!
-//! The cluster map has the last word in both cases, because nodes may have joined or left since the
+//! The cluster map takes precedence in both cases, because nodes may have joined or left since the
 //! file was written.
 
 use super::{Cluster, Connect, Node, call, unexpected_reply};
-use crate::client::link::{Link, LinkError};
-use crate::login::{Endpoint, Login, client_port};
+use crate::link::{Link, LinkError};
+use crate::login::{Endpoint, Login, client_port, is_from_another_server};
 use crate::output::{self, Failure, FailureKind};
 use quorate_config::Config;
 use quorate_console::health::numbered;
@@ -73,6 +73,24 @@ impl Node {
         self.cluster_id.as_ref().zip(status.cluster_id.as_ref()).is_some_and(|(own, id)| own != id)
     }
 
+    /// Connects `link`, and checks that the process belongs to this cluster. Every connection needs
+    /// that check, because an address can lead elsewhere once a tunnel has closed.
+    pub(super) fn open(&self, mut link: Link) -> Result<Link, String> {
+        link.connect().map_err(|error| error.to_string())?;
+        if self.cluster_id.is_none() {
+            return Ok(link);
+        }
+        let found = match call(&mut link, &["CLUSTER", "STATUS"])? {
+            Value::Bulk(json) => StatusPage::parse(&String::from_utf8_lossy(&json)).ok(),
+            Value::Error(error) if !is_from_another_server(&error) => return Err(error),
+            _ => None,
+        };
+        match found.and_then(|status| status.cluster_id) == self.cluster_id {
+            true => Ok(link),
+            false => Err(format!("{} is not a member of this cluster", link.address())),
+        }
+    }
+
     /// Returns an unconnected link on which a frozen node delays the tool only briefly.
     fn short_link(&self) -> Link {
         let mut link = Link::new(self.host.clone(), self.client, self.dialler.clone());
@@ -85,6 +103,7 @@ impl Node {
         let address = link.address();
         let refused = |problem: &str| {
             let advice = if problem.contains("TLS") { TLS_ADVICE } else { LOGIN_ADVICE };
+            let problem = problem.trim_end_matches('.');
             FailureKind::Refused.with(format!("{address}: {problem}; {advice}"))
         };
         let request = [b"CLUSTER".to_vec(), b"STATUS".to_vec()];
@@ -93,7 +112,7 @@ impl Node {
                 .map_err(|error| format!("{address}: invalid status: {error}").into()),
             Ok(reply) => Err(match unexpected_reply(&reply) {
                 error if error.starts_with("NO") || error.contains("TLS") => refused(&error),
-                error if error.contains("unknown") || error.contains("cluster support") => {
+                error if is_from_another_server(&error) => {
                     format!("{address} is not a Quorate node: check --url").into()
                 }
                 error => FailureKind::Unreachable.with(format!("{address}: {error}")),

@@ -4,7 +4,7 @@
 //! an [`Export`]. It writes to a temporary file, which gets its final name only once it is complete
 //! and synced.
 
-use super::archive::{Location, MomentChoice, Rebuilt};
+use super::archive::{OptionalArchive, Rebuilt};
 use super::backup::{Failure, Moment, read_moment};
 use super::dialogue::set_field;
 use super::progress::{Progress, Unit};
@@ -28,19 +28,12 @@ use tempfile::NamedTempFile;
 
 /// The arguments of `admin export`.
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("at", |arg| arg.requires("archive")), mut_arg("before", |arg| arg.requires("archive")))]
 pub(super) struct ExportArgs {
     /// RDB file to create
     #[arg(value_parser = super::local_path())]
     file: PathBuf,
-    /// Export from this backup or archive, without a cluster
-    #[arg(long, value_name = "LOCATION")]
-    archive: Option<String>,
-    /// File with the archive's encryption key
-    #[arg(long, value_name = "FILE", requires = "archive")]
-    key_file: Option<PathBuf>,
     #[command(flatten)]
-    choice: MomentChoice,
+    archive: OptionalArchive,
     /// Oldest server that must load the file; Valkey also loads the default, redis-7.0
     #[arg(long, value_name = "SERVER", value_parser = target_parser())]
     target: Option<RdbTarget>,
@@ -67,7 +60,7 @@ fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
 impl ExportArgs {
     /// Returns whether the source is a running cluster.
     pub(super) fn needs_cluster(&self) -> bool {
-        self.archive.is_none()
+        self.archive.location().is_none()
     }
 }
 
@@ -79,16 +72,11 @@ pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), Str
         Ok(_) if !args.force => return Err(format!("{path} exists: use --force to replace it")),
         _ => {}
     }
-    let (name, (export, file)) = match args.archive.clone() {
-        Some(url) => {
-            let backup = Location { url, key_file: args.key_file.clone() }.open()?.rebuild(
-                &args.choice,
-                |all| {
-                    all.iter()
-                        .filter(|table| !args.skip_tables.contains(&u8::from(*table)))
-                        .collect()
-                },
-            )?;
+    let (name, (export, file)) = match args.archive.location() {
+        Some(location) => {
+            let backup = location.open()?.rebuild(&args.archive.choice, |all| {
+                all.iter().filter(|table| !args.skip_tables.contains(&u8::from(*table))).collect()
+            })?;
             (backup.moment.manifest.cluster.clone(), convert_archive(&backup, args)?)
         }
         None => {

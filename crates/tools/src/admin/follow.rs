@@ -38,7 +38,7 @@ use super::source::SourceOptions;
 pub(super) use super::tables::first_tables;
 use super::tables::strong_classes;
 use super::{Cluster, show};
-use crate::client::link::Link;
+use crate::link::Link;
 use crate::output;
 use checkpoint::{Checkpoint, Phase};
 use clap::Args;

@@ -6,7 +6,7 @@
 
 use super::dialogue::confirm;
 use super::{Cluster, Node, call, partitions, show, unexpected_reply};
-use crate::client::link::Link;
+use crate::link::Link;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanDuration};
 use quorate_base::ids::{NodeId, PartitionId};

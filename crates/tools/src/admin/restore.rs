@@ -240,8 +240,9 @@ impl Verified {
                 .check(cluster, client, &restored, !is_whole)
                 .map_err(|problem| problem + advice)?;
         }
-        if args.force && held > 0 {
-            confirm(&format!("delete the {held} keys of cluster '{}'", cluster.name))?;
+        // Even an empty cluster may receive keys before the flush.
+        if args.force {
+            confirm(&format!("delete all keys of cluster '{}', now {held}", cluster.name))?;
         }
         if is_whole {
             fence::end_all_epochs(cluster, client)?;

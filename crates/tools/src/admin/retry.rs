@@ -4,7 +4,7 @@
 //! been executed, and is still retried.
 
 use super::Cluster;
-use crate::client::link::{Link, LinkError};
+use crate::link::{Link, LinkError};
 use crate::output;
 use quorate_resp::{Value, encode_request};
 use quorate_transport::socket::blocking;
@@ -193,11 +193,10 @@ impl RetryingClient<'_> {
         let nodes = &self.cluster.nodes;
         let node = &nodes[self.next % nodes.len().max(1)];
         self.next += 1;
-        let mut link = Link::new(node.host.clone(), node.client, node.dialler.clone())
-            .with_timeout(
-                (self.timeout / IO_TIMEOUT_DIVISOR).clamp(IO_TIMEOUT_MIN, IO_TIMEOUT_MAX),
-            );
-        link.connect().map_err(|error| error.to_string())?;
+        let link = Link::new(node.host.clone(), node.client, node.dialler.clone()).with_timeout(
+            (self.timeout / IO_TIMEOUT_DIVISOR).clamp(IO_TIMEOUT_MIN, IO_TIMEOUT_MAX),
+        );
+        let mut link = node.open(link)?;
         for request in &node.greeting {
             let reply = link.send(request).and_then(|()| link.receive());
             if let Value::Error(error) = reply.map_err(|error| error.to_string())? {

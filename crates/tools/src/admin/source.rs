@@ -3,7 +3,7 @@
 //! The user names the server with a [`Url`]. Messages name it by its host and port.
 
 use super::{Cluster, Node, call, unexpected_reply};
-use crate::client::link::Link;
+use crate::link::Link;
 use crate::login::Login;
 use crate::url::Url;
 use clap::Args;

@@ -1,7 +1,7 @@
 //! The client's session state and command execution.
 
-use super::link::{Link, LinkError};
 use super::print::{Style, print};
+use crate::link::{Link, LinkError};
 use crate::output;
 use quorate_resp::Value;
 use std::io::{self, Write};

@@ -22,7 +22,7 @@ use super::topology::{Head, REQUEST_TIMEOUT, Topology};
 use super::{SLOTS_MOVED, SWAP_ATTEMPTS, Stop};
 use crate::admin::source::SourceOptions;
 use crate::admin::{Cluster, call, show, unexpected_reply};
-use crate::client::link::Link;
+use crate::link::Link;
 use clap::Args;
 use quorate_config::duration::parse_duration;
 use quorate_resp::Value;

@@ -115,7 +115,7 @@ pub(super) fn probe(channel: &mut (impl Read + Write)) -> Result<(), Stop> {
 fn refusal(line: &str) -> Stop {
     Stop::Fatal(format!(
         "the source refuses PSYNC ({}): grant its user +psync +replconf, or copy the data with \
-         `quorate --role admin copy URL`",
+         `quorate admin copy URL`",
         line.trim_start_matches('-').trim_end()
     ))
 }

@@ -3,7 +3,7 @@
 use super::checkpoint::layout;
 use super::{SLOTS_MOVED, Stop};
 use crate::admin::source::{Shard, Source, SourceOptions, info};
-use crate::client::link::Link;
+use crate::link::Link;
 use std::time::Duration;
 
 /// The timeout for a request to the source, other than `PSYNC`.
