@@ -37,8 +37,8 @@ use crate::actors::messages::bucket::{
     AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, Connect, CutOff, DeliverMessages,
     DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions, Granted, HandOver,
     Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, PubSubAck, Raft,
-    ResolveReplicas, RunHttpCommand, SetMetrics, SetReadiness, SetSettings, SetStats,
-    SnapshotEvent, Wake,
+    RecordHostAction, ResolveReplicas, RunHttpCommand, SetMetrics, SetReadiness, SetSettings,
+    SetStats, SnapshotEvent, Wake,
 };
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
 use crate::actors::messages::link::Seen;
@@ -909,6 +909,15 @@ impl Handler<AddMonitor> for Bucket {
         if let Some(worker) = &self.worker {
             worker.monitors.add(watch.client, watch.feed);
         }
+    }
+}
+
+impl Handler<RecordHostAction> for Bucket {
+    type Result = actix::ResponseFuture<bool>;
+
+    fn handle(&mut self, message: RecordHostAction, _: &mut Context<Self>) -> Self::Result {
+        let stored = self.worker.as_ref().map(|worker| worker.audit.record_from_host(message.0));
+        Box::pin(async move { futures::future::OptionFuture::from(stored).await == Some(Ok(())) })
     }
 }
 

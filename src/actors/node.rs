@@ -17,6 +17,7 @@ use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use quorate_acl::users::UserMap;
 use quorate_cluster::availability::{AvailabilityEvent, AvailabilityReport};
+use quorate_commands::audit::AuditedAction;
 use quorate_wire::Packet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -68,6 +69,19 @@ pub struct NodeSecurity {
     pub credentials: LatestCredentials,
 }
 
+/// A handle for recording the actions that an operator takes on a node's host.
+#[derive(Clone, Debug)]
+pub struct Auditor(Arc<Router>);
+
+impl Auditor {
+    /// Writes an audit record, and returns whether it was committed.
+    pub async fn record(self, name: &str, target: String) -> bool {
+        let action = AuditedAction::new(name.into(), target.as_bytes());
+        let Some(first) = self.0.buckets.first() else { return false };
+        first.send(bucket::RecordHostAction(action)).await.unwrap_or(false)
+    }
+}
+
 /// A handle to a running node.
 #[derive(Debug)]
 pub struct Node {
@@ -90,6 +104,11 @@ impl Node {
     /// Returns the actor that holds the node's settings.
     pub fn user_store(&self) -> Addr<UserStore> {
         self.users.clone()
+    }
+
+    /// Returns the handle for audit records of the node's host.
+    pub fn auditor(&self) -> Auditor {
+        Auditor(self.router.clone())
     }
 
     /// Shuts the node down: redirects Sentinel clients, stops accepting clients, transfers

@@ -4,14 +4,17 @@
 
 use crate::actors::maps;
 use crate::actors::recovery::{self, ForcedReplica};
-use crate::cli::run::boot_id;
+use crate::cli::run::{RECOVERY_NOTE, boot_id};
 use quorate_base::ids::NodeId;
 use quorate_cluster::version::NEWEST;
 use quorate_commands::stats::format_partition_count;
 use quorate_config::Config;
+use quorate_console::health::numbered;
+use quorate_logging::time;
 use quorate_sys::clock::wall_clock;
 use quorate_tools::admin::Dialogue;
 use quorate_tools::admin::progress::{Unit, reporter};
+use quorate_wal::{RealDisk, private};
 use std::path::Path;
 
 /// The data loss warning, printed both by a dry run and after a recovery.
@@ -60,6 +63,7 @@ pub(crate) fn force_recovery(
     if accepted && !alone.is_empty() {
         let count = format_partition_count(alone.len());
         confirm(&format!("discard all writes to {count} that node {node} does not have"))?;
+        leave_note(&path.join(RECOVERY_NOTE), &lost)?;
         let progress = &mut reporter("recovering", Unit::Replicas);
         alone = recovery::force_new_cluster(
             &config,
@@ -87,6 +91,14 @@ pub(crate) fn force_recovery(
             format_partition_count(skipped)
         )),
     }
+}
+
+/// Describes the recovery for the audit log, which only a running node can write.
+fn leave_note(file: &Path, lost: &[NodeId]) -> Result<(), String> {
+    let lost = numbered("node", lost.iter().map(|node| node.0));
+    let earlier = std::fs::read_to_string(file).unwrap_or_default();
+    let notes = format!("{earlier}without {lost}, at {}\n", time::format(wall_clock()));
+    private::replace(&RealDisk, file, notes.as_bytes()).map_err(|error| error.to_string())
 }
 
 fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepted: bool) -> String {

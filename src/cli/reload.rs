@@ -3,6 +3,7 @@
 
 use super::descriptors;
 use super::protection::Reloader;
+use crate::actors::node::Auditor;
 use crate::actors::users::{Reconfigure, UserStore};
 use actix::Addr;
 use quorate_base::error::Result;
@@ -23,6 +24,7 @@ pub(super) struct Reloads {
     pub(super) config: Config,
     pub(super) credentials: Vec<Reloader>,
     pub(super) stores: Vec<Addr<UserStore>>,
+    pub(super) auditors: Vec<Auditor>,
 }
 
 impl Reloads {
@@ -39,7 +41,10 @@ impl Reloads {
                 log::error!(target: "node", "cannot reload the configuration, nothing was applied: {error}");
             }
             match self.credentials.iter().try_for_each(|node| node.reload(&self.config)) {
-                Ok(()) => log::info!(target: "node", "reloaded certificates and secrets"),
+                Ok(()) => {
+                    log::info!(target: "node", "reloaded certificates and secrets");
+                    self.audit("certificates and secrets");
+                }
                 Err(error) => {
                     log::error!(target: "node", "cannot reload certificates and secrets, keeping the old ones: {error}")
                 }
@@ -62,8 +67,20 @@ impl Reloads {
         if changes.is_empty() {
             log::info!(target: "node", "reloaded the configuration: no field has changed");
         }
-        changes.iter().for_each(|(field, effect)| report(field, effect, &settings));
+        for (field, effect) in &changes {
+            report(field, effect, &settings);
+            if matches!(effect, ReloadEffect::Applied(_)) {
+                self.audit(field);
+            }
+        }
         Ok(())
+    }
+
+    /// Records a reload without waiting, because it may be the remedy for a lost quorum.
+    fn audit(&self, target: &str) {
+        for auditor in &self.auditors {
+            actix_rt::spawn(auditor.clone().record("reload", target.into()));
+        }
     }
 }
 

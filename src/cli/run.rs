@@ -3,7 +3,7 @@
 
 use super::reload::{Reloads, Reread};
 use super::{VERSION, descriptors, protection, supervisor};
-use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
+use crate::actors::node::{Auditor, Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::actors::thread::{Executor, Thread};
 use crate::actors::users::UserStore;
 use crate::metrics::Usage;
@@ -18,7 +18,7 @@ use quorate_config::{Config, Service};
 use quorate_logging::Format;
 use quorate_sys::clock::{ThreadClock, clocks, wall_clock};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -95,6 +95,7 @@ pub(crate) fn run(
         config: config.clone(),
         credentials,
         stores: Vec::new(),
+        auditors: Vec::new(),
     });
     // Raise the limit before starting any thread, because each thread's runtime needs descriptors.
     descriptors::fit_limits(&mut config, nodes.len())?;
@@ -134,7 +135,8 @@ pub(crate) fn run(
         }
         if let Some((reloads, hangups)) = reloads.zip(hangups) {
             let stores = running.iter().map(|node| node.user_store.clone()).collect();
-            actix_rt::spawn(Reloads { stores, ..reloads }.run(hangups));
+            let auditors = running.iter().map(|node| node.auditor.clone()).collect();
+            actix_rt::spawn(Reloads { stores, auditors, ..reloads }.run(hangups));
         }
         // Report readiness before the cluster forms, because its nodes may be started one at a
         // time.
@@ -155,10 +157,27 @@ pub(crate) fn run(
             () = serving => ready(&config, wall_clock().0.saturating_sub(started.0)),
         }
         supervisor::notify("STATUS=serving");
+        for (id, node) in nodes.iter().zip(&running) {
+            actix_rt::spawn(audit_recovery(config.data_dir(*id), node.auditor.clone()));
+        }
         let mode = stopping.await;
         stop(running, others_keep_running && mode == ShutdownMode::HandOver).await;
         Ok(())
     })
+}
+
+/// The file in which `admin recover` describes its work, until the audit log has the record.
+pub(super) const RECOVERY_NOTE: &str = "recovered";
+
+/// Moves the notes of `admin recover` from a data directory to the audit log.
+async fn audit_recovery(directory: PathBuf, auditor: Auditor) {
+    let file = directory.join(RECOVERY_NOTE);
+    let Ok(notes) = std::fs::read_to_string(&file) else { return };
+    let records = notes.lines().map(|note| auditor.clone().record("recover", note.into()));
+    if !join_all(records).await.contains(&false) {
+        // If this fails, the next start repeats the records.
+        let _ = std::fs::remove_file(file);
+    }
 }
 
 /// Logs a node's version, ID, addresses and data directory, before anything can fail.
@@ -238,6 +257,7 @@ struct Running {
     id: NodeId,
     formed: Option<oneshot::Receiver<()>>,
     user_store: Addr<UserStore>,
+    auditor: Auditor,
     /// Stops the node. The value is whether other nodes of the cluster keep running; if so, the
     /// node first transfers its leaderships to them.
     stop: oneshot::Sender<bool>,
@@ -325,14 +345,14 @@ async fn launch(
             }
         };
         let formed = node.take_formed();
-        let _ = started_sender.send(Ok((formed, node.user_store())));
+        let _ = started_sender.send(Ok((formed, node.user_store(), node.auditor())));
         // Dropping the sender also stops the node.
         let others_keep_running = stop_signal.await.unwrap_or_default();
         node.stop(others_keep_running).await;
         let _ = stopped_sender.send(());
     });
-    let (formed, user_store) = begun.await.map_err(|_| lost())??;
-    Ok(Running { id, formed, user_store, stop, stopped })
+    let (formed, user_store, auditor) = begun.await.map_err(|_| lost())??;
+    Ok(Running { id, formed, user_store, auditor, stop, stopped })
 }
 
 /// Returns the machine's boot ID. If the ID has changed since the last run, unsynced writes may

@@ -337,6 +337,18 @@ fn console_applies_the_rules_of_its_user() {
         assert_eq!((reply.status, reply.header("www-authenticate")), (401, "Bearer"));
     }
 
+    let ticket = open().logged_in("watcher", "pw").get("session")["ticket"].take();
+    let reloaded = Page { authorization: format!("Ticket {}", ticket.as_str().unwrap()), ..open() };
+    assert_eq!(reloaded.get("session")["ticket"], Value::Null, "a ticket does not renew itself");
+    for state in ["off", "on"] {
+        assert_eq!(client.call(&format!("ACL SETUSER watcher {state}")), "OK");
+        assert_eq!(reloaded.status("session"), 401, "after the user is switched {state}");
+    }
+    eventually("the refused ticket is audited", TIMEOUT, || {
+        let records = client.call("CLUSTER AUDIT");
+        records.replace('\\', "").contains(r#""user":"watcher""#).then_some(())
+    });
+
     let shop = open().logged_in("shop", "pw");
     assert_eq!(
         shop.get("session")["may"],

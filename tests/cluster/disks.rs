@@ -109,6 +109,14 @@ fn lost_majority_is_recovered_from_one_replica() {
     }
     cluster.ids().for_each(|id| cluster.wait_for_leaders(id));
     audit(&cluster, &accounts);
+    let note = cluster.data(1).join("recovered");
+    eventually("the recovery is recorded", LONG, || (!note.exists()).then_some(()));
+    assert_eq!(
+        crate::operations::admin_ok(&cluster, &["audit"])
+            .matches("recover without nodes 2-3")
+            .count(),
+        1
+    );
     cluster.kill(1);
     assert_survivors_accept_writes(&cluster);
 }

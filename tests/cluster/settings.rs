@@ -1,6 +1,6 @@
 //! Tests of the settings that a node reloads on SIGHUP.
 
-use crate::harness::{Cluster, PARTITIONS};
+use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually};
 
 /// Returns a setting's value on a node, through a new connection.
 fn value(cluster: &Cluster, node: u16, name: &str) -> String {
@@ -34,6 +34,11 @@ fn sighup_reports_each_changed_field() {
     assert_eq!(value(&cluster, 1, "timeout"), "700");
     assert_eq!(client.call("CONFIG RESET timeout"), "OK");
     assert_eq!(value(&cluster, 1, "timeout"), "900");
+
+    eventually("the reload is audited", TIMEOUT, || {
+        let records = crate::operations::admin_ok(&cluster, &["audit", "--by", "(host)"]);
+        records.contains("reload limits.memory").then_some(())
+    });
 
     reload(&mut cluster, "limits: { memory: 2GiB, nonsense: 1 }\n");
     cluster.wait_log(1, &["nothing was applied"]);

@@ -1,8 +1,8 @@
 //! Tickets, which let the web console keep a login over a reload without storing a password.
 //!
-//! A ticket has the form `EXPIRY.TAG.USER`. The tag is an HMAC (RFC 2104) of the expiry and of the
-//! user's passwords and rules, under a key that only one process knows. A ticket therefore stops
-//! working when it expires, when its user is changed or deleted, and when the node restarts.
+//! A ticket has the form `EXPIRY.TAG.USER`. The tag is an HMAC (RFC 2104) of the expiry. Each user
+//! has its own key, which the node forgets when the user changes or the process ends. Switching a
+//! user off and on again therefore does not revive its tickets.
 
 use crate::hex;
 use crate::password::PasswordHash;
@@ -11,7 +11,7 @@ use aws_lc_rs::hmac;
 /// The lifetime of a ticket in ms.
 const LIFETIME_MS: u64 = 12 * 3_600_000;
 
-/// The key with which one process signs tickets.
+/// The key with which one process signs one user's tickets.
 #[derive(Debug)]
 pub struct TicketKey(hmac::Key);
 
@@ -27,7 +27,7 @@ impl TicketKey {
         self.sign(user, credentials, now + LIFETIME_MS)
     }
 
-    /// Returns whether a ticket is genuine and current, given its [user](user_of)'s credentials.
+    /// Returns whether a ticket is genuine and current, given the current `credentials`.
     pub fn accepts(&self, ticket: &[u8], credentials: &[u8], now: u64) -> bool {
         let expiry = ticket.split(|byte| *byte == b'.').next().unwrap_or_default();
         let expiry = str::from_utf8(expiry).ok().and_then(|digits| digits.parse().ok());

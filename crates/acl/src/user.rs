@@ -35,6 +35,8 @@ pub struct User {
 pub enum UserError {
     /// The name contains whitespace or NUL.
     Name,
+    /// The name starts like a password rule, so the real name is probably missing.
+    NameIsRule,
     /// An invalid rule: its 1-based position, its text and the reason.
     Rule(usize, Vec<u8>, RuleError),
     /// The selector that starts with this token has no closing parenthesis.
@@ -54,7 +56,9 @@ impl UserError {
             UserError::Unclosed(word) => {
                 format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", shown(word))
             }
-            UserError::Name | UserError::TooLarge => format!("ERR {}", self.without_secrets()),
+            UserError::Name | UserError::NameIsRule | UserError::TooLarge => {
+                format!("ERR {}", self.without_secrets())
+            }
         }
     }
 
@@ -63,6 +67,7 @@ impl UserError {
     pub fn without_secrets(&self) -> String {
         match self {
             UserError::Name => "Usernames can't contain spaces or null characters".into(),
+            UserError::NameIsRule => "a user name cannot start with >, <, # or !".into(),
             UserError::Rule(place, _, reason) => format!("rule {place}: {reason}"),
             UserError::Unclosed(_) => "selector is missing its closing parenthesis".into(),
             UserError::TooLarge => format!(
@@ -80,6 +85,9 @@ impl User {
     pub fn new(name: &[u8]) -> Result<User, UserError> {
         if !is_one_word(name) {
             return Err(UserError::Name);
+        }
+        if matches!(name, [b'>' | b'<' | b'#' | b'!', ..]) {
+            return Err(UserError::NameIsRule);
         }
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return Err(UserError::TooLarge);

@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", ""), ..PLAIN },
     Spec { name: "shutdown", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | NO_MULTI | ALLOW_BUSY, keys: NO_KEYS, run: Run::Node(shutdown),
         doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]"),
-        audit: Some(|argv, _| (!argv.from(1).any(|option| option.eq_ignore_ascii_case(b"abort"))).then(Vec::new)), ..PLAIN },
+        audit: Some(|argv, _| Vec::from_iter((!argv.from(1).any(|option| option.eq_ignore_ascii_case(b"abort"))).then(Vec::new))), ..PLAIN },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST | IN_SCRIPT, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", ""),
         tips: VARYING, ..PLAIN },

@@ -2,17 +2,20 @@
 //!
 //! A command is audited if its row has an [`AuditFn`]. That function describes the *target* of a
 //! request, and must leave out secrets and values. For example, `ACL SETUSER ann >pw` has the
-//! target `ann`, and `CONFIG SET requirepass pw` has the target `requirepass`.
+//! target `ann`, and `CONFIG SET timeout 9` has the target `timeout`.
 
 use super::argv::Argv;
+use super::stats::runs;
 use quorate_base::ids::TableIndex;
+use quorate_base::schema::Schema;
+use quorate_cluster::map::edit::MapEdit;
 
 /// The maximum length of a target in bytes, before escaping.
 const TARGET_BYTES_MAX: usize = 200;
 
-/// Returns the target of a request, given the selected table. Returns `None` if the request changes
-/// nothing, as a dry run does.
-pub(crate) type AuditFn = fn(Argv<'_>, TableIndex) -> Option<Vec<u8>>;
+/// Returns the targets of a request, given the selected table. Each gets a record, so a request
+/// that changes nothing, such as a dry run, has none.
+pub(crate) type AuditFn = fn(Argv<'_>, TableIndex) -> Vec<Vec<u8>>;
 
 /// A class of records. Each has its own retention, so failed logins cannot displace a `FLUSHALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,10 +75,14 @@ impl AuditedAction {
 }
 
 /// For a command whose arguments are absent, secret or meaningless to a reader.
-pub(crate) const NO_TARGET: Option<AuditFn> = Some(|_, _| Some(Vec::new()));
+pub(crate) const NO_TARGET: Option<AuditFn> = Some(|_, _| vec![Vec::new()]);
 
 /// For a command on the selected table.
-pub(crate) const TABLE: Option<AuditFn> = Some(|_, table| Some(format!("table {table}").into()));
+pub(crate) const TABLE: Option<AuditFn> = Some(|_, table| vec![format!("table {table}").into()]);
+
+/// For a command on all tables that share their partitions with the selected one.
+pub(crate) const STORAGE_CLASS: Option<AuditFn> =
+    Some(|_, table| vec![format!("the storage class of table {table}").into()]);
 
 /// For a subcommand whose first argument is the target.
 pub(crate) const FIRST_ARGUMENT: Option<AuditFn> = Some(|argv, _| join(argv.from(2).take(1)));
@@ -86,13 +93,49 @@ pub(crate) const ALL_ARGUMENTS: Option<AuditFn> = Some(|argv, _| join(argv.from(
 /// For a subcommand that takes names and values in turn.
 pub(crate) const NAMES: Option<AuditFn> = Some(|argv, _| join(argv.from(2).step_by(2)));
 
-/// Joins words with spaces, until the result is too long for a target. A word that looks like an
-/// ACL password rule is hidden: in `ACL SETUSER >pw`, the operator has forgotten the name.
-pub(crate) fn join<'a>(words: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
-    let hide = |word: &'a [u8]| match word {
-        [b'>' | b'<' | b'#' | b'!', ..] => &b"(hidden)"[..],
-        _ => word,
+/// Joins words with spaces. A word that does not fit starts another target, so a long name cannot
+/// hide the later ones. A word that looks like an ACL password rule is hidden, as in
+/// `ACL DELUSER ann >pw`. No user can have such a name.
+pub(crate) fn join(words: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<Vec<u8>> {
+    let (mut full, mut target) = (Vec::new(), Vec::new());
+    for word in words {
+        let word = match word.as_ref() {
+            [b'>' | b'<' | b'#' | b'!', ..] => b"(hidden)",
+            word => &word[..word.len().min(TARGET_BYTES_MAX + 1)],
+        };
+        match target.len() {
+            0 => {}
+            len if len + 1 + word.len() <= TARGET_BYTES_MAX => target.push(b' '),
+            _ => full.push(std::mem::take(&mut target)),
+        }
+        target.extend(word);
+    }
+    full.push(target);
+    full
+}
+
+/// For `CLUSTER RECONFIGURE`. The edits are parsed, which removes any padding from their JSON.
+pub(crate) const MAP_EDITS: Option<AuditFn> = Some(|argv, _| {
+    if argv.len() > 3 {
+        return Vec::new();
+    }
+    let edits: Vec<MapEdit> = serde_json::from_slice(argv.get(2)).unwrap_or_default();
+    join(edits.iter().flat_map(|edit| match edit {
+        MapEdit::SetSchema(schema) if schema.is_valid() => describe_tables(schema),
+        edit => Vec::from_iter(serde_json::to_string(edit)),
+    }))
+});
+
+/// Describes each set of tables that have the same definition. The schema's JSON is too long.
+fn describe_tables(schema: &Schema) -> Vec<String> {
+    let describe = |first: TableIndex| {
+        let definition = schema.definition(first);
+        let same = TableIndex::all().filter(|table| schema.definition(*table) == definition);
+        let same = Vec::from_iter(same.map(u8::from));
+        let (class, options) = &definition;
+        let name = options.name.as_ref().map(|name| format!(" '{name}'")).unwrap_or_default();
+        let is_first = same.first() == Some(&first.into());
+        is_first.then(|| format!("[tables {}{name}: {class}]", runs(same)))
     };
-    let bytes = words.map(hide).flat_map(|word| b" ".iter().chain(word)).skip(1);
-    Some(bytes.take(TARGET_BYTES_MAX + 1).copied().collect())
+    TableIndex::all().filter_map(describe).collect()
 }

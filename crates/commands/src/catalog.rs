@@ -58,8 +58,7 @@ const VERSION: &[u8] = b"version";
 const TOKENS: &[u8] = b"tokens";
 const TOKENS_MAX: usize = 32;
 
-/// With the number of a class appended, the key of the count of its audit records so far. With a
-/// position appended too, the key of a record. A new record overwrites the oldest one.
+/// The prefix of the [keys](audit_key) of audit records. A new record overwrites the oldest one.
 const AUDIT: &[u8] = b"audit";
 
 /// A value in the catalog that is replaced as a whole.

@@ -54,7 +54,7 @@
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
 //! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive` |
-//! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes` |
+//! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes`, [`audit`] |
 //! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `float`, `double` |
 //! | | Node state | [`stats`], [`settings`], [`latency`], [`histogram`] |
 //!

@@ -48,7 +48,7 @@ fn save(status: &'static str, stats: &NodeStats) -> NodeResult {
     if !unlogged.is_empty() {
         return Err(format!(
             "ERR tables with durability none ({unlogged}) cannot be saved: run `quorate --role \
-             admin export` for an RDB file, or `quorate --role admin backup`"
+             admin export` for an RDB file, or `quorate admin backup`"
         )
         .into());
     }

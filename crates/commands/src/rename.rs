@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         events: Some(|change| change.by_key(events!["rename_from"], events!["rename_to"])), ..PLAIN },
     Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::SWAPDB, swapdb, EVERYWHERE),
         doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2"),
-        audit: Some(|argv, _| audit::join([b"tables", argv.get(1), b"and", argv.get(2)].into_iter())), ..PLAIN },
+        audit: Some(|argv, _| audit::join([b"tables", argv.get(1), b"and", argv.get(2)])), ..PLAIN },
 ];
 
 const SAME: CommandError = CommandError::new(&"ERR source and destination objects are the same");

@@ -74,7 +74,7 @@ const FUNCTION: &[Spec] = &[
         tips: UNORDERED, ..PLAIN },
     Spec { name: "load", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::LoadLibrary),
         doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code"),
-        audit: Some(|argv, _| audit::join(library_name(argv.get(argv.len() - 1)).into_iter())), ..PLAIN },
+        audit: Some(|argv, _| audit::join(library_name(argv.get(argv.len() - 1)))), ..PLAIN },
     Spec { name: "restore", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::RestoreLibraries),
         doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]"),
         audit: audit::NO_TARGET, ..PLAIN },
@@ -168,8 +168,10 @@ fn debug(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Returns the name in a library's first line, which has the form `#!lua name=NAME`.
+/// Returns the name in a library's first line, which has the form `#!lua name=NAME`. The loader
+/// accepts no other field, but allows quotes and any case.
 fn library_name(source: &[u8]) -> Option<&[u8]> {
     let line = source.split(|byte| *byte == b'\n').next()?;
-    line.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="))
+    let field = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1)?;
+    field.rsplit(|byte| *byte == b'=').next()
 }

@@ -184,8 +184,9 @@ pub fn full_name(spec: &Spec) -> String {
 }
 
 /// Returns what the audit log records about a request, if anything. `table` is the selected one.
-pub fn audited(spec: &Spec, argv: Argv<'_>, table: TableIndex) -> Option<AuditedAction> {
-    spec.audit?(argv, table).map(|target| AuditedAction::new(full_name(spec), &target))
+pub fn audited(spec: &Spec, argv: Argv<'_>, table: TableIndex) -> Vec<AuditedAction> {
+    let targets = spec.audit.map(|targets| targets(argv, table)).unwrap_or_default();
+    targets.iter().map(|target| AuditedAction::new(full_name(spec), target)).collect()
 }
 
 /// Returns whether a request of `len` arguments for the command `name` begins with a key.

@@ -381,7 +381,8 @@ impl Queue {
             if spec.has(SELECTS_TABLE) {
                 table = table_index(argv.get(1)).unwrap_or(table);
             }
-            out.extend(crate::spec::audited(spec, argv, table).map(|one| (Some(position), one)));
+            let actions = crate::spec::audited(spec, argv, table);
+            out.extend(actions.into_iter().map(|action| (Some(position), action)));
         }
     }
 

@@ -8,7 +8,7 @@ pub(crate) const DURABILITY: &str = "persistence is set per table by `durability
 pub(crate) const NO_RDB: &str =
     "nodes keep no RDB files: set `durability` in cluster.yaml, or run admin export";
 pub(crate) const NO_REPLICATION: &str = "a Redis replica cannot follow this cluster; copy the data \
-     with `quorate --role admin export`, or with `redis-cli --rdb` of version 6.2 or later";
+     with `quorate admin export`, or with `redis-cli --rdb` of version 6.2 or later";
 pub(crate) const NO_REPLICAS: &str = "replication is set per table by `replicas` in cluster.yaml";
 pub(crate) const NO_DEFRAG: &str =
     "memory is not defragmented: restart one node at a time to compact it";
@@ -21,11 +21,11 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     (
         "BGREWRITEAOF",
         "writes are logged continuously; use CLUSTER SNAPSHOT to compact the log, or \
-         `quorate --role admin backup` for a copy",
+         `quorate admin backup` for a copy",
     ),
     (
         "REPLICAOF, SLAVEOF",
-        "replicate from Redis with `quorate --role admin follow redis://HOST:PORT`; between \
+        "replicate from Redis with `quorate admin follow redis://HOST:PORT`; between \
          Quorate nodes, set `replicas` in cluster.yaml",
     ),
     ("CLUSTER REPLICATE", "set `replicas` in cluster.yaml"),
@@ -49,7 +49,7 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     (
         "CLUSTER REPLICAS, CLUSTER SLAVES, CLUSTER MYSHARDID, CLUSTER LINKS, \
          CLUSTER COUNT-FAILURE-REPORTS, CLUSTER SLOT-STATS",
-        "use CLUSTER SHARDS on the cluster port, or `quorate --role admin status`",
+        "use CLUSTER SHARDS on the cluster port, or `quorate admin status`",
     ),
     ("CLUSTERSCAN", "use SCAN, which covers the cluster"),
     ("SENTINEL", "connect to the `sentinel` port that cluster.yaml gives a node"),
@@ -174,7 +174,7 @@ pub(crate) fn debug(subcommand: &[u8]) -> Option<String> {
     const SUBCOMMANDS: &[(&str, &str)] = &[
         ("reload loadaof restart", "restart the node, which then loads its snapshots and its log"),
         ("object sdslen listpack quicklist htstats*", "use OBJECT ENCODING and MEMORY USAGE"),
-        ("digest digest-value", "use DIGEST, or `quorate --role admin status --verify`"),
+        ("digest digest-value", "use DIGEST, or `quorate admin status --verify`"),
         ("populate", "write the keys with a script, or with `quorate --role bench`"),
     ];
     let alternative = advice(SUBCOMMANDS, subcommand)?;

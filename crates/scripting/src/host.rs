@@ -179,7 +179,7 @@ impl<'a> ScriptHost<'a> {
     #[cold]
     fn report_to_audit_log(&mut self, spec: &Spec, args: &[&[u8]]) {
         let args: ArgvBuf = args.iter().collect();
-        if let Some(action) = spec::audited(spec, args.argv(), self.place.table) {
+        for action in spec::audited(spec, args.argv(), self.place.table) {
             Notice::Audited(action.name.as_bytes(), &action.target).write(&mut self.notices);
         }
     }

@@ -17,6 +17,7 @@ use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::reports::PollReport;
 use quorate_cluster::placement::Placement;
 use quorate_commands::Redis;
+use quorate_commands::audit::AuditedAction;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
@@ -41,7 +42,7 @@ address! {
     ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RemoteMemory,
+    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
@@ -372,6 +373,12 @@ pub struct FlushRedirected(pub u64);
 
 /// The channel to a monitor, with one line per command.
 pub type Feed = mpsc::Sender<Arc<[u8]>>;
+
+/// Writes the audit record of an action that was taken on the node's host, such as a reload. The
+/// reply tells whether the record is committed.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct RecordHostAction(pub AuditedAction);
 
 /// Registers a `MONITOR` client.
 #[derive(Message)]

@@ -1,11 +1,11 @@
-//! Keeps a client's reply back until its audit records are committed.
+//! Delays a client's reply until its audit records are committed.
 //!
 //! An audited command runs first, and is recorded with its outcome afterwards. It therefore works
 //! even while the catalog is unavailable, when an operator may need it most. Its reply is then
 //! `-UNKNOWN`, so an acknowledged command always has its record.
 //!
-//! `MONITOR` and `SYNC` reveal data while they run, and `SHUTDOWN` ends the process. These three
-//! are recorded before they start.
+//! `MONITOR`, `SYNC` and `MIGRATE` reveal data even if they fail later, and `SHUTDOWN` ends the
+//! process. These four are recorded before they start.
 
 use super::Session;
 use crate::actors::catalog::CatalogClient;
@@ -52,11 +52,11 @@ impl PendingActions {
 
 impl Session {
     /// Records the pending actions, given the request's `reply`. An empty reply means that the
-    /// outcome is unknown. Identical actions share a record, so the size of a transaction does not
-    /// determine how many older records it displaces.
+    /// outcome is unknown.
     pub(super) fn record_pending(&mut self, reply: &[u8]) -> Vec<oneshot::Receiver<()>> {
         let PendingActions { user, actions, steps } = std::mem::take(&mut self.state.audited);
-        // Every node is asked for a transfer, and all but the leader answer 0.
+        // Every node is asked for a transfer, and all but the leader answer 0. They must not wait
+        // for a record, because the transfer may be the remedy for their broken link.
         if actions.iter().all(|(_, one)| one.name == "cluster|transfer" && reply == b":0\r\n") {
             return Vec::new();
         }
@@ -68,7 +68,7 @@ impl Session {
         };
         let actions = actions.into_iter().map(|(position, action)| (action, outcome(position)));
         let user = user.as_deref().unwrap_or(self.state.client.user_name());
-        self.worker.audit.record((user, &self.state.client.address), actions.collect())
+        self.worker.audit.record((user, &self.state.client.address), actions)
     }
 
     /// Waits until records are committed, for at most the failover timeout. Returns whether they

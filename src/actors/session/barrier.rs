@@ -29,7 +29,10 @@ impl Session {
         self.state.audited.user = self.state.client.user.clone();
         let mut may_start = true;
         if let Barrier::Query(
-            query @ (NodeQuery::Monitor | NodeQuery::SendRdb | NodeQuery::Shutdown(_)),
+            query @ (NodeQuery::Monitor
+            | NodeQuery::SendRdb
+            | NodeQuery::Migrate(_)
+            | NodeQuery::Shutdown(_)),
         ) = &barrier
         {
             let records = self.record_pending(b"+OK");

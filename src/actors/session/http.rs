@@ -44,8 +44,7 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
     let wants_ticket = wants_ticket
         && matches!(proof, ClientCredentials::Password(..) | ClientCredentials::Token(_));
     let issue = |user: Option<&User>| {
-        let (name, now) = (user.map_or(&[][..], |user| user.name()), (worker.setup.clock)().mono);
-        let ticket = worker.logins.tickets()?.issue(name, &credentials(user, &worker)?, now);
+        let ticket = worker.logins.issue_ticket(user.map_or(&[][..], |user| user.name()))?;
         Some(BASE64_STANDARD.encode(ticket))
     };
     let caller = |user: Option<Arc<User>>| Caller {
@@ -61,11 +60,6 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
         found = identify(proof, is_for_keys, client, &worker) => drop(reply.send(found.map(caller))),
         () = reply.closed() => {}
     }
-}
-
-/// Returns what a ticket of `user`, or else of the token, depends on.
-fn credentials(user: Option<&User>, worker: &WorkerState) -> Option<Vec<u8>> {
-    user.map(User::line).or_else(|| Some(worker.setup.credentials.borrow().token?.hex().into()))
 }
 
 /// Returns the permissions of the HTTP token in the console: all keys, but no administration.
@@ -125,12 +119,18 @@ async fn identify(
             None
         }
         ClientCredentials::Ticket(ticket) => {
-            let (user, now) = (users.get(ticket::user_of(&ticket)), (worker.setup.clock)().mono);
-            let signed = worker.logins.tickets().zip(credentials(user.map(Arc::as_ref), worker));
-            match signed.is_some_and(|(key, signed)| key.accepts(&ticket, &signed, now)) {
-                true if user.is_none() => return Ok(None),
-                is_valid => user.filter(|_| is_valid).cloned(),
+            let name = ticket::user_of(&ticket);
+            let check = || {
+                worker
+                    .logins
+                    .accepts_ticket(&ticket)
+                    .then(|| worker.logins.users().get(name).cloned())
+            };
+            if let Some(user) = worker.logins.attempt(&client, name, check).await? {
+                return Ok(user);
             }
+            worker.logins.refuse(format!("invalid console ticket from {}", client.address));
+            None
         }
         ClientCredentials::None => None,
     };

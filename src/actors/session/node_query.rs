@@ -149,7 +149,7 @@ impl Session {
         is_dry_run: bool,
     ) -> Result<Arc<ClusterMap>, CommandError> {
         let edits: Vec<MapEdit> = serde_json::from_slice(edits).map_err(|error| {
-            format!("ERR invalid edits at column {}: use `quorate --role admin`", error.column())
+            format!("ERR invalid edits at column {}: use `quorate admin`", error.column())
         })?;
         if edits.iter().any(|edit| matches!(edit, MapEdit::SetRole(_))) {
             self.worker

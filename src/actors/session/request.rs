@@ -347,8 +347,8 @@ fn plan_audited(
         }
         plan => plan_local(plan, spec, argv, state, worker, executor)?,
     };
-    let action = spec::audited(spec, argv, state.client.table);
-    state.audited.actions.extend(action.map(|action| (None, action)));
+    let actions = spec::audited(spec, argv, state.client.table);
+    state.audited.actions.extend(actions.into_iter().map(|action| (None, action)));
     Some(next)
 }
 

@@ -29,6 +29,9 @@ const UNSTORED_MAX: [usize; AuditClass::ALL.len()] = [16_384, 1024, 32, 32, 32];
 /// The maximum number of records in one write to the catalog.
 const RECORDS_PER_WRITE: usize = 128;
 
+/// The user and the client of an action that did not come through a connection.
+const HOST: &str = "(host)";
+
 /// The writer of one thread's audit records.
 #[derive(Debug)]
 pub struct AuditWriter {
@@ -49,19 +52,21 @@ impl AuditWriter {
     /// Records the actions of one request. Each receiver gets a value once a class's records are
     /// committed, and an error if they never will be. Only successful actions have receivers.
     ///
-    /// A failed action is recorded without its target, which may be a misplaced secret.
+    /// A failed action is recorded without its target, which may be a misplaced secret. Identical
+    /// actions share a record, so repeating one in a transaction cannot displace further records.
     pub fn record(
         &self,
         (user, address): (&[u8], &str),
-        actions: BTreeSet<(AuditedAction, AuditOutcome)>,
+        actions: impl IntoIterator<Item = (AuditedAction, AuditOutcome)>,
     ) -> Vec<oneshot::Receiver<()>> {
+        let conceal = |(action, outcome): (AuditedAction, _)| match outcome {
+            AuditOutcome::Failed => (AuditedAction::new(action.name, b""), outcome),
+            _ => (action, outcome),
+        };
         let mut classes = AuditClass::ALL.map(|class| (class, Vec::new()));
-        for (mut action, outcome) in actions {
+        for (action, outcome) in BTreeSet::from_iter(actions.into_iter().map(conceal)) {
             let is_failed = outcome == AuditOutcome::Failed;
             let class = if is_failed { AuditClass::Failure } else { action.class() };
-            if is_failed {
-                action.target.clear();
-            }
             let record = self.describe(escape_name(user), address, action, outcome);
             classes[class as usize].1.push(record);
         }
@@ -70,6 +75,13 @@ impl AuditWriter {
             Some(self.store(class, records)).filter(|_| is_awaited)
         };
         classes.into_iter().filter(|(_, records)| !records.is_empty()).filter_map(store).collect()
+    }
+
+    /// Records an action that was taken on the node's host, such as a reload. The receiver gets a
+    /// value once the record is committed.
+    pub fn record_from_host(&self, action: AuditedAction) -> oneshot::Receiver<()> {
+        let record = self.describe(HOST.into(), HOST, action, AuditOutcome::Ok);
+        self.store(AuditClass::Action, vec![record])
     }
 
     /// Records or counts a refusal. `user` is `None` for a name that is not a user's, which may be

@@ -19,7 +19,7 @@ use quorate_acl::denials::{Denial, DenialLog, DenialReason, LoggedDenial};
 use quorate_acl::lease::{Freshness, LEASE, LeaseDeadlines, ROUND_MS};
 use quorate_acl::password::PasswordHash;
 use quorate_acl::throttle::{LoginSource, LoginThrottle};
-use quorate_acl::ticket::TicketKey;
+use quorate_acl::ticket::{self, TicketKey};
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
 use quorate_base::governor::SharedSlots;
@@ -33,7 +33,7 @@ use quorate_commands::settings::Settings;
 use quorate_commands::{CommandError, spec};
 use quorate_config::Limits;
 use quorate_pubsub::TopicKind;
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -74,8 +74,8 @@ pub struct Logins {
     /// Whether more than one user is enabled.
     is_shared: Cell<bool>,
     throttle: RefCell<LoginThrottle>,
-    /// Created at the first login to the console.
-    tickets: OnceCell<Option<TicketKey>>,
+    /// The key of each user's console tickets, by name. The HTTP token has the empty name.
+    ticket_keys: RefCell<BTreeMap<Vec<u8>, TicketKey>>,
     denials: RefCell<DenialLog>,
     /// The value of `acllog-max-len`.
     denials_max: Cell<usize>,
@@ -134,7 +134,7 @@ impl Logins {
             throttle: RefCell::default(),
             accounts: RefCell::default(),
             is_shared: Cell::new(has_several(&setup.users)),
-            tickets: OnceCell::new(),
+            ticket_keys: RefCell::default(),
             denials: RefCell::default(),
             denials_max: Cell::default(),
             log_limiter: RefCell::default(),
@@ -166,9 +166,24 @@ impl Logins {
         self.users.borrow().clone()
     }
 
-    /// Returns the key of the console's tickets, unless the system has no randomness for it.
-    pub fn tickets(&self) -> Option<&TicketKey> {
-        self.tickets.get_or_init(|| random().ok().map(|secret| TicketKey::new(&secret))).as_ref()
+    /// Returns a console ticket for a user, or for the HTTP token if `name` is empty.
+    pub fn issue_ticket(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let (fresh, mut keys) = (TicketKey::new(&random().ok()?), self.ticket_keys.borrow_mut());
+        let key = keys.entry(name.to_vec()).or_insert(fresh);
+        Some(key.issue(name, &self.ticket_context(name), (self.clock)().mono))
+    }
+
+    /// Returns whether this thread has issued the ticket, and it is still valid.
+    pub fn accepts_ticket(&self, ticket: &[u8]) -> bool {
+        let (name, keys) = (ticket::user_of(ticket), self.ticket_keys.borrow());
+        let context = self.ticket_context(name);
+        keys.get(name).is_some_and(|key| key.accepts(ticket, &context, (self.clock)().mono))
+    }
+
+    /// Returns the token's hash for its tickets, so that they end when the token is replaced.
+    fn ticket_context(&self, name: &[u8]) -> Vec<u8> {
+        let token = self.setup.credentials.borrow().token.filter(|_| name.is_empty());
+        token.map(|token| token.hex().into()).unwrap_or_default()
     }
 
     /// Returns whether this copy of the users is known to include every acknowledged change.
@@ -233,6 +248,9 @@ impl Logins {
             self.are_open.set(users.are_open());
             self.is_shared.set(has_several(users));
             self.accounts.borrow_mut().retain(|name, _| users.get(name).is_some());
+            self.ticket_keys.borrow_mut().retain(|name, _| {
+                users.get(name) == earlier.get(name) && !users.has_replaced(name, &earlier)
+            });
             self.clients.for_each(|entry| apply_users(entry, users, &earlier));
         }
         if self.are_users_confirmed() && self.has_provisional.take() {

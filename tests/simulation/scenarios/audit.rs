@@ -2,6 +2,7 @@
 
 use crate::object_store::directory;
 use crate::scripted::{Cluster, Setup, TIMEOUT, ms};
+use quorate_cluster::map::edit::MapEdit;
 use quorate_console::audit::{AuditOutcome, AuditRecord};
 
 /// Returns the records of `admin audit`, oldest first.
@@ -24,7 +25,7 @@ fn each_action_is_recorded_with_its_user_and_without_secrets() {
             let mut client = cluster.connect(2);
             client.pipeline(&["ACL SETUSER ann on >hush ~* +@all", "AUTH ann hush"]);
             let script = "redis.call('select',4);redis.call('flushdb');redis.call('flushdb')";
-            let cases: [(&[&str], &[&str]); 15] = [
+            let cases: [(&[&str], &[&str]); 17] = [
                 (
                     &["SET a hush", "GET a", "MSET a 1 b 2", "CONFIG GET hz", "FLUSHALL a b"],
                     &["failed flushall"],
@@ -43,7 +44,9 @@ fn each_action_is_recorded_with_its_user_and_without_secrets() {
                     &["ok config|set slowlog-max-len"],
                 ),
                 (&["ACL SETUSER hush nonsense"], &["failed acl|setuser"]),
-                (&["ACL SETUSER >hush"], &["ok acl|setuser (hidden)"]),
+                (&["ACL SETUSER >hush"], &["failed acl|setuser"]),
+                (&["ACL DELUSER >hush"], &["ok acl|deluser (hidden)"]),
+                (&["SET a 1", "MIGRATE 127.0.0.1 9 a 0 100"], &["ok migrate 127.0.0.1 9"]),
                 (&["CLUSTER SNAPSHOT"], &[]),
                 (&["FUNCTION FLUSH"], &["ok function|flush"]),
             ];
@@ -157,5 +160,36 @@ fn flood_of_refusals_is_counted_in_few_records() {
         ];
         assert_eq!(counts, expected);
         assert!(!cluster.log(1).contains("hush"));
+    });
+}
+
+#[test]
+fn long_name_or_padded_json_hides_no_target() {
+    Setup::new().run(|cluster| {
+        let (mut client, padding) = (cluster.connect(1), "x".repeat(300));
+        assert_eq!(client.call(&format!("ACL DELUSER {padding} ann bob")), "0");
+        let edits = serde_json::to_string(&[MapEdit::Pause(true)]).unwrap();
+        let padded = " ".repeat(300) + &edits;
+        assert!(!client.call_words(&["CLUSTER", "RECONFIGURE", &padded]).starts_with('-'));
+        let targets = Vec::from_iter(records(cluster, "").into_iter().map(|one| one.target));
+        for expected in ["ann bob", edits.trim_matches(['[', ']'])] {
+            assert!(targets.iter().any(|target| target == expected), "{expected}: {targets:?}");
+        }
+    });
+}
+
+#[test]
+fn application_user_writes_no_record_of_the_class_that_has_flushall() {
+    Setup::new().run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER app on >pw ~* +@all -@dangerous +swapdb"), "OK");
+        assert_eq!(cluster.call(1, "FLUSHALL"), "OK");
+        let mut app = cluster.connect(1);
+        let commands =
+            ["SCRIPT FLUSH", "FUNCTION FLUSH", "FUNCTION DELETE x", "SWAPDB a b", "SYNC"];
+        app.pipeline(&[&["AUTH app pw"], &commands[..]].concat());
+        cluster.advance(ms(1_000));
+        assert_eq!(records(cluster, "--by app").len(), commands.len());
+        // This lists the latest record of each class.
+        assert!(cluster.call(1, "CLUSTER AUDIT 1").contains("flushall"));
     });
 }

@@ -99,6 +99,7 @@ fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
         edit_file(cluster, "tables: [{ index: 3, replicas: 1 }]");
         cluster.admin_fails("apply", "pass `--drop 1`");
         cluster.admin("apply --drop 1 --drop 2 --drop 4 --drop 5");
+        assert!(cluster.admin("audit").contains("[tables 3: strong,1,"));
         traffic.stop();
         wait_open(cluster, 2);
         assert_eq!(cluster.connect_to_table(1, 2).call("RPUSH key:1 a"), "1");
