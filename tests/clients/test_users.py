@@ -153,7 +153,7 @@ def test_an_acl_file_is_saved_and_loaded(protected):
     cluster.restart(*ALL)
     admin = cluster.root(2)
     file.write_text(saved + "user bob on mistyped-password\n")
-    assert admin.call("ACL LOAD").startswith("-ERR users.acl:4: rule 2: Syntax error.")
+    assert admin.call("ACL LOAD").startswith(f"-ERR {file}:4: rule 2: Syntax error.")
     assert admin.call("ACL USERS") == ["admin", "default"]
     file.write_text(saved)
     assert admin.call("ACL LOAD") == "+OK"

@@ -1,8 +1,8 @@
-//! Changes of the tables that need TLS or the threads of long scripts.
+//! Changes of the tables that need TLS, a login or the threads of long scripts.
 
 use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, dial, eventually, run};
 use crate::membership::yaml_of;
-use crate::operations::admin_ok;
+use crate::operations::{admin, admin_ok};
 use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_cluster::map::ClusterMap;
@@ -42,6 +42,20 @@ fn silent_connection_to_a_tls_port_does_not_delay_a_change_of_the_tables() {
     let _silent = dial(cluster.ports(2).client);
     write_tables(&cluster, &format!("{secure}tables: [{{ index: 5, durability: interval }}]\n"));
     admin_ok(&cluster, &["apply"]);
+}
+
+#[test]
+fn apply_names_the_permission_that_it_lacks_to_drop_a_table() {
+    let cluster = Cluster::start();
+    let rules = "+cluster|status +@admin +info +select +dbsize";
+    assert_eq!(cluster.connect(1).call(&format!("ACL SETUSER ops on >pw {rules}")), "OK");
+    assert_eq!(on_table(&cluster, 1, 3).call("SET kept 1"), "OK");
+    write_tables(&cluster, "tables: [{ index: 3, replicas: 1 }]\n");
+    let password = cluster.write("ops.pass", "pw");
+    let login = ["--user", "ops", "--password-file", password.to_str().unwrap()];
+    let (code, _, error) = admin(&cluster, &[&["apply", "--drop", "3"], &login[..]].concat());
+    assert!(code == Some(5) && error.contains("FLUSHDB: NOPERM"), "{error}");
+    assert_eq!(on_table(&cluster, 1, 3).call("GET kept"), "1");
 }
 
 /// Starts to move table 1 into memory, without the tool's check that the table is empty.

@@ -23,10 +23,11 @@ def producer():
 
     def file(job, due):
         moment = due and datetime.fromtimestamp(due, UTC)
-        handle = wait(pool.enqueue_job("run", job, _defer_until=moment))
-        # arq raises no error if its WATCH is lost with a leader.
-        assert handle is not None, "the job was not enqueued"
-        return handle
+        # arq returns None if a failover, a split or a merge has invalidated its WATCH.
+        for _ in range(3):
+            if handle := wait(pool.enqueue_job("run", job, _defer_until=moment)):
+                return handle
+        raise AssertionError("the job was not enqueued")
 
     produce(file, lambda handle: wait(handle.result(poll_delay=PACE)))
 
