@@ -55,7 +55,7 @@ fn apply_names_the_permission_that_it_lacks_to_drop_a_table() {
     let login = ["--user", "ops", "--password-file", password.to_str().unwrap()];
     let (code, _, error) = admin(&cluster, &[&["apply", "--drop", "3"], &login[..]].concat());
     assert!(code == Some(5) && error.contains("FLUSHDB: NOPERM"), "{error}");
-    assert_eq!(on_table(&cluster, 1, 3).call("GET kept"), "1");
+    assert_eq!(on_table(&cluster, 1, 3).call("EXISTS kept"), "1");
 }
 
 /// Starts to move table 1 into memory, without the tool's check that the table is empty.
