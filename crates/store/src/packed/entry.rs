@@ -4,7 +4,6 @@
 //! widths, and the measuring of an entry from either end.
 
 use crate::number::parse_int;
-use quorate_base::error::Damaged;
 use std::cmp::Ordering;
 use std::ops::Deref;
 
@@ -294,7 +293,7 @@ const TRUNCATED: &str = "truncated entry";
 /// Returns the distance from an entry's first byte to its last. `length` reads the length field,
 /// given its width in bytes.
 #[inline(always)]
-fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, Damaged> {
+fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, &'static str> {
     // Most entries are short strings, so one comparison finds them.
     if (1..SMALL).contains(&mark) {
         return Ok(1 + usize::from(mark));
@@ -307,17 +306,19 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
         }
         INTEGER..=INTEGER_LAST => 1 + usize::from(mark - INTEGER) + 1,
         FLOAT => 1 + size_of::<u64>(),
-        _ => return Err("unknown entry tag".into()),
+        _ => return Err("unknown entry tag"),
     })
 }
 
 /// Returns the end offset of the entry that starts at `at`. Does not check the trailing marker or
 /// length.
+///
+/// Every search calls this for each entry. An error that owns its text would prevent inlining.
 #[inline]
-pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, Damaged> {
+pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, &'static str> {
     let &mark = bytes.get(at).ok_or("fewer entries than the entry count")?;
     let span = span(mark, |width| bytes.get(at + 1..at + 1 + width).map(read_length))?;
-    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED.into()) }
+    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED) }
 }
 
 /// Returns the start offset of the entry that ends at `end`, or `None` if its leading and trailing
