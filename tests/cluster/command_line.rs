@@ -298,7 +298,17 @@ fn url_does_not_follow_an_advertised_address_into_another_cluster() {
     let yaml = wanted.yaml("twin", 1).replace(&format!("client: {own},"), &advertised);
     wanted.write("cluster.yaml", &yaml);
     other.write("cluster.yaml", &other.yaml("twin", 1));
-    [&mut wanted, &mut other].into_iter().for_each(Cluster::start_all);
+    other.start_all();
+
+    // Until its cluster has formed, node 2 has no id by which to recognise the other members.
+    wanted.spawn(2);
+    let url = format!("redis://127.0.0.1:{}", wanted.ports(2).client);
+    eventually("node 2 listens", TIMEOUT, || wanted.status(2));
+    let (code, json) = run_json(&["admin", "--url", &url, "audit"]);
+    assert!(code != 0 && json.to_string().contains("has not joined"), "{json}");
+
+    wanted.kill(2);
+    wanted.start_all();
     for (seed, count) in [(1, 3), (2, 2)] {
         let url = format!("redis://127.0.0.1:{}", wanted.ports(seed).client);
         eventually("only the wanted nodes report", TIMEOUT, || {

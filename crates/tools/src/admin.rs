@@ -347,6 +347,9 @@ struct Node {
     greeting: Vec<retry::Request>,
     /// The id of the cluster to which the process at this address must belong, if it is known.
     cluster_id: Option<String>,
+    /// Whether the address comes from a node that has no cluster id yet, so nothing identifies the
+    /// process there. It is asked only for its status.
+    is_unverifiable: bool,
     status: Option<StatusPage>,
     /// The reason why there is no status.
     failure: Option<Failure>,

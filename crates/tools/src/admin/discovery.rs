@@ -76,6 +76,11 @@ impl Node {
     /// Connects `link`, and checks that the process belongs to this cluster. Every connection needs
     /// that check, because an address can lead elsewhere once a tunnel has closed.
     pub(super) fn open(&self, mut link: Link) -> Result<Link, String> {
+        if self.is_unverifiable {
+            return Err("the node at the URL has not joined its cluster yet: wait for it, or use \
+                        the URL of another node"
+                .into());
+        }
         link.connect().map_err(|error| error.to_string())?;
         if self.cluster_id.is_none() {
             return Ok(link);
@@ -207,16 +212,18 @@ impl Cluster {
                 // Nodes with a loopback address share a machine, which may not be ours.
                 let is_remote = is_loopback(host) && !is_loopback(&seed.host);
                 let host = if is_remote { &seed.host } else { host };
-                Node { id: node.id.0, host: host.to_owned(), client, ..seed.clone() }
+                let (id, is_unverifiable) = (node.id.0, seed.cluster_id.is_none());
+                Node { id, host: host.to_owned(), client, is_unverifiable, ..seed.clone() }
             }
         };
         // The advertised address is preferred, because the URL may be that of a load balancer.
         let members = || map.members.values().map(|member| &member.node);
         let own = members().find(|node| node.id.0 == status.node).filter(|_| members().count() > 1);
-        let is_reached = own.map(&advertised).is_some_and(|node| {
-            (&node.host, node.client) == (&seed.host, seed.client)
-                || node.fetch_status().is_ok_and(|found| !node.is_foreign(&found))
-        });
+        let is_reached =
+            own.map(&advertised).filter(|node| !node.is_unverifiable).is_some_and(|node| {
+                (&node.host, node.client) == (&seed.host, seed.client)
+                    || node.fetch_status().is_ok_and(|found| !node.is_foreign(&found))
+            });
         let connect = move |node: &quorate_config::Node| match node.id.0 {
             id if id == status.node && !is_reached => Node { id, ..seed.clone() },
             _ => advertised(node),
