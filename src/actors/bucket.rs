@@ -916,7 +916,8 @@ impl Handler<RecordHostAction> for Bucket {
     type Result = actix::ResponseFuture<bool>;
 
     fn handle(&mut self, message: RecordHostAction, _: &mut Context<Self>) -> Self::Result {
-        let stored = self.worker.as_ref().map(|worker| worker.audit.record_from_host(message.0));
+        let RecordHostAction(action, outcome) = message;
+        let stored = self.worker.as_ref().map(|own| own.audit.record_from_host(action, outcome));
         Box::pin(async move { futures::future::OptionFuture::from(stored).await == Some(Ok(())) })
     }
 }

@@ -18,6 +18,7 @@ use actix::Addr;
 use quorate_acl::users::UserMap;
 use quorate_cluster::availability::{AvailabilityEvent, AvailabilityReport};
 use quorate_commands::audit::AuditedAction;
+use quorate_console::audit::AuditOutcome;
 use quorate_wire::Packet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,10 +76,10 @@ pub struct Auditor(Arc<Router>);
 
 impl Auditor {
     /// Writes an audit record, and returns whether it was committed.
-    pub async fn record(self, name: &str, target: String) -> bool {
+    pub async fn record(self, name: &str, target: String, outcome: AuditOutcome) -> bool {
         let action = AuditedAction::new(name.into(), target.as_bytes());
         let Some(first) = self.0.buckets.first() else { return false };
-        first.send(bucket::RecordHostAction(action)).await.unwrap_or(false)
+        first.send(bucket::RecordHostAction(action, outcome)).await.unwrap_or(false)
     }
 }
 

@@ -4,7 +4,8 @@
 
 use crate::actors::maps;
 use crate::actors::recovery::{self, ForcedReplica};
-use crate::cli::run::{RECOVERY_NOTE, boot_id};
+use crate::cli::run::{RECOVERY_NOTE, UNFINISHED, boot_id};
+use quorate_base::error;
 use quorate_base::ids::NodeId;
 use quorate_cluster::version::NEWEST;
 use quorate_commands::stats::format_partition_count;
@@ -63,17 +64,10 @@ pub(crate) fn force_recovery(
     if accepted && !alone.is_empty() {
         let count = format_partition_count(alone.len());
         confirm(&format!("discard all writes to {count} that node {node} does not have"))?;
-        leave_note(&path.join(RECOVERY_NOTE), &lost)?;
-        let progress = &mut reporter("recovering", Unit::Replicas);
-        alone = recovery::force_new_cluster(
-            &config,
-            node,
-            &lost,
-            &boot_id(),
-            wall_clock(),
-            NEWEST,
-            progress,
-        )
+        let (boot, progress) = (boot_id(), &mut reporter("recovering", Unit::Replicas));
+        alone = with_audit_note(&path.join(RECOVERY_NOTE), &lost, || {
+            recovery::force_new_cluster(&config, node, &lost, &boot, wall_clock(), NEWEST, progress)
+        })
         .map_err(|error| error.to_string())?;
     }
     let text = format_report(node, &lost, &alone, accepted);
@@ -93,12 +87,21 @@ pub(crate) fn force_recovery(
     }
 }
 
-/// Describes the recovery for the audit log, which only a running node can write.
-fn leave_note(file: &Path, lost: &[NodeId]) -> Result<(), String> {
+/// Runs `recover`, and describes it in `file` for the audit log, which only a running node can
+/// write. The note comes first, because an interrupted recovery may still take effect.
+fn with_audit_note<T>(
+    file: &Path,
+    lost: &[NodeId],
+    recover: impl FnOnce() -> error::Result<T>,
+) -> error::Result<T> {
     let lost = numbered("node", lost.iter().map(|node| node.0));
+    let note = format!("without {lost}, at {}\n", time::format(wall_clock()));
     let earlier = std::fs::read_to_string(file).unwrap_or_default();
-    let notes = format!("{earlier}without {lost}, at {}\n", time::format(wall_clock()));
-    private::replace(&RealDisk, file, notes.as_bytes()).map_err(|error| error.to_string())
+    let write = |notes: String| private::replace(&RealDisk, file, notes.as_bytes());
+    write(format!("{earlier}{UNFINISHED}{note}"))?;
+    let recovered = recover()?;
+    write(format!("{earlier}{note}"))?;
+    Ok(recovered)
 }
 
 fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepted: bool) -> String {

@@ -9,6 +9,7 @@ use actix::Addr;
 use quorate_base::error::Result;
 use quorate_commands::settings::Settings;
 use quorate_config::{Config, ReloadEffect};
+use quorate_console::audit::AuditOutcome;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::Signal;
@@ -79,7 +80,7 @@ impl Reloads {
     /// Records a reload without waiting, because it may be the remedy for a lost quorum.
     fn audit(&self, target: &str) {
         for auditor in &self.auditors {
-            actix_rt::spawn(auditor.clone().record("reload", target.into()));
+            actix_rt::spawn(auditor.clone().record("reload", target.into(), AuditOutcome::Ok));
         }
     }
 }

@@ -15,6 +15,7 @@ use quorate_base::ids::{Millis, NodeId};
 use quorate_commands::node_query::ShutdownMode;
 use quorate_commands::settings::Settings;
 use quorate_config::{Config, Service};
+use quorate_console::audit::AuditOutcome;
 use quorate_logging::Format;
 use quorate_sys::clock::{ThreadClock, clocks, wall_clock};
 use std::os::unix::fs::MetadataExt;
@@ -168,12 +169,20 @@ pub(crate) fn run(
 
 /// The file in which `admin recover` describes its work, until the audit log has the record.
 pub(super) const RECOVERY_NOTE: &str = "recovered";
+/// The prefix of a note whose recovery has failed or was interrupted.
+pub(super) const UNFINISHED: &str = "unfinished: ";
 
 /// Moves the notes of `admin recover` from a data directory to the audit log.
 async fn audit_recovery(directory: PathBuf, auditor: Auditor) {
     let file = directory.join(RECOVERY_NOTE);
     let Ok(notes) = std::fs::read_to_string(&file) else { return };
-    let records = notes.lines().map(|note| auditor.clone().record("recover", note.into()));
+    let records = notes.lines().map(|note| {
+        let (target, outcome) = match note.strip_prefix(UNFINISHED) {
+            Some(target) => (target, AuditOutcome::Unknown),
+            None => (note, AuditOutcome::Ok),
+        };
+        auditor.clone().record("recover", target.into(), outcome)
+    });
     if !join_all(records).await.contains(&false) {
         // If this fails, the next start repeats the records.
         let _ = std::fs::remove_file(file);

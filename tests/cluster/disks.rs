@@ -89,6 +89,12 @@ fn lost_majority_is_recovered_from_one_replica() {
     assert_eq!(stdout.matches("removed as voters").count(), usize::from(PARTITIONS), "{stdout}");
     assert!(stdout.contains("lost permanently"), "{stdout}");
     assert!(read_tree(&cluster.data(1)) == before, "a dry run changed the data directory");
+    // The first attempt fails, because it cannot remove this as a file.
+    let obstacle = cluster.data(1).join("snapshots/obstacle.part");
+    fs::create_dir(&obstacle).expect("a directory");
+    let (code, _, error) = recover(&["--lost", "2,3", "--accept-loss"]);
+    assert!(code == Some(1) && error.contains("obstacle.part"), "{code:?} {error}");
+    fs::remove_dir(obstacle).expect("an empty directory");
     let (code, stdout, error) = recover(&["--lost", "2,3", "--accept-loss"]);
     assert!(
         code == Some(0) && stdout.contains("continues without nodes"),
@@ -111,12 +117,10 @@ fn lost_majority_is_recovered_from_one_replica() {
     audit(&cluster, &accounts);
     let note = cluster.data(1).join("recovered");
     eventually("the recovery is recorded", LONG, || (!note.exists()).then_some(()));
-    assert_eq!(
-        crate::operations::admin_ok(&cluster, &["audit"])
-            .matches("recover without nodes 2-3")
-            .count(),
-        1
-    );
+    let log = crate::operations::admin_ok(&cluster, &["audit"]);
+    let records = Vec::from_iter(log.lines().filter(|line| line.contains("without nodes 2-3")));
+    let count = |outcome| records.iter().filter(|line| line.contains(outcome)).count();
+    assert_eq!((records.len(), count("ok"), count("unknown")), (2, 1, 1), "{log}");
     cluster.kill(1);
     assert_survivors_accept_writes(&cluster);
 }

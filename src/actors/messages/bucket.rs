@@ -23,6 +23,7 @@ use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
 use quorate_config::{Config, Encryption, Limits};
 use quorate_consensus::{Fetch, Group};
+use quorate_console::audit::AuditOutcome;
 use quorate_console::workload::NodeWorkload;
 use quorate_partition::replica::{Inheritance, Replica};
 use quorate_partition::snapshots::FromSnapshotStore;
@@ -378,7 +379,7 @@ pub type Feed = mpsc::Sender<Arc<[u8]>>;
 /// reply tells whether the record is committed.
 #[derive(Message)]
 #[rtype(result = "bool")]
-pub struct RecordHostAction(pub AuditedAction);
+pub struct RecordHostAction(pub AuditedAction, pub AuditOutcome);
 
 /// Registers a `MONITOR` client.
 #[derive(Message)]

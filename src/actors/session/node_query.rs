@@ -8,7 +8,7 @@ use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::net::http::NodeRequest;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::map::edit::{EDITS_MAX, MapEdit};
 use quorate_commands::CommandError;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::{
@@ -351,9 +351,6 @@ impl Session {
         Ok(())
     }
 }
-
-/// The maximum number of edits in one change of the cluster map.
-const EDITS_MAX: usize = 1024;
 
 /// The maximum number of lines sent to a monitor in one write.
 const LINES_MAX: usize = 256;

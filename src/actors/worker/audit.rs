@@ -79,8 +79,12 @@ impl AuditWriter {
 
     /// Records an action that was taken on the node's host, such as a reload. The receiver gets a
     /// value once the record is committed.
-    pub fn record_from_host(&self, action: AuditedAction) -> oneshot::Receiver<()> {
-        let record = self.describe(HOST.into(), HOST, action, AuditOutcome::Ok);
+    pub fn record_from_host(
+        &self,
+        action: AuditedAction,
+        outcome: AuditOutcome,
+    ) -> oneshot::Receiver<()> {
+        let record = self.describe(HOST.into(), HOST, action, outcome);
         self.store(AuditClass::Action, vec![record])
     }
 

@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+/// The maximum number of edits in one change of the map.
+pub const EDITS_MAX: usize = 1024;
+
 /// The valid rates of a move, in bytes per second.
 const RATES: RangeInclusive<u64> = 64 << 10..=1 << 40;
 
