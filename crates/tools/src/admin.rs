@@ -58,6 +58,7 @@ use quorate_transport::dial::Dialler;
 use quorate_transport::socket::blocking;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The number of status polls before a leader transfer is reported as failed.
@@ -345,11 +346,8 @@ struct Node {
     dialler: Dialler,
     /// Requests that must succeed on each new connection of a retrying client before it is used.
     greeting: Vec<retry::Request>,
-    /// The id of the cluster to which the process at this address must belong, if it is known.
-    cluster_id: Option<String>,
-    /// Whether the address comes from a node that has no cluster id yet, so nothing identifies the
-    /// process there. It is asked only for its status.
-    is_unverifiable: bool,
+    /// The cluster to which the process at this address must belong, if a URL has named it.
+    expected: Option<Arc<discovery::ExpectedCluster>>,
     status: Option<StatusPage>,
     /// The reason why there is no status.
     failure: Option<Failure>,

@@ -17,6 +17,7 @@ use quorate_transport::socket::blocking;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The timeout for each step of a request for a node's status.
@@ -54,6 +55,26 @@ pub fn survey(login: &Login, config: Option<Config>) -> Result<Vec<NodeSurvey>, 
     Ok(Cluster::find(login, config, false)?.nodes.into_iter().map(describe).collect())
 }
 
+/// The cluster of the node at a URL.
+pub(super) struct ExpectedCluster {
+    seed: Node,
+    /// The first id that `seed` has reported. A node has none until it has joined its cluster.
+    id: OnceLock<String>,
+}
+
+impl ExpectedCluster {
+    fn id(&self) -> Result<&String, String> {
+        if let Some(id) = self.id.get() {
+            return Ok(id);
+        }
+        let Node { host, client, .. } = &self.seed;
+        let status = self.seed.fetch_status().map_err(|failure| failure.message)?;
+        status.cluster_id.map(|id| self.id.get_or_init(|| id)).ok_or_else(|| {
+            format!("{host}:{client} has not joined its cluster yet: `quorate status` shows why")
+        })
+    }
+}
+
 impl Node {
     pub(super) fn refresh_status(&mut self) {
         (self.status, self.failure) = match self.fetch_status() {
@@ -70,19 +91,16 @@ impl Node {
     }
 
     fn is_foreign(&self, status: &StatusPage) -> bool {
-        self.cluster_id.as_ref().zip(status.cluster_id.as_ref()).is_some_and(|(own, id)| own != id)
+        let expected = self.expected.as_ref().and_then(|cluster| cluster.id.get());
+        expected.zip(status.cluster_id.as_ref()).is_some_and(|(own, id)| own != id)
     }
 
     /// Connects `link`, and checks that the process belongs to this cluster. Every connection needs
     /// that check, because an address can lead elsewhere once a tunnel has closed.
     pub(super) fn open(&self, mut link: Link) -> Result<Link, String> {
-        if self.is_unverifiable {
-            return Err("the node at the URL has not joined its cluster yet: wait for it, or use \
-                        the URL of another node"
-                .into());
-        }
+        let expected = self.expected.as_deref().map(ExpectedCluster::id).transpose()?;
         link.connect().map_err(|error| error.to_string())?;
-        if self.cluster_id.is_none() {
+        if expected.is_none() {
             return Ok(link);
         }
         let found = match call(&mut link, &["CLUSTER", "STATUS"])? {
@@ -90,7 +108,7 @@ impl Node {
             Value::Error(error) if !is_from_another_server(&error) => return Err(error),
             _ => None,
         };
-        match found.and_then(|status| status.cluster_id) == self.cluster_id {
+        match found.and_then(|status| status.cluster_id).as_ref() == expected {
             true => Ok(link),
             false => Err(format!("{} is not a member of this cluster", link.address())),
         }
@@ -203,7 +221,8 @@ impl Cluster {
             (None, _) => return Err(unreachable(&[seed])),
         };
         let map = status.map.ok_or_else(|| "the node reports no cluster map".to_owned())?;
-        seed.cluster_id = status.cluster_id;
+        let id = status.cluster_id.map(OnceLock::from).unwrap_or_default();
+        seed.expected = Some(Arc::new(ExpectedCluster { seed: seed.clone(), id }));
         let advertised = {
             let seed = seed.clone();
             move |node: &quorate_config::Node| {
@@ -212,18 +231,16 @@ impl Cluster {
                 // Nodes with a loopback address share a machine, which may not be ours.
                 let is_remote = is_loopback(host) && !is_loopback(&seed.host);
                 let host = if is_remote { &seed.host } else { host };
-                let (id, is_unverifiable) = (node.id.0, seed.cluster_id.is_none());
-                Node { id, host: host.to_owned(), client, is_unverifiable, ..seed.clone() }
+                Node { id: node.id.0, host: host.to_owned(), client, ..seed.clone() }
             }
         };
         // The advertised address is preferred, because the URL may be that of a load balancer.
         let members = || map.members.values().map(|member| &member.node);
         let own = members().find(|node| node.id.0 == status.node).filter(|_| members().count() > 1);
-        let is_reached =
-            own.map(&advertised).filter(|node| !node.is_unverifiable).is_some_and(|node| {
-                (&node.host, node.client) == (&seed.host, seed.client)
-                    || node.fetch_status().is_ok_and(|found| !node.is_foreign(&found))
-            });
+        let is_reached = own.map(&advertised).is_some_and(|node| {
+            (&node.host, node.client) == (&seed.host, seed.client)
+                || node.fetch_status().is_ok_and(|found| !node.is_foreign(&found))
+        });
         let connect = move |node: &quorate_config::Node| match node.id.0 {
             id if id == status.node && !is_reached => Node { id, ..seed.clone() },
             _ => advertised(node),
@@ -328,6 +345,26 @@ mod tests {
     fn status(node: u16, cluster: &str, members: u16) -> Option<StatusPage> {
         let nodes = (1..=members).map(|id| MemberStatus { id, ..Default::default() }).collect();
         Some(StatusPage { node, cluster: cluster.into(), nodes, ..Default::default() })
+    }
+
+    #[test]
+    fn first_id_of_the_seed_is_kept() {
+        // The fake node is both the seed and the member.
+        let mut ids = [None, Some("own"), Some("own")].into_iter();
+        let mut answer = |_, _: &[Vec<u8>]| {
+            let cluster_id = ids.next().unwrap_or(Some("foreign")).map(Into::into);
+            let json = serde_json::to_string(&StatusPage { cluster_id, ..Default::default() });
+            json.ok().map(|json| format!("${}\r\n{json}\r\n", json.len()).into())
+        };
+        let [forming, formed, replaced] = crate::admin::fake::cluster(&mut answer, |cluster| {
+            let seed = cluster.nodes[0].clone();
+            let expected = Arc::new(ExpectedCluster { seed: seed.clone(), id: OnceLock::new() });
+            let member = Node { expected: Some(expected), ..seed };
+            [(); 3].map(|()| member.link().err())
+        });
+        assert!(forming.is_some_and(|error| error.contains("has not joined")));
+        assert_eq!(formed, None);
+        assert!(replaced.is_some_and(|error| error.contains("not a member")));
     }
 
     #[test]
