@@ -89,18 +89,20 @@ pub(crate) fn force_recovery(
 
 /// Runs `recover`, and describes it in `file` for the audit log, which only a running node can
 /// write. The note comes first, because an interrupted recovery may still take effect.
-fn with_audit_note<T>(
+fn with_audit_note(
     file: &Path,
     lost: &[NodeId],
-    recover: impl FnOnce() -> error::Result<T>,
-) -> error::Result<T> {
+    recover: impl FnOnce() -> error::Result<Vec<ForcedReplica>>,
+) -> error::Result<Vec<ForcedReplica>> {
     let lost = numbered("node", lost.iter().map(|node| node.0));
     let note = format!("without {lost}, at {}\n", time::format(wall_clock()));
     let earlier = std::fs::read_to_string(file).unwrap_or_default();
     let write = |notes: String| private::replace(&RealDisk, file, notes.as_bytes());
     write(format!("{earlier}{UNFINISHED}{note}"))?;
     let recovered = recover()?;
-    write(format!("{earlier}{note}"))?;
+    if recovered.iter().all(|one| one.recovery.is_ok()) {
+        write(format!("{earlier}{note}"))?;
+    }
     Ok(recovered)
 }
 
@@ -135,4 +137,22 @@ fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepte
         );
     }
     text + DATA_LOSS_WARNING
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::ids::PartitionId;
+
+    #[test]
+    fn recovery_that_skips_a_partition_stays_unfinished() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(RECOVERY_NOTE);
+        let skipped = ForcedReplica { id: PartitionId(0), recovery: Err("it is damaged".into()) };
+        with_audit_note(&file, &[NodeId(2)], || Ok(vec![skipped])).unwrap();
+        with_audit_note(&file, &[NodeId(2)], || Ok(Vec::new())).unwrap();
+        let notes = std::fs::read_to_string(file).unwrap();
+        let unfinished = Vec::from_iter(notes.lines().map(|note| note.starts_with(UNFINISHED)));
+        assert_eq!(unfinished, [true, false]);
+    }
 }

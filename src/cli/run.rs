@@ -169,7 +169,7 @@ pub(crate) fn run(
 
 /// The file in which `admin recover` describes its work, until the audit log has the record.
 pub(super) const RECOVERY_NOTE: &str = "recovered";
-/// The prefix of a note whose recovery has failed or was interrupted.
+/// The prefix of a note whose recovery has failed, was interrupted or has skipped a partition.
 pub(super) const UNFINISHED: &str = "unfinished: ";
 
 /// Moves the notes of `admin recover` from a data directory to the audit log.
