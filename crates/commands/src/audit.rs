@@ -8,7 +8,7 @@ use super::argv::Argv;
 use super::stats::runs;
 use quorate_base::ids::TableIndex;
 use quorate_base::schema::Schema;
-use quorate_cluster::map::edit::{EDITS_MAX, MapEdit};
+use quorate_cluster::map::edit::{MapEdit, parse_edits};
 
 /// The maximum length of a target in bytes, before escaping.
 const TARGET_BYTES_MAX: usize = 200;
@@ -119,9 +119,8 @@ pub(crate) const MAP_EDITS: Option<AuditFn> = Some(|argv, _| {
     if argv.len() > 3 {
         return Vec::new();
     }
-    let edits: Vec<MapEdit> = serde_json::from_slice(argv.get(2)).unwrap_or_default();
-    // A request with more edits fails, so describing them would only waste time.
-    join(edits.iter().take(EDITS_MAX).flat_map(|edit| match edit {
+    let edits = parse_edits(argv.get(2)).unwrap_or_default();
+    join(edits.iter().flat_map(|edit| match edit {
         MapEdit::SetSchema(schema) if schema.is_valid() => describe_tables(schema),
         edit => Vec::from_iter(serde_json::to_string(edit)),
     }))
@@ -139,22 +138,4 @@ fn describe_tables(schema: &Schema) -> Vec<String> {
         is_first.then(|| format!("[tables {}{name}: {class}]", runs(same)))
     };
     TableIndex::all().filter_map(describe).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::argv::ArgvBuf;
-
-    #[test]
-    fn edits_beyond_the_limit_are_not_described() {
-        let describe = |count: usize| {
-            let edits = vec![MapEdit::SetZone(quorate_base::ids::NodeId(1), None); count];
-            let edits = serde_json::to_string(&edits).unwrap();
-            let request = ArgvBuf::from_iter(["CLUSTER", "RECONFIGURE", &edits]);
-            MAP_EDITS.unwrap()(request.argv(), TableIndex::default()).concat().len()
-        };
-        assert!(describe(EDITS_MAX - 1) < describe(EDITS_MAX));
-        assert_eq!(describe(EDITS_MAX + 1), describe(EDITS_MAX));
-    }
 }

@@ -8,7 +8,7 @@ use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::net::http::NodeRequest;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::map::edit::{EDITS_MAX, MapEdit};
+use quorate_cluster::map::edit::{MapEdit, parse_edits};
 use quorate_commands::CommandError;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::{
@@ -148,22 +148,13 @@ impl Session {
         edits: &[u8],
         is_dry_run: bool,
     ) -> Result<Arc<ClusterMap>, CommandError> {
-        let edits: Vec<MapEdit> = serde_json::from_slice(edits).map_err(|error| {
-            format!("ERR invalid edits at column {}: use `quorate admin`", error.column())
-        })?;
+        let edits = parse_edits(edits).map_err(|problem| format!("ERR {problem}"))?;
         if edits.iter().any(|edit| matches!(edit, MapEdit::SetRole(_))) {
             self.worker
                 .router
                 .config()
                 .check_roles()
                 .map_err(|problem| format!("ERR {problem}"))?;
-        }
-        if edits.len() > EDITS_MAX {
-            return Err(format!(
-                "ERR {} edits are too many: the limit is {EDITS_MAX}",
-                edits.len()
-            )
-            .into());
         }
         let (reply, outcome) = oneshot::channel();
         self.worker.router.map_store.do_send(Edit { edits, is_dry_run, reply });

@@ -12,12 +12,13 @@ use quorate_base::error::Declined;
 use quorate_base::ids::{NodeId, PartitionId, TableSet};
 use quorate_base::node::{NODES_MAX, Node, Service};
 use quorate_base::schema::{Schema, SplitPolicy};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The maximum number of edits in one change of the map.
-pub const EDITS_MAX: usize = 1024;
+const EDITS_MAX: usize = 1024;
 
 /// The valid rates of a move, in bytes per second.
 const RATES: RangeInclusive<u64> = 64 << 10..=1 << 40;
@@ -86,6 +87,21 @@ pub enum MapEdit {
     SetSplits(SplitPolicy),
     /// Changes the cluster's role, if the epoch is the next one.
     SetRole(RoleState),
+}
+
+/// Parses a JSON list of edits.
+///
+/// # Errors
+/// Fails if the JSON is invalid, or has more than 1,024 edits.
+pub fn parse_edits(json: &[u8]) -> Result<Vec<MapEdit>, Declined> {
+    let invalid = |error: serde_json::Error| {
+        Declined(format!("invalid edits at column {}: use `quorate admin`", error.column()))
+    };
+    // Count first, which needs no memory. A parsed edit can be 40 times as large as its JSON.
+    match serde_json::from_slice::<Vec<IgnoredAny>>(json).map_err(invalid)?.len() {
+        0..=EDITS_MAX => serde_json::from_slice(json).map_err(invalid),
+        count => Err(format!("{count} edits are too many: the limit is {EDITS_MAX}").into()),
+    }
 }
 
 impl MapEdit {

@@ -969,3 +969,13 @@ fn merge_is_cancelled_if_a_zone_would_gain_a_quorum() {
     assert_eq!(model.map.repartitions, []);
     assert_survives_any_zone(&model.map);
 }
+
+#[test]
+fn edits_are_counted_before_they_are_parsed() {
+    let parse = |edit: &str, count: usize| {
+        super::edit::parse_edits(format!("[{}]", vec![edit; count].join(",")).as_bytes())
+    };
+    assert_eq!(parse(r#""cancel""#, 1024).unwrap().len(), 1024);
+    assert!(parse("0", 1024).unwrap_err().contains("invalid edits"));
+    assert!(parse("0", 1025).unwrap_err().contains("too many"));
+}
