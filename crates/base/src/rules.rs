@@ -261,6 +261,11 @@ SealedPartitionsKeepOutcomes,
     /// A blocked client joins the queue of its key's new leader.
     BlockedClientsFollowLeaders,
 
+    // Elections.
+
+    /// Of two replicas whose pre-votes cross, one abandons its campaign.
+    CrossedPreVotesHaveOneWinner,
+
     // Idle partitions.
 
     /// A quiescent follower wakes when its leader's node is suspected.

@@ -5,6 +5,8 @@ use super::leading::Leading;
 use super::rules::{GroupRule, enabled};
 use super::{Group, ReplicaId};
 use quorate_base::ids::NodeId;
+use quorate_base::rules::Rule;
+use raft::eraftpb::Message;
 use raft::{ProgressState, StateRole};
 
 impl Group {
@@ -31,6 +33,25 @@ impl Group {
             ::log::debug!(target: "raft", "replica {} cannot campaign: {e}", self.id);
         }
         self.after_raft_call();
+    }
+
+    /// Abandons this replica's pre-vote if it is about to grant that of a replica with a lower id.
+    ///
+    /// Otherwise two replicas whose pre-votes cross would both become candidates. Each would vote
+    /// for itself, and the group would have no leader for another election timeout.
+    pub(super) fn yield_to_rival(&mut self, pre_vote: &Message) {
+        let raft = &mut self.raw.raft;
+        if raft.state == StateRole::PreCandidate
+            && pre_vote.from < raft.id
+            && pre_vote.term > raft.term
+            && raft.raft_log.is_up_to_date(pre_vote.index, pre_vote.log_term)
+            && enabled(Rule::CrossedPreVotesHaveOneWinner)
+        {
+            // Keep the timer running, in case the rival cannot win.
+            let elapsed = raft.election_elapsed;
+            raft.become_follower(raft.term, 0);
+            raft.election_elapsed = elapsed;
+        }
     }
 
     /// Reports that the process on `node` is certainly dead. If it hosted this replica's current

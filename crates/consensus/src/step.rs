@@ -79,6 +79,7 @@ impl Group {
             {
                 return Ok(());
             }
+            MessageType::MsgRequestPreVote => self.yield_to_rival(&message),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
                 if message.term >= receiver.term
                     && enabled(GroupRule::VotersHonourFollowerLease) =>

@@ -1,6 +1,8 @@
 //! Leaders that are killed, paused or cut off.
 
-use crate::scripted::{Client, Cluster, FAILOVER, LinkKind, Setup, is_failover_error, ms, seconds};
+use crate::scripted::{
+    Client, Cluster, FAILOVER, LinkKind, Rule, Setup, is_failover_error, ms, seconds,
+};
 use quorate_transport::socket::network;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -127,6 +129,24 @@ fn resumed_former_leader_serves_no_stale_reads() {
                 assert!(is_after || is_failover_error(&reply), "{reply}");
             }
             cluster.wait_ready(leader);
+        }
+    });
+}
+
+/// A short cut holds back the pre-votes of both followers, so that they arrive together.
+#[test]
+fn followers_that_campaign_together_do_not_split_the_vote() {
+    Setup::new().detects(Rule::CrossedPreVotesHaveOneWinner).run(|cluster| {
+        let keys = cluster.keys_on(1, "tie", 10);
+        cluster.wait_quiescent();
+        cluster.pause(1);
+        cluster.advance(ms(450));
+        cluster.cut(2, 3);
+        cluster.advance(ms(300));
+        cluster.heal();
+        cluster.advance(ms(200));
+        for key in keys {
+            assert!(matches!(cluster.leader_of(&key, 2), Some(2 | 3)), "{key} has no new leader");
         }
     });
 }
