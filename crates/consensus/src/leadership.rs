@@ -8,6 +8,7 @@ use quorate_base::ids::NodeId;
 use quorate_base::rules::Rule;
 use raft::eraftpb::Message;
 use raft::{ProgressState, StateRole};
+use std::cmp::Reverse;
 
 impl Group {
     /// Starts an election without waiting for the election timeout. Used for the designated first
@@ -35,16 +36,17 @@ impl Group {
         self.after_raft_call();
     }
 
-    /// Abandons this replica's pre-vote if it is about to grant that of a replica with a lower id.
+    /// Abandons this replica's pre-vote if the sender of `pre_vote` has a newer log, or an equal log
+    /// and a lower id.
     ///
-    /// Otherwise two replicas whose pre-votes cross would both become candidates. Each would vote
-    /// for itself, and the group would have no leader for another election timeout.
+    /// Without this, two replicas whose pre-votes cross would both become candidates. Each would
+    /// vote for itself, and the group would have no leader for another election timeout.
     pub(super) fn yield_to_rival(&mut self, pre_vote: &Message) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::PreCandidate
-            && pre_vote.from < raft.id
             && pre_vote.term > raft.term
-            && raft.raft_log.is_up_to_date(pre_vote.index, pre_vote.log_term)
+            && (pre_vote.log_term, pre_vote.index, Reverse(pre_vote.from))
+                > (raft.raft_log.last_term(), raft.raft_log.last_index(), Reverse(raft.id))
             && enabled(Rule::CrossedPreVotesHaveOneWinner)
         {
             // Keep the timer running, in case the rival cannot win.

@@ -140,9 +140,11 @@ fn followers_that_campaign_together_do_not_split_the_vote() {
         let keys = cluster.keys_on(1, "tie", 10);
         cluster.wait_quiescent();
         cluster.pause(1);
-        cluster.advance(ms(450));
+        let suspects = |id| cluster.log(id).contains("node 1 is not responding");
+        cluster.step_until("node 1 is suspected", || suspects(2) || suspects(3));
         cluster.cut(2, 3);
-        cluster.advance(ms(300));
+        // Long enough for both followers to have their turns, but too short for a suspicion.
+        cluster.advance(ms(350));
         cluster.heal();
         cluster.advance(ms(200));
         for key in keys {
