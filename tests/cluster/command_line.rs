@@ -307,7 +307,14 @@ fn url_does_not_follow_an_advertised_address_into_another_cluster() {
     let (code, json) = run_json(&["admin", "--url", &url, "audit"]);
     assert!(code != 0 && json.to_string().contains("has not joined"), "{json}");
 
+    // Nor can node 1 recognise itself at its advertised address, so the tool keeps to the URL.
     wanted.kill(2);
+    wanted.spawn(1);
+    eventually("node 1 listens", TIMEOUT, || wanted.status(1));
+    let (code, json) = run_json(&["status", "--url", &format!("redis://127.0.0.1:{own}")]);
+    assert!(code != 0 && json["nodes"][0]["status"]["formed"] == false, "{json}");
+
+    wanted.kill(1);
     wanted.start_all();
     for (seed, count) in [(1, 3), (2, 2)] {
         let url = format!("redis://127.0.0.1:{}", wanted.ports(seed).client);

@@ -221,7 +221,7 @@ impl Cluster {
             (None, _) => return Err(unreachable(&[seed])),
         };
         let map = status.map.ok_or_else(|| "the node reports no cluster map".to_owned())?;
-        let id = status.cluster_id.map(OnceLock::from).unwrap_or_default();
+        let id = status.cluster_id.clone().map(OnceLock::from).unwrap_or_default();
         seed.expected = Some(Arc::new(ExpectedCluster { seed: seed.clone(), id }));
         let advertised = {
             let seed = seed.clone();
@@ -239,7 +239,8 @@ impl Cluster {
         let own = members().find(|node| node.id.0 == status.node).filter(|_| members().count() > 1);
         let is_reached = own.map(&advertised).is_some_and(|node| {
             (&node.host, node.client) == (&seed.host, seed.client)
-                || node.fetch_status().is_ok_and(|found| !node.is_foreign(&found))
+                || status.cluster_id.is_some()
+                    && node.fetch_status().is_ok_and(|found| found.cluster_id == status.cluster_id)
         });
         let connect = move |node: &quorate_config::Node| match node.id.0 {
             id if id == status.node && !is_reached => Node { id, ..seed.clone() },
