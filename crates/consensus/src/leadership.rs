@@ -20,12 +20,14 @@ impl Group {
     /// - This replica is already the leader, or a candidate waiting for votes.
     /// - This replica is not a voter.
     /// - Its follower lease is active.
+    /// - It has yielded to a rival in this term, less than an election timeout ago.
     /// - It is installing a snapshot, or it is the only voter and its log is not fully persisted.
     /// - Its disk is stalled: a write has been pending for an election timeout.
     pub fn campaign(&mut self) {
         if matches!(self.raw.raft.state, StateRole::Leader | StateRole::Candidate)
             || !self.raw.raft.promotable()
             || self.is_suspended
+            || self.yields_until.is_some_and(|until| self.now.mono < until)
             || !self.may_campaign()
         {
             return;
@@ -41,18 +43,22 @@ impl Group {
     ///
     /// Without this, two replicas whose pre-votes cross would both become candidates. Each would
     /// vote for itself, and the group would have no leader for another election timeout.
+    ///
+    /// The replica then waits for an election timeout, because a new campaign would count the
+    /// responses that are still in flight. It yields only once per term, so that a rival that cannot
+    /// win does not block the election.
     pub(super) fn yield_to_rival(&mut self, pre_vote: &Message) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::PreCandidate
+            && self.yields_until.is_none()
             && pre_vote.term > raft.term
             && (pre_vote.log_term, pre_vote.index, Reverse(pre_vote.from))
                 > (raft.raft_log.last_term(), raft.raft_log.last_index(), Reverse(raft.id))
             && enabled(Rule::CrossedPreVotesHaveOneWinner)
         {
-            // Keep the timer running, in case the rival cannot win.
-            let elapsed = raft.election_elapsed;
+            // This also restarts the election timer.
             raft.become_follower(raft.term, 0);
-            raft.election_elapsed = elapsed;
+            self.yields_until = Some(self.now.mono.saturating_add(self.election_timeout_ms()));
         }
     }
 

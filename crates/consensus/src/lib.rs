@@ -211,6 +211,9 @@ pub struct Group {
     applied: u64,
     /// A leader's `MsgTimeoutNow` that waits for committed entries to be applied.
     deferred_transfer: Option<Message>,
+    /// The monotonic time in ms at which this replica may campaign again, if it has yielded to a
+    /// rival in this term.
+    yields_until: Option<u64>,
     /// The latest time passed in by the caller.
     now: Now,
     writes: PendingWrites,
@@ -530,6 +533,7 @@ impl Group {
         let term_and_role = (raft.term, raft.state);
         raft.set_randomized_election_timeout(self.timeouts.at(term_and_role));
         if term_and_role != self.term_and_role {
+            self.yields_until.take_if(|_| term_and_role.0 != self.term_and_role.0);
             self.term_and_role = term_and_role;
             self.has_reached_leader |= term_and_role.1 == StateRole::Leader;
             self.wake();

@@ -77,6 +77,7 @@ impl Group {
             raft_emitted_index: applied,
             applied,
             deferred_transfer: None,
+            yields_until: None,
             now: Now { mono, ..Now::default() },
             writes: PendingWrites::default(),
             configurations: Configurations::new(members),

@@ -2,6 +2,7 @@
 //! than to find by simulation.
 
 mod moves;
+mod rivals;
 mod spare;
 
 use super::rules::broken;

@@ -133,10 +133,21 @@ fn resumed_former_leader_serves_no_stale_reads() {
     });
 }
 
-/// A short cut holds back the pre-votes of both followers, so that they arrive together.
 #[test]
 fn followers_that_campaign_together_do_not_split_the_vote() {
-    Setup::new().detects(Rule::CrossedPreVotesHaveOneWinner).run(|cluster| {
+    campaign_together(Setup::new(), ms(200));
+}
+
+/// A follower's next attempt to campaign is due before the responses to its last one arrive.
+#[test]
+fn vote_does_not_split_on_a_slow_link() {
+    campaign_together(Setup::new().timing(|timing| timing.latency = ms(30)), ms(350));
+}
+
+/// Holds back the pre-votes of both followers with a short cut, so that they arrive together. Expects
+/// new leaders within `limit`, which is too short for a second election.
+fn campaign_together(setup: Setup, limit: Duration) {
+    setup.detects(Rule::CrossedPreVotesHaveOneWinner).run(move |cluster| {
         let keys = cluster.keys_on(1, "tie", 10);
         cluster.wait_quiescent();
         cluster.pause(1);
@@ -146,7 +157,7 @@ fn followers_that_campaign_together_do_not_split_the_vote() {
         // Long enough for both followers to have their turns, but too short for a suspicion.
         cluster.advance(ms(350));
         cluster.heal();
-        cluster.advance(ms(200));
+        cluster.advance(limit);
         for key in keys {
             assert!(matches!(cluster.leader_of(&key, 2), Some(2 | 3)), "{key} has no new leader");
         }
