@@ -609,7 +609,9 @@ impl Handler<Wire> for Bucket {
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
         self.own = replication::own(self.core.eventual.has_replicas(), ctx);
-        self.worker = Some(WorkerState::new(wire.router, wire.index, self.setup.clone()));
+        let worker = WorkerState::new(wire.router, wire.index, self.setup.clone());
+        actix_rt::spawn(worker.clone().enforce_timeouts());
+        self.worker = Some(worker);
         self.log = wire.log;
         self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
     }

@@ -388,6 +388,7 @@ impl Session {
         })
         .await;
         entry.awaits_request.set(false);
+        entry.idle_since.set(None);
         let read = read?;
         // The allowance depends on the number of clients.
         if self.worker.setup.connected.load(Ordering::Relaxed) != self.executor.allowance.clients {

@@ -25,6 +25,7 @@ mod scripts;
 mod setup;
 mod slow;
 mod stats;
+mod timeouts;
 mod tracking;
 mod waker;
 mod workload;
@@ -256,26 +257,21 @@ impl WorkerState {
             && self.router.is_replicated(slot_map.partitions_of(table).last())
     }
 
-    /// Runs periodic maintenance: refreshes the cached time, ends expired pauses, wakes blocked
-    /// clients after a leader change, and closes clients that are idle, do not read or have not
-    /// logged in in time.
+    /// Runs periodic maintenance: refreshes the cached time, ends expired pauses, and wakes blocked
+    /// clients after a leader change.
     pub fn tick(&self) {
         self.clock.sync_anchor(self.setup.clock);
         let now = self.setup.steady();
         self.clock.set_now(now);
         self.pauses.expire(now);
         self.blocked.check_leaders();
-        self.logins.expire();
         self.audit.tick();
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();
         self.node.expire_hosts();
         self.pubsub.catch_up();
-        let idle = self.node.idle_timeout().as_millis() as u64;
-        let unread = self.node.limits().output_timeout.as_millis() as u64;
         self.outputs.memory.enforce();
-        self.clients.close_timed_out(now, idle, unread);
     }
 
     /// Handles a member to which there has been no link yet. It may change keys without notice.

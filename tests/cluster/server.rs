@@ -592,11 +592,8 @@ fn a_shorter_pause_does_not_end_a_longer_one() {
 fn idle_and_non_reading_clients_are_closed() {
     let cluster = Cluster::start_with("limits: { idle: 700ms, output_timeout: 700ms }\n");
     let key = cluster.key_on(1, "unread");
-    let set = format!("SET {key} {}", "x".repeat(1 << 20));
-    // The idle timeout applies to this client too, and a busy machine can delay its request.
-    eventually("the value is set", TIMEOUT, || {
-        (cluster.connect(1).call(&set) == "OK").then_some(())
-    });
+    let mut client = cluster.connect(1);
+    assert_eq!(client.call(&format!("SET {key} {}", "x".repeat(1 << 20))), "OK");
     let mut quiet = dial(cluster.ports(1).client);
     assert_eq!(read_to_end(&mut quiet), "");
     let mut unresponsive = dial(cluster.ports(1).client);

@@ -52,6 +52,7 @@ mod standby;
 mod survival;
 mod syncs;
 mod tables;
+mod timeouts;
 mod timestamps;
 mod tracking;
 mod traffic;

@@ -5,7 +5,6 @@ pub(super) mod client_memory;
 pub(super) mod output;
 
 use self::output::OutputBuffer;
-use super::clock::TICK;
 use super::login::{Login, UserAccount};
 use super::waker::BlockedWaker;
 use quorate_acl::user::User;
@@ -57,6 +56,9 @@ pub struct ClientEntry {
     /// Whether the Session is waiting for a request, as opposed to executing one. Only a waiting
     /// Session is subject to the idle timeout.
     pub awaits_request: Cell<bool>,
+    /// The time at which the client was first found idle. The Session clears this after each read.
+    /// It does not record the time itself, because its cached clock is stale after a stall.
+    pub idle_since: Cell<Option<Millis>>,
     /// Whether the Session is still executing a request that [`Clients::mark_requests`] has found.
     pub is_marked: Cell<bool>,
     /// See [`ClientEntry::set_parked`].
@@ -143,13 +145,12 @@ impl Clients {
         is_selected.map(|entry| entry.signal.kill()).count() as u64
     }
 
-    /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for
-    /// more than `unread` ms. An `idle` of 0 disables the idle timeout,
-    /// which never applies to monitors and subscribers.
-    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: u64) {
-        // The time of the last activity is only accurate to one tick.
-        let idle_max = idle + TICK.as_millis() as u64;
-        let since = |then: Millis| now.0.saturating_sub(then.0);
+    /// Closes the clients that, at the time `cutoff`, had been idle for `idle` ms or had left
+    /// replies unread for more than `unread` ms. An `idle` of 0 disables the idle timeout, which
+    /// never applies to monitors and subscribers. For a client that has become idle, or has read
+    /// some replies, the timeout starts `now`.
+    pub(super) fn close_timed_out(&self, now: Millis, cutoff: Millis, idle: u64, unread: u64) {
+        let since = |then: Millis| cutoff.0.saturating_sub(then.0);
         for entry in self.entries.borrow().values() {
             let info = entry.info.borrow();
             // A socket becomes writable only after a third of its buffer has drained, which takes
@@ -160,6 +161,11 @@ impl Clients {
                     entry.unread_since.set(Some(now));
                 }
             }
+            let is_idle = entry.awaits_request.get()
+                && entry.unread_since.get().is_none()
+                && !info.monitor
+                && !info.topics.any();
+            entry.idle_since.set(is_idle.then(|| entry.idle_since.get().unwrap_or(now)));
             if entry.unread_since.get().is_some_and(|then| since(then) > unread) {
                 log::warn!(
                     target: "session",
@@ -167,13 +173,7 @@ impl Clients {
                     info.id, info.address, unread
                 );
                 entry.signal.kill();
-            } else if idle > 0
-                && !info.monitor
-                && !info.topics.any()
-                && entry.awaits_request.get()
-                && entry.unread_since.get().is_none()
-                && since(info.active_at) > idle_max
-            {
+            } else if idle > 0 && entry.idle_since.get().is_some_and(|then| since(then) >= idle) {
                 log::debug!(target: "session", "closing client {}: idle timeout", info.id);
                 entry.signal.kill();
             }
@@ -189,6 +189,7 @@ impl Clients {
             unread_since: Cell::new(None),
             send_queue: Cell::new(None),
             awaits_request: Cell::new(false),
+            idle_since: Cell::new(None),
             is_marked: Cell::new(false),
             is_parked: Cell::new(false),
             signal: Signal::default(),

@@ -422,14 +422,14 @@ impl Logins {
         }
     }
 
-    /// Closes the clients that have not logged in in time.
-    pub(super) fn expire(&self) {
-        let (now, max_wait) = ((self.clock)().mono, self.limits.get().login.as_millis() as u64);
-        self.throttle.borrow_mut().expire(now);
+    /// Closes the clients whose time to log in had ended by the monotonic time `cutoff`.
+    pub(super) fn expire(&self, cutoff: u64) {
+        let max_wait = self.limits.get().login.as_millis() as u64;
+        self.throttle.borrow_mut().expire(cutoff);
         self.expendable
             .borrow()
             .iter()
-            .filter(|(_, since)| since.is_some_and(|since| now >= since + max_wait))
+            .filter(|(_, since)| since.is_some_and(|since| cutoff >= since + max_wait))
             .for_each(|(id, _)| self.close(*id));
     }
 }
