@@ -121,6 +121,25 @@ fn exit_status_reports_errors() {
 }
 
 #[test]
+#[ignore = "needs redis-cli: run .ci/run processes"]
+fn no_command_runs_in_another_table_than_the_chosen_one() {
+    let cluster = Cluster::start();
+    let port = cluster.ports(1).client;
+    for (args, input) in [(&["-n", "99", "echo", "ran"][..], None), (&["-n", "99"], Some(LINES))] {
+        let [_, ours] = run_both_clients(port, args, input.map(str::as_bytes));
+        assert_eq!((ours.status.code(), &ours.stdout[..]), (Some(1), &b""[..]));
+        assert!(String::from_utf8_lossy(&ours.stderr).contains("SELECT 99 failed"), "{ours:?}");
+    }
+}
+
+#[test]
+fn url_in_place_of_the_host_is_not_printed() {
+    let [_, ours] = run_both_clients(free_port(), &["-h", "redis://:secret@host", "ping"], None);
+    assert_eq!(ours.status.code(), Some(2));
+    assert!(!String::from_utf8_lossy(&ours.stderr).contains("secret"), "{ours:?}");
+}
+
+#[test]
 fn reports_a_refused_connection() {
     let port = free_port();
     let [_, ours] = run_both_clients(port, &["ping"], None);

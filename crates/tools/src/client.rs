@@ -92,6 +92,10 @@ impl ShellOptions {
         if self.argv.first().is_some_and(|word| word.to_string_lossy().contains("://")) {
             return Err("a URL is not a command: pass it with -u".into());
         }
+        // An error about this host would print the URL's password.
+        if self.host.as_ref().is_some_and(|host| host.contains(['/', '@'])) {
+            return Err("-h takes only a host: pass a URL with -u".into());
+        }
         if self.pass.is_some() && !self.no_auth_warning {
             output::eprint_line("warning: other users can see -a: set QUORATE_PASSWORD instead");
         }

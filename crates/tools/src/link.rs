@@ -111,9 +111,14 @@ impl Link {
         alive
     }
 
+    /// Closes the connection, if there is one.
+    pub(crate) fn disconnect(&mut self) {
+        self.stream = None;
+    }
+
     /// Connects and logs in, replacing any existing connection.
     pub(crate) fn connect(&mut self) -> Result<(), LinkError> {
-        self.stream = None;
+        self.disconnect();
         self.input.clear();
         self.reader = ReplyReader::new();
         let dialled =

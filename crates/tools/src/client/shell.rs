@@ -95,7 +95,8 @@ impl Shell {
         }
     }
 
-    /// Connects, then selects the protocol version and the table.
+    /// Connects, then selects the protocol version and the table. Unlike redis-cli, this
+    /// disconnects if the server refuses either: `-n 16 FLUSHDB` must not flush table 0.
     fn handshake(&mut self) -> Result<(), LinkError> {
         self.link.connect()?;
         let hello = ["HELLO".into(), "3".into()];
@@ -105,8 +106,9 @@ impl Shell {
             let request: Vec<Vec<u8>> = args.iter().map(|arg| arg.clone().into()).collect();
             self.link.send(&request)?;
             if let Value::Error(text) = self.link.receive()? {
-                output::eprint_line(&format!("{} failed: {text}", args.join(" ")));
-                self.failed = true;
+                let error = io::Error::other(format!("{} failed: {text}", args.join(" ")));
+                self.link.disconnect();
+                return Err(LinkError::Connect(self.link.address(), error));
             }
         }
         Ok(())
