@@ -127,24 +127,27 @@ fn node_starts_on_a_full_disk_or_waits_for_space() {
         return;
     };
     cluster.start_all();
-    let value = "x".repeat(100_000);
-    let fill = |cluster: &mut Cluster| {
-        let mut client = cluster.connect(3);
-        eventually("node 1 is full", TIMEOUT, || {
-            let reply = client.call(&format!("SET filler {value}"));
-            assert!(reply == "OK" || reply.starts_with('-'), "{reply}");
-            cluster.process(1).exit_status()
-        });
-        let line = end(cluster, 1);
-        assert!(line.contains("not enough disk space") && line.contains("stopping"), "{line}");
-    };
     cluster.kill(1);
-    // Another program fills the disk.
-    std::fs::write(cluster.data(1).join("other"), vec![1; 20 << 20]).unwrap_err();
+    // Another program takes all free space.
+    let mut other = fs::File::create(cluster.data(1).join("other")).unwrap();
+    let mut fill = || std::io::copy(&mut std::io::repeat(1), &mut other).unwrap_err();
+    fill();
     cluster.spawn(1);
     cluster.wait_ready(1);
     cluster.wait_log(1, &["not enough disk space", "starting with the reserved disk space"]);
-    fill(&mut cluster);
+
+    let (mut client, set) = (cluster.connect(3), format!("SET filler {}", "x".repeat(100_000)));
+    eventually("the value is set", TIMEOUT, || (client.call(&set) == "OK").then_some(()));
+    eventually("node 1 is full", TIMEOUT, || {
+        // Writes alone may never fill the disk, because snapshots free the log as it grows.
+        fill();
+        let reply = client.call(&set);
+        assert!(reply == "OK" || reply.starts_with('-'), "{reply}");
+        cluster.process(1).exit_status()
+    });
+    let line = end(&mut cluster, 1);
+    assert!(line.contains("not enough disk space") && line.contains("stopping"), "{line}");
+    fill();
 
     cluster.spawn(1);
     cluster.wait_log(1, &["not enough disk space", "waiting for free disk space"]);
