@@ -16,7 +16,7 @@ step_unit() { cargo_test --lib --test tidy --test fuzz_corpus -- --quiet; }
 # Whole clusters in simulated time.
 step_scenarios() {
     yield_cpu
-    scenario_test -- --quiet --skip history:: "${slow_scenarios[@]/#/--skip=}"
+    scenario_test -- --quiet --skip history::
 }
 
 # Real processes.

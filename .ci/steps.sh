@@ -16,18 +16,16 @@ export PROPTEST_RNG_SEED=1
 # shellcheck disable=SC2034
 basic_process_tests=(binary:: durability:: standalone::)
 
-# The process tests and the scenarios that belong to .ci/extended, because they compute for a long time.
+# The process tests that belong to .ci/extended, because they compute for a long time. Slow scenarios and
+# unit tests are marked with `#[ignore]`, which for a process test means that it needs another program.
 # shellcheck disable=SC2034
 slow_process_tests=(
     a_script_that_fails_on_every_guess two_redis_servers_agree replies_match_redis_during_splits
     every_write_command_of_every_server redis_cluster_is_followed_shard_by_shard
     clients_that_hold_too_much request_that_needs_too_much_memory scattered_members_can_be_removed
     large_message_is_stored_once replies_that_combine_many_parts many_large_replies_break_no_link
-)
-# shellcheck disable=SC2034
-slow_scenarios=(
-    archive::{dead_eventual_replica_,retention_deletes_old_,archive_starts_from_snapshots_}
-    archive::{damaged_segment_hides_,idle_cluster_sends_few_,long_outage_blocks_,parent_deleted_during_}
+    chat_loses_no_messages_under_faults clients_catch_up_correctly_after_long_gaps random_acl_rules_match_redis
+    servers_that_refuse_psync_are_copied browser_pages_through_keys_and_values selection_expiry_lag_and_failures
 )
 
 # Every command selects the whole workspace, so that all of them share one build of the dependencies.

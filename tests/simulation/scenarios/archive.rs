@@ -54,6 +54,7 @@ fn query_at(cluster: &Cluster, moment: &str, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn flush_is_undone_with_every_write_before_it() {
     on_both_layouts(|cluster| {
         let flushes: [(&str, &[&str]); 4] = [
@@ -100,6 +101,7 @@ fn flush_is_undone_with_every_write_before_it() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn flush_before_the_first_cut_is_undone() {
     Setup::new().with(ARCHIVE).with("process_memory: 1GiB").unstarted().run(|cluster| {
         with_store(|store| store.is_down = true);
@@ -116,6 +118,7 @@ fn flush_before_the_first_cut_is_undone() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn entries_that_are_lost_before_the_first_cut_are_reported() {
     let setup = Setup::new().with(ARCHIVE).with("partitions: 1").with("process_memory: 256MiB");
     setup.unstarted().run(|cluster| {
@@ -169,6 +172,7 @@ fn lost_site_is_restored_and_the_new_cluster_cannot_write_to_the_archive() {
 /// The store is down during the changes, so no partition but the last ones ever gets a snapshot
 /// into it.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn moments_amid_splits_and_merges_have_all_keys() {
     for is_down in [false, true] {
         Setup::elastic().with(ARCHIVE).run(|cluster| {
@@ -191,6 +195,7 @@ fn moments_amid_splits_and_merges_have_all_keys() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
     Setup::elastic().with(ARCHIVE).detects(Rule::CutsExcludeFormerPartitions).run(|cluster| {
         cluster.admin("partitions split 0");
@@ -213,6 +218,7 @@ fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn failovers_and_a_full_restart_lose_no_entry() {
     on_both_layouts(|cluster| {
         for id in 1..=3 {
@@ -236,6 +242,7 @@ fn failovers_and_a_full_restart_lose_no_entry() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn only_follower_with_the_entries_may_be_briefly_unreachable() {
     Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
         archived(cluster);
@@ -262,6 +269,7 @@ fn only_follower_with_the_entries_may_be_briefly_unreachable() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn long_outage_blocks_no_write_and_leaves_a_gap() {
     Setup::new().with(ARCHIVE).with("partitions: 1").with("process_memory: 256MiB").run(
         |cluster| {
@@ -289,6 +297,7 @@ fn long_outage_blocks_no_write_and_leaves_a_gap() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn retention_deletes_old_objects_and_keeps_the_snapshots_that_later_cuts_need() {
     Setup::new().with("archive: { url: a, retention: 20s }").with("partitions: 3").run(|cluster| {
         write_filler(cluster, 30, 10);
@@ -308,6 +317,7 @@ fn retention_deletes_old_objects_and_keeps_the_snapshots_that_later_cuts_need() 
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn idle_cluster_sends_few_requests_and_a_wrong_date_deletes_nothing() {
     Setup::new().with("archive: { url: a, retention: 12m }").with("partitions: 3").run(|cluster| {
         let moments = [1, 2].map(|n| {
@@ -330,6 +340,7 @@ fn idle_cluster_sends_few_requests_and_a_wrong_date_deletes_nothing() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn lost_object_is_named_with_the_last_restorable_time() {
     Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let write = || {
@@ -359,6 +370,7 @@ fn lost_object_is_named_with_the_last_restorable_time() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn selected_and_expired_keys_are_restored_on_request() {
     Setup::new().with(ARCHIVE).with("partitions: 2").run(|cluster| {
         cluster.connect(1).pipeline(&["SET user:1 x EX 10", "SET user:2 y", "SET other z"]);
@@ -373,6 +385,7 @@ fn selected_and_expired_keys_are_restored_on_request() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn archive_starts_from_snapshots_under_transactions_and_leaves_out_caches() {
     Setup::new()
         .with("partitions: 3")
@@ -400,6 +413,7 @@ fn archive_starts_from_snapshots_under_transactions_and_leaves_out_caches() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn missing_objects_cause_new_snapshots_and_no_loss_of_history() {
     Setup::new().with("archive: { url: a, retention: 80s }").with("partitions: 1").run(|cluster| {
         let moments = [(); 3].map(|()| {
@@ -419,6 +433,7 @@ fn missing_objects_cause_new_snapshots_and_no_loss_of_history() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn dead_eventual_replica_neither_stands_in_for_newer_ones_nor_stops_retention() {
     let table = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 1 }]\npartitions: 1\nprocess_memory: 256MiB";
     Setup::new().with("archive: { url: a, retention: 40s }").with(table).run(|cluster| {
@@ -474,6 +489,7 @@ fn power_loss_just_after_the_first_cut_does_not_lock_the_cluster_out() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn damaged_segment_hides_no_later_landmark() {
     Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let last = || fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64 - 1;
@@ -529,6 +545,7 @@ fn import_is_a_landmark_and_a_restore_resumes_only_at_a_fixed_moment() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn download_that_breaks_at_any_object_fails_the_restore() {
     Setup::new().with("archive: { url: a, retention: 20s }").with("partitions: 3").run(|cluster| {
         // With this retention, the newest cut needs snapshots as well as segments.

@@ -27,6 +27,7 @@ fn numbers(reply: &str) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn mset_is_never_partially_visible() {
     Setup::new().run(|cluster| {
         let keys = [1, 2, 3].map(|id| cluster.keys_on(id, "whole", 2)).concat();
@@ -81,6 +82,7 @@ fn exactly_one_concurrent_msetnx_succeeds() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn pipeline_takes_effect_and_is_answered_in_order() {
     Setup::new().run(|cluster| {
         let [a, b, c] = [1, 2, 3].map(|id| cluster.key_on(id, "order"));
@@ -149,6 +151,7 @@ fn increments_survive_transactions_on_their_key() {
 /// Small transactions share a commit. One with a reply of 150 MB, which exceeds the limit of a
 /// single command, must not fail the others.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn batched_transactions_have_separate_reply_limits() {
     Setup::new().run(|cluster| {
         let (mut client, value) = (cluster.connect(1), "v".repeat(300_000));

@@ -68,6 +68,7 @@ fn each_action_is_recorded_with_its_user_and_without_secrets() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn acknowledged_action_keeps_its_record_when_its_node_is_lost_at_once() {
     Setup::new().with("archive: { url: a }").run(|cluster| {
         for (id, command) in [(1, "FLUSHALL"), (2, "EVAL redis.call('flushall') 0")] {
@@ -87,6 +88,7 @@ fn acknowledged_action_keeps_its_record_when_its_node_is_lost_at_once() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn action_is_not_acknowledged_until_it_is_recorded() {
     Setup::new().run(|cluster| {
         let (mut client, mut monitor) = (cluster.connect(1), cluster.connect(1));
@@ -135,6 +137,7 @@ fn killed_client_leaves_a_record() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn flood_of_refusals_is_counted_in_few_records() {
     Setup::new().run(|cluster| {
         assert_eq!(cluster.call(1, "ACL SETUSER guest on >pw ~public +get"), "OK");

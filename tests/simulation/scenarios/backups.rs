@@ -173,6 +173,7 @@ fn total_money(cluster: &Cluster) -> i64 {
 
 /// The backup has more data than fits in one reply.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn backup_under_writes_is_consistent() {
     setup().run(|cluster| {
         write_filler(cluster, 200, 10_000);
@@ -292,6 +293,7 @@ fn invalid_backup_commands_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn restore_checks_percentages_and_key_lengths_before_it_deletes() {
     setup().run(|cluster| {
         let (_dir, path) = backup_path();
@@ -309,6 +311,7 @@ fn restore_checks_percentages_and_key_lengths_before_it_deletes() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn restore_checks_the_disk_space_before_it_deletes() {
     setup().run(|cluster| {
         let (_dir, path) = backup_path();
@@ -328,6 +331,7 @@ fn restore_checks_the_disk_space_before_it_deletes() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn restore_checks_the_memory_before_it_deletes_and_reports_evictions() {
     setup().run(|cluster| {
         let (_dir, path) = backup_path();
@@ -389,6 +393,7 @@ fn restore_does_not_underestimate_the_memory_of_an_eventual_table() {
 /// The backup has a file for each replica. Each node has written a third of the 3 MB while it was
 /// cut off, so no file has all keys.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn restore_checks_the_memory_of_merged_eventual_replicas() {
     let table = "tables: [{ index: 1, mode: eventual, replicas: 3, write: 1 }]";
     Setup::new().with("partitions: 1").with(table).run(|cluster| {

@@ -182,6 +182,7 @@ fn disconnected_client_pops_nothing() {
 /// The end of the stream follows all pipelined bytes, so the node must read them to detect the
 /// disconnect. The 8 MiB exceed the socket's buffer.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn disconnected_client_with_buffered_input_pops_nothing() {
     Setup::new().run(|cluster| {
         let mut client = block(cluster, 2, "BLPOP jobs 0");

@@ -67,6 +67,7 @@ fn leave_node_3_behind(cluster: &Cluster, round: usize) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn log_stays_short_under_sustained_writes_and_restart_loses_nothing() {
     const ROUNDS: usize = 8 * SNAPSHOT_AFTER / (KEYS * VALUE);
     compacting().run(|cluster| {
@@ -89,6 +90,7 @@ fn log_stays_short_under_sustained_writes_and_restart_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
     const BUSY: u16 = 0;
     const PINNING: u16 = 1;
@@ -225,6 +227,7 @@ fn node_that_dies_while_it_makes_snapshots_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn node_that_dies_while_it_receives_snapshots_catches_up_later() {
     compacting().run(|cluster| {
         write(cluster, 1, 0..KEYS, 0);

@@ -222,6 +222,7 @@ fn no_key_stays_locked_after_a_node_with_a_clock_ahead_dies() {
 
 /// A machine without a hardware clock may start with any time in the past.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn node_that_restarts_with_its_clock_behind_serves() {
     Setup::new().run(|cluster| {
         let keys = cluster.keys_everywhere("behind");

@@ -270,6 +270,7 @@ fn late_request_to_decide_does_not_commit_an_aborted_attempt() {
 /// After the reconnection, that request races with the primary's own outcome, and wins about every
 /// second time. The story therefore repeats.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn repeated_request_to_decide_gets_the_first_decision() {
     by_decision().detects(Rule::FirstDecisionIsFinal).run(|cluster| {
         let [a, b, _] = keys(cluster);

@@ -72,6 +72,7 @@ fn cluster_port_reports_where_keys_are() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn no_command_overtakes_a_redirected_one() {
     Setup::new().run(|cluster| {
         let (own, other) = (cluster.key_on(1, "own"), cluster.key_on(2, "other"));

@@ -83,6 +83,7 @@ fn node_that_lost_its_disk_rejoins_with_a_new_generation() {
 /// Two replicas stay intact throughout. They form a majority at every stage of the third replica's
 /// replacement.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn partitions_stay_available_through_repeated_disk_loss() {
     Setup::new().with("partitions: 6").run(|cluster| {
         let writers = cluster.start_writers(&[1, 2, 3]);
@@ -163,6 +164,7 @@ fn fill_disk(cluster: &Cluster, id: u16) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn full_disk_stops_a_node_and_loses_nothing() {
     Setup::new().with("partitions: 6").run(|cluster| {
         let writers = cluster.start_writers(&[1, 2, 3]);
@@ -220,6 +222,7 @@ fn node_stores_the_map_in_the_reserved_space_or_exits() {
 
 /// The new node has no replica, so its log never notices the disk.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn node_stores_the_users_in_the_reserved_space_or_exits() {
     Setup::elastic().run(|cluster| {
         let id = cluster.join(1);

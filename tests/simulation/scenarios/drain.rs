@@ -18,6 +18,7 @@ pub fn pause_with(cluster: &Cluster, requests: &[&str]) -> (Client, Client) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn drain_moves_leaders_and_clients_but_protects_the_quorum() {
     Setup::new().run(|cluster| {
         let mut client = cluster.connect(1);

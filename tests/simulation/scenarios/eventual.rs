@@ -123,6 +123,7 @@ fn wait_for_records(cluster: &Cluster, ids: &[u16], count: u64) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn both_sides_of_a_network_partition_accept_writes() {
     Setup::new().class(EVENTUAL).run(|cluster| {
         let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));

@@ -104,6 +104,7 @@ fn hits(cluster: &Cluster, id: u16, keys: &[String], latest: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn keys_of_a_failed_node_become_misses_and_never_return() {
     let table = "tables: [{ index: 1, replicas: 1, durability: none, failover: true }]";
     Setup::new().with("partitions: 3").with(table).run(|cluster| {
@@ -148,6 +149,7 @@ fn keys_of_a_failed_node_become_misses_and_never_return() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn cache_makes_room_for_one_partition_in_all_the_others() {
     for nodes in [1, 3] {
         Setup::new().nodes(nodes).with("threads: 4").with("partitions: 12").run(|cluster| {

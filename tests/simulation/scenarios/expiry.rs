@@ -20,6 +20,7 @@ fn both_exist(client: &mut Client, [a, b]: [&str; 2], way: usize) -> bool {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn keys_expire_together_despite_clock_skew() {
     for ahead_ms in [20, 60_000] {
         Setup::new().unstarted().run(|cluster| {

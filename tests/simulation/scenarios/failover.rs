@@ -17,6 +17,7 @@ const PAST_THE_LINK_TIMEOUT: Duration = ms(3_200);
 const OBSERVATION: Duration = ms(2_500);
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn acknowledged_writes_survive_kills() {
     Setup::new().run(|cluster| {
         let writers = cluster.start_writers(&[1, 2, 3]);
@@ -47,6 +48,7 @@ fn acknowledged_writes_survive_pauses() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn acknowledged_writes_survive_killing_all_nodes() {
     Setup::new().run(|cluster| {
         let writers = cluster.start_writers(&[1, 2, 3]);
@@ -76,6 +78,7 @@ fn acknowledged_writes_survive_a_shutdown_of_all_nodes() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn acknowledged_writes_survive_network_partitions() {
     Setup::new().run(|cluster| {
         let writers = cluster.start_writers(&[1, 2, 3]);
@@ -255,6 +258,7 @@ fn assert_interruption(setup: Setup, limit: Duration, inject: fn(&Cluster, u16))
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_a_leader_is_killed() {
     assert_interruption(Setup::new(), FAILOVER, Cluster::kill);
 }
@@ -271,11 +275,13 @@ fn writes_resume_in_a_second_after_a_leader_is_paused() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_a_leader_is_isolated() {
     assert_interruption(Setup::new(), FAILOVER, |cluster, leader| cluster.isolate(&[leader]));
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_a_leaders_inbound_links_are_cut() {
     assert_interruption(Setup::new(), FAILOVER, |cluster, leader| {
         peers(leader).for_each(|peer| cluster.cut_one_way(peer, leader));
@@ -283,6 +289,7 @@ fn writes_resume_in_a_second_after_a_leaders_inbound_links_are_cut() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_a_leaders_outbound_links_are_cut() {
     assert_interruption(Setup::new(), FAILOVER, |cluster, leader| {
         peers(leader).for_each(|peer| cluster.cut_one_way(leader, peer));
@@ -290,6 +297,7 @@ fn writes_resume_in_a_second_after_a_leaders_outbound_links_are_cut() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_a_leaders_data_connections_stall() {
     assert_interruption(Setup::new(), FAILOVER, |cluster, leader| {
         peers(leader).for_each(|peer| cluster.stall(leader, peer, LinkKind::Data));
@@ -297,6 +305,7 @@ fn writes_resume_in_a_second_after_a_leaders_data_connections_stall() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn writes_resume_in_a_second_after_five_nodes_split_two_to_three() {
     let setup = Setup::new().nodes(5).with("partitions: 10");
     let setup = setup.class("{ mode: strong, replicas: 5, durability: sync }");
@@ -308,6 +317,7 @@ fn writes_resume_in_a_second_after_five_nodes_split_two_to_three() {
 /// TCP retransmits a lost packet after 200 ms, and after another 400 ms if it is lost again. Until
 /// then it holds back all later bytes. Here each path loses a tenth of the writer's packets.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn packet_loss_interrupts_writes_for_at_most_three_seconds() {
     assert_interruption(Setup::new(), seconds(3), |cluster, _| {
         for (from, to) in (1..=3).flat_map(|from| peers(from).map(move |to| (from, to))) {

@@ -47,6 +47,7 @@ fn no_node_serves_until_all_nodes_have_joined() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn cluster_forms_promptly_after_the_last_node_starts() {
     for order in [[3, 2, 1], [2, 3, 1], [1, 3, 2]] {
         Setup::new().unstarted().run(|cluster| {
@@ -71,6 +72,7 @@ fn single_node_cluster_forms_immediately() {
 /// The power fails before the nodes with slow disks have recorded that the cluster is formed. They
 /// have announced readiness but have made no promises as replicas, so they keep their replicas.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn power_failure_during_formation_is_not_treated_as_disk_loss() {
     for (fast, slow, is_recorded) in [(1, &[2, 3][..], true), (2, &[1], true), (1, &[2, 3], false)]
     {

@@ -3,6 +3,7 @@
 use crate::scripted::{Setup, ms};
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn sort_pattern_reads_the_table_that_was_swapped_in() {
     for partitions in [1, 60] {
         for first in ["PING", "WATCH s1", "WATCH w2"] {

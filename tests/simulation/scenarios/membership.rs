@@ -97,6 +97,7 @@ pub fn few_partitions() -> Setup {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn clients_see_no_errors_while_nodes_join_and_leave() {
     Setup::new().run(|cluster| {
         fill(cluster, 1, 0);
@@ -139,6 +140,7 @@ fn cluster_survives_the_loss_of_a_zone_and_keeps_its_third_zone() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn commands_name_a_missing_node_instead_of_waiting_for_it() {
     few_partitions().nodes(4).run(|cluster| {
         cluster.kill(3);
@@ -314,6 +316,7 @@ fn cluster_shrinks_to_one_node_only_with_force() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn member_returns_after_all_its_peers_were_replaced() {
     few_partitions().with("moves: { rebuild_after: 2s }").run(|cluster| {
         fill(cluster, 1, 0);
@@ -408,6 +411,7 @@ fn restart_during_a_move(cluster: &Cluster, id: u16, observer: u16) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn one_node_grows_to_seven_and_shrinks_to_three_others_while_nodes_are_killed() {
     Setup::new().nodes(1).with("partitions: 7").run(|cluster| {
         (2..=7).for_each(|id| drop(cluster.machine(id)));

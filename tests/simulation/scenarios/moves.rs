@@ -104,6 +104,7 @@ fn moved_partition_does_not_return_from_the_shared_log() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn moves_can_be_paused_cancelled_and_resumed() {
     few_partitions().run(|cluster| {
         fill_with_large_values(cluster);
@@ -144,6 +145,7 @@ fn moves_finish_under_heavy_writes() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn eventual_and_in_memory_tables_move_without_errors() {
     few_partitions().with(MIXED_TABLES).run(|cluster| {
         (1..=4).for_each(|table| fill(cluster, 1, table));
@@ -306,11 +308,13 @@ fn check_refills(durability: &str, restarts: &[(&[u16], bool)]) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn status_waits_for_the_refill_of_an_eventual_table_in_memory() {
     check_refills("none", &[(&[2, 3], false), (&[2], true)]);
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn status_waits_for_the_refill_of_a_durable_eventual_table() {
     check_refills("sync", &[(&[2], true), (&[3], true)]);
 }

@@ -112,6 +112,7 @@ fn broken_link_leaves_no_keys_locked_for_a_third_node() {
 /// Node 1 leads one participant. The other participant gets a new leader to which node 1 has no
 /// link.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
     for old_leader_dies in [false, true] {
         Setup::new().nodes(5).with("partitions: 5").run(|cluster| {

@@ -99,6 +99,7 @@ fn status_reports_full_tables_but_not_a_full_cache() {
 /// Node 2 forgets the transfer in its restart and returns the partition to node 1, which remembers
 /// it.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn leadership_settles_when_nodes_disagree_about_a_transfer() {
     Setup::new().with("partitions: 1").run(|cluster| {
         cluster.admin("transfer-leader 0 2");

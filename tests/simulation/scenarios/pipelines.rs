@@ -30,6 +30,7 @@ fn random_commands(rng: &mut Rng) -> Vec<String> {
 
 /// Compares pipelines on all nodes with the same commands, sent one at a time on separate keys.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn pipelined_transactions_match_sequential_execution() {
     Setup::new().run(|cluster| {
         let running = Rc::new(());

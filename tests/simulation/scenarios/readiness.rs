@@ -63,6 +63,7 @@ fn nodes_stay_ready_while_their_replicas_leave() {
 
 /// Node 1 does not know the leader, which has replaced a replica since node 1 was cut off.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn diverged_replica_is_rebuilt_by_a_leader_that_it_does_not_know() {
     let setup = Setup::new().nodes(5).class("{ replicas: 5, durability: interval }");
     setup.with("partitions: 5").run(|cluster| {
@@ -150,6 +151,7 @@ fn nearly_full_disks_reject_growth_but_not_reads_or_deletions() {
 /// The only partition has no snapshot yet, and its first one needs more than the alarm's usual
 /// margin.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn deleting_keys_ends_a_disk_alarm() {
     Setup::elastic().nodes(1).with("partitions: 1").run(|cluster| {
         cluster.set_free_space(1, 70 << 20);
@@ -168,6 +170,7 @@ fn deleting_keys_ends_a_disk_alarm() {
 /// The disk has room for the next snapshot and for a short log, but not for a log as large as the
 /// data.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn overwrites_of_a_large_partition_raise_no_disk_alarm() {
     Setup::elastic().nodes(1).with("partitions: 1\nreplication: { segment: 1MiB }").run(
         |cluster| {

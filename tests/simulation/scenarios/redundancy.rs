@@ -84,6 +84,7 @@ fn growth_from_one_node_survives_a_lost_disk_before_the_third_node_joins() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn new_table_survives_the_loss_of_a_disk_at_any_step() {
     for delay in [100, 300, 600, 1_000, 1_500, 2_500] {
         few_partitions().run(|cluster| {

@@ -62,6 +62,7 @@ fn config_set_reaches_every_node_and_survives_restarts() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn node_receives_the_settings_that_changed_while_it_was_down() {
     with_overrides(|cluster, _| {
         cluster.kill(3);

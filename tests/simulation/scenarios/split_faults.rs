@@ -81,6 +81,7 @@ fn late_seal_of_a_cancelled_merge_fails_and_the_merge_can_be_repeated() {
 
 /// The seal is a transaction, so it can also fail at the steps of the commit protocol.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn merge_commits_or_is_cancelled_after_a_crash_at_any_step() {
     let in_commit = [
         (1, Point::PrepareSent),
@@ -110,6 +111,7 @@ fn merge_commits_or_is_cancelled_after_a_crash_at_any_step() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn power_loss_of_all_nodes_after_the_seal_loses_nothing() {
     for (is_merge, delay) in [false, true]
         .into_iter()
@@ -152,6 +154,7 @@ fn sealed_parent_keeps_its_files_until_the_children_have_snapshots() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn replica_that_missed_the_seal_catches_up_by_snapshots_despite_crashes() {
     let setup = Setup::elastic().with("replication: { segment: 1MiB, retain: 64KiB }");
     for delay in [0, 10, 30, 100, 400] {
@@ -262,6 +265,7 @@ fn write_whose_reply_is_lost_across_a_split_runs_once() {
 
 /// The participant on node 4 returns long after the primary has split, and asks for the outcome.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn transaction_that_committed_before_a_split_is_not_aborted_afterwards() {
     let tables = "tables: [{ index: 1, replicas: 1, placement: single, partitions: 4 }]";
     Setup::elastic().nodes(4).with(tables).detects(Rule::SealedPartitionsKeepOutcomes).run(
@@ -299,6 +303,7 @@ fn transaction_that_committed_before_a_split_is_not_aborted_afterwards() {
 
 /// The survivor has both seals, only that of the half which it leads, or none.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn unsafe_recovery_in_the_middle_of_a_merge_keeps_all_keys() {
     for (survivor, cuts) in [(3, &[][..]), (3, &[(2, 3)]), (2, &[(3, 2)]), (3, &[(1, 3), (2, 3)])] {
         for delay in [0, 200] {
@@ -381,6 +386,7 @@ fn status_counts_the_replicas_of_a_sealed_catalog() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn series_of_splits_does_not_extend_the_wait_for_a_lost_partition() {
     Setup::elastic()
         .nodes(4)

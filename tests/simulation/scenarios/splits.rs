@@ -74,6 +74,7 @@ fn start_traffic(
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn clients_get_no_error_during_splits_and_merges() {
     Setup::elastic().nodes(4).detects(Rule::SealedPartitionsReject).run(|cluster| {
         let keys: Vec<String> = (0..6).map(|number| format!("pair:{number}")).collect();
@@ -153,6 +154,7 @@ fn cluster_clients_are_redirected_to_the_leaders_of_the_children() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn apply_changes_a_fixed_count_online() {
     Setup::elastic().nodes(5).run(|cluster| {
         let (keys, writers) = (fill(cluster, 200, 1), cluster.start_writers(&[5]));
@@ -189,6 +191,7 @@ fn invalid_requests_change_nothing() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn import_splits_a_table_and_transactions_merge_it_again() {
     Setup::elastic().with("splits: { cpu_percent: 6, merge_after: 10s }").run(|cluster| {
         cluster.admin("partitions pause");
@@ -213,6 +216,7 @@ fn import_splits_a_table_and_transactions_merge_it_again() {
 
 /// If a slowdown looked like a lack of load, merges would slow the cluster down further.
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn lull_merges_nothing() {
     Setup::elastic().with("splits: { merge_after: 1s }").run(|cluster| {
         split(cluster);
@@ -222,6 +226,7 @@ fn lull_merges_nothing() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn large_table_spreads_over_new_nodes_while_a_placement_stays_whole() {
     let settings = "splits: { spread_above: 1MiB }\ntables: [{ index: 1, placement: queue }]";
     Setup::elastic().with(settings).run(|cluster| {

@@ -179,6 +179,7 @@ fn assert_equal(primary: &Site<'_>, standby: &Site<'_>) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn standby_with_other_partitions_reaches_the_same_state() {
     for (from, to) in [(1, 1), (1, 5), (4, 1), (3, 7)] {
         Setup::new().with(ARCHIVE).with(&format!("partitions: {from}")).run(|cluster| {
@@ -205,6 +206,7 @@ fn standby_with_other_partitions_reaches_the_same_state() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn both_sites_split_and_merge_without_another_load() {
     Setup::elastic().with(ARCHIVE).run(|cluster| {
         let (primary, mut rng, mut client) = (Site::first(cluster), seeded(), cluster.connect(2));
@@ -257,6 +259,7 @@ fn standby_loads_a_cut_in_which_only_some_children_have_snapshots() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn reads_are_consistent_and_writes_apply_once_under_faults() {
     for from in [1, 3] {
         let setup = Setup::new().with(ARCHIVE).with(&format!("partitions: {from}"));
@@ -304,6 +307,7 @@ fn reads_are_consistent_and_writes_apply_once_under_faults() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn paused_follower_repeats_no_batch() {
     Setup::new()
         .nodes(1)
@@ -332,6 +336,7 @@ fn paused_follower_repeats_no_batch() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn switchover_and_back_loses_nothing() {
     let tables = |replicas| {
         format!(
@@ -443,6 +448,7 @@ fn write_that_has_passed_its_session_cannot_follow_the_last_cut() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn old_primary_stops_accepting_writes_and_keeps_its_data() {
     for fate in ["killed", "idle", "forced"] {
         Setup::new().with(ARCHIVE).with("partitions: 2").run(|cluster| {
@@ -571,6 +577,7 @@ fn wrong_setting_deletes_no_data_and_a_demotion_can_be_cancelled() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn tables_move_in_both_directions_between_two_cuts() {
     let apart = |table| {
         format!(
@@ -656,6 +663,7 @@ fn demotion_waits_for_the_snapshots_after_a_table_has_moved() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn child_is_archived_before_the_seal_of_its_parent() {
     Setup::elastic().with(ARCHIVE).with("process_memory: 1GiB").run(|cluster| {
         let primary = Site::first(cluster);
@@ -735,6 +743,7 @@ fn small_standby_stops_before_copies_fill_it() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
     for cancel in ["promote --timeout 3s", "promote --force"] {
         Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {

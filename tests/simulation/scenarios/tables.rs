@@ -69,6 +69,7 @@ fn begin_unchecked_change(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn tables_are_added_and_dropped_while_other_clients_see_no_errors() {
     few_partitions().run(|cluster| {
         fill(cluster, 1, 0);
@@ -262,6 +263,7 @@ fn apply_changes_all_nodes_if_one_already_runs_with_the_new_file() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn changed_tables_outlive_restarts_lost_disks_and_old_files() {
     few_partitions().run(|cluster| {
         cluster.set_yaml_of(1, &cluster.yaml());

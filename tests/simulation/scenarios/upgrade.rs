@@ -52,6 +52,7 @@ fn assert_intact(cluster: &Cluster, version: u32) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn drained_nodes_upgrade_one_by_one_without_errors() {
     on_old_release(|cluster| {
         for id in 1..=3 {
@@ -78,6 +79,7 @@ fn drained_nodes_upgrade_one_by_one_without_errors() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn nodes_roll_back_until_the_upgrade_is_finalized() {
     on_old_release(|cluster| {
         (1..=3).for_each(|id| under_load(cluster, id, || restart(cluster, id, NEW)));
@@ -89,6 +91,7 @@ fn nodes_roll_back_until_the_upgrade_is_finalized() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn finalize_is_refused_while_a_node_is_old() {
     on_old_release(|cluster| {
         (1..=2).for_each(|id| under_load(cluster, id, || restart(cluster, id, NEW)));

@@ -691,6 +691,7 @@ fn removed_id_is_never_reused() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn planner_converges_for_200_nodes_and_4096_partitions() {
     let mut map = Model::new((1..=99).map(zoned), 4096, 3).map;
     map.members

@@ -152,6 +152,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: run .ci/extended exhaustive"]
     fn replicas_with_different_thresholds_agree(
         commands in prop::collection::vec(
             (

@@ -49,6 +49,7 @@ fn populated_replica(seed: u64, keys: u64) -> (LogGenerator, Replica<Redis>) {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn snapshot_plus_later_entries_reproduces_the_replica() {
     for seed in 0..60 {
         let keys = [10, 300, 8_000][seed as usize % 3];

@@ -370,6 +370,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow: run .ci/extended exhaustive"]
     fn scan_visits_members_present_throughout(
         size in 0..600u16,
         changes in proptest::collection::vec((0..4u8, 0..900u16, 0..80u16), 0..200),

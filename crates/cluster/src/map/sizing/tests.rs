@@ -59,6 +59,7 @@ fn slowdown_merges_nothing_until_the_peak_is_a_day_old() {
 }
 
 #[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
 fn large_cluster_converges_under_a_daily_cycle() {
     let mut model = SizingModel::new(200, 0);
     for gib in (0..=10 << 10).step_by(64) {
