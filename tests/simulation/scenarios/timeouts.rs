@@ -1,5 +1,5 @@
-//! The timeouts of client connections on a node that stalls. They must close the clients that are
-//! silent, and not those that the node has kept waiting.
+//! The timeouts of client connections on a node that stalls. A silent client must be closed. A
+//! client that sent a request during the stall must get its reply.
 
 use crate::scripted::{Cluster, Setup, ms, seconds};
 
