@@ -20,7 +20,7 @@ impl Group {
     /// - This replica is already the leader, or a candidate waiting for votes.
     /// - This replica is not a voter.
     /// - Its follower lease is active.
-    /// - It has yielded to a rival in this term, less than an election timeout ago.
+    /// - It has yielded to a rival in this election, less than an election timeout ago.
     /// - It is installing a snapshot, or it is the only voter and its log is not fully persisted.
     /// - Its disk is stalled: a write has been pending for an election timeout.
     pub fn campaign(&mut self) {
@@ -45,8 +45,8 @@ impl Group {
     /// vote for itself, and the group would have no leader for another election timeout.
     ///
     /// The replica then waits for an election timeout, because a new campaign would count the
-    /// responses that are still in flight. It yields only once per term, so that a rival that cannot
-    /// win does not block the election.
+    /// responses that are still in flight. It does not yield again until the term changes or a
+    /// leader is back, so that a rival that cannot win does not block the election.
     pub(super) fn yield_to_rival(&mut self, pre_vote: &Message) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::PreCandidate

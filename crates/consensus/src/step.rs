@@ -85,6 +85,7 @@ impl Group {
                     && enabled(GroupRule::VotersHonourFollowerLease) =>
             {
                 self.follower_lease.renew(self.now.mono);
+                self.yields_until = None;
             }
             MessageType::MsgTimeoutNow => {
                 self.deferred_transfer = Some(message);

@@ -36,6 +36,23 @@ fn replica_that_has_yielded_waits_until_the_next_term() {
 }
 
 #[test]
+fn replica_yields_again_after_the_old_leader_has_returned() {
+    let mut cluster = Cluster::with_leader(3);
+    for _ in 0..2 {
+        kill_leader(&mut cluster, 1);
+        cross_pre_votes(&mut cluster, [2, 3]);
+        assert_eq!([cluster[2].role(), cluster[3].role()], [Role::Candidate, Role::Follower]);
+
+        // The responses are lost, so the term stays the same.
+        cluster.isolate(3);
+        cluster.run_until_idle();
+        cluster.heal();
+        cluster.run(2 * cluster[3].election_timeout_ms());
+        assert_eq!(cluster.leader(), Some(1));
+    }
+}
+
+#[test]
 fn newer_log_wins_against_a_lower_id() {
     let mut cluster = Cluster::with_leader(3);
     cluster.cut.insert((1, 2));
