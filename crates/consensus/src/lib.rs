@@ -212,7 +212,7 @@ pub struct Group {
     /// A leader's `MsgTimeoutNow` that waits for committed entries to be applied.
     deferred_transfer: Option<Message>,
     /// The monotonic time in ms at which this replica may campaign again, if it has yielded to a
-    /// rival in this term and has not heard from a leader since.
+    /// rival in this term and has received nothing from a leader since.
     yields_until: Option<u64>,
     /// The latest time passed in by the caller.
     now: Now,
