@@ -7,7 +7,7 @@ programs     builds or locates server binaries and identifies them
 servers      starts and stops servers on loopback
 postgres     starts a replicated PostgreSQL
 queues       runs the clients of job queues, which are in jobs/
-native/      the floor and the delay relay, in C
+native/      the floor, the delay relay and the slow clock, in C
 load         runs the load generator in interleaved rounds
 callgrind    counts instructions per operation
 perf         counts system calls and other kernel events

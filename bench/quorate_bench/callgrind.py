@@ -2,10 +2,10 @@
 
 One connection sends pipelines to node 1 and waits for the replies. After a warm-up, the counters
 are read before and after each window, which is a fixed number of operations. Three measures make
-the result independent of the machine's speed and load:
+the result depend little on the machine's speed and load:
 
-1. Timers run in real time, so a slow window contains more timer work. The instruction rate of the
-   idle nodes is measured too, and rate times duration is subtracted from each window.
+1. Valgrind slows down a node about 50 times, so native/slow_clock.c slows down its clocks as much.
+   Otherwise timers would be up to a third of a count, and would cut batches short.
 2. The client and all nodes share one CPU under SCHED_BATCH, and the data is on tmpfs. The nodes
    then receive their messages in nearly the same order and batches in every run.
 3. The result is the median of the windows, which ignores occasional maintenance work.
@@ -15,13 +15,14 @@ import contextlib
 import os
 import re
 import shutil
+import signal
 import statistics
-import time
 from dataclasses import dataclass, replace
 from hashlib import sha1
-from typing import NamedTuple
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from . import resp
+from . import programs, resp
 from .resp import encode, key
 from .servers import IN_MEMORY, SHARDED_IN_MEMORY, SYNCED, Fleet, Topology
 from .system import Failure, output_of
@@ -101,29 +102,6 @@ class Effort:
     windows: int = 11
     window_divisor: int = 1  # shortens the workload's windows
     warm_up: int = 4_000  # operations
-    idle_seconds: float = 2.0  # measured before and after the windows
-
-
-class Count(NamedTuple):
-    """Instructions per operation."""
-
-    net: float
-    timers: float = 0  # the estimated timer work, which `net` excludes
-
-
-def net_per_operation(windows, idle, operations):
-    """Returns one node's Count for each window.
-
-    `windows` and `idle` are lists of (instructions, seconds).
-    """
-    # Maintenance that runs every few seconds can multiply the rate of one idle window.
-    rate = min(count / seconds for count, seconds in idle)
-    return [Count((count - rate * seconds) / operations, rate * seconds / operations)
-            for count, seconds in windows]
-
-
-def _combine(function, counts):
-    return Count(*map(function, zip(*counts)))
 
 
 def count_allocations(profile):
@@ -142,7 +120,7 @@ def require_valgrind():
 
 
 def count(program, name, pipelines, effort, dumps=None):
-    """Runs a workload on new nodes. Returns a Count for each (pipeline, node).
+    """Runs a workload on new nodes. Returns the instructions per operation by (pipeline, node).
 
     Nodes are numbered from 1, and node "all" is their sum. With `dumps`, each node's profile of
     one more window is saved in that directory.
@@ -150,24 +128,20 @@ def count(program, name, pipelines, effort, dumps=None):
     require_valgrind()
     workload, results = WORKLOADS[name], {}
     tmpfs = "/dev/shm" if "TMPDIR" not in os.environ and os.access("/dev/shm", os.W_OK) else None
-    with _one_cpu(), Fleet(program, tmpfs) as fleet:
-        cluster = _Cluster(fleet, program, workload)
+    with _one_cpu(), TemporaryDirectory() as build_directory, Fleet(program, tmpfs) as fleet:
+        cluster = _Cluster(fleet, program, workload, Path(build_directory))
         with resp.Client(cluster.server.port) as client:
             client.exchange(resp.pipelined([overwrite(n, ()) for n in range(KEYS)], 100))
             if workload.request is evalsha:
                 client.call("SCRIPT", "LOAD", SCRIPT)
+            cluster.slow_down_clocks()
             for pipeline in pipelines:
                 size = workload.window[pipeline] // effort.window_divisor
                 client.exchange(cluster.batches(effort.warm_up, pipeline))
-                idle, windows = [cluster.measure(time.sleep, effort.idle_seconds)], []
-                for _ in range(effort.windows):
-                    windows.append(cluster.measure(client.exchange, cluster.batches(size, pipeline)))
-                idle.append(cluster.measure(time.sleep, effort.idle_seconds))
-                nodes = [net_per_operation(*node, size) for node in zip(zip(*windows), zip(*idle))]
-                for number, node in enumerate(nodes, 1):
-                    results[pipeline, number] = _combine(statistics.median, node)
-                sums = [_combine(sum, window) for window in zip(*nodes)]
-                results[pipeline, "all"] = _combine(statistics.median, sums)
+                windows = [cluster.measure(client, size, pipeline) for _ in range(effort.windows)]
+                for number, node in enumerate(zip(*windows), 1):
+                    results[pipeline, number] = statistics.median(node)
+                results[pipeline, "all"] = statistics.median(map(sum, windows))
                 if dumps:
                     cluster.profile(client, size, pipeline, dumps / f"{name}-p{pipeline}")
         if cluster.read_leaders() != cluster.leaders:
@@ -193,10 +167,13 @@ def _one_cpu():
 class _Cluster:
     """The nodes of one workload, running under callgrind."""
 
-    def __init__(self, fleet, program, workload):
+    def __init__(self, fleet, program, workload, build_directory):
         self.workload, self.directory, self.sent = workload, fleet.directory, 0
         self.vgdb_prefix = f"--vgdb-prefix={fleet.directory}/vgdb"
-        valgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", self.vgdb_prefix,
+        # The fleet's directory is in /dev/shm, which may be mounted with noexec.
+        slow_clock = programs.native("slow_clock", build_directory, "-shared", "-fPIC")
+        valgrind = ["env", f"LD_PRELOAD={slow_clock}",
+                    "valgrind", "--tool=callgrind", "--fair-sched=yes", self.vgdb_prefix,
                     "--vgdb-poll=500", f"--callgrind-out-file={fleet.directory}/callgrind-%p"]
         self.server = fleet.start(program, replace(workload.topology, extra=LONG_TIMEOUTS), valgrind)
         self.nodes = self.server.nodes[:workload.active_nodes]
@@ -224,12 +201,17 @@ class _Cluster:
         self.sent += operations
         return resp.pipelined([self.workload.request(n, self.pairs) for n in numbers], pipeline)
 
-    def measure(self, action, argument):
-        """Returns (instructions, seconds) of each node while `action(argument)` runs."""
+    def slow_down_clocks(self):
+        for node in self.server.nodes:
+            node.process.send_signal(signal.SIGUSR2)
+
+    def measure(self, client, operations, pipeline):
+        """Runs one window and returns each node's instructions per operation."""
+        batches = self.batches(operations, pipeline)
         before = [self._read_counter(node) for node in self.nodes]
-        action(argument)
-        after = [self._read_counter(node) for node in self.nodes]
-        return [(end[0] - start[0], end[1] - start[1]) for start, end in zip(before, after)]
+        client.exchange(batches)
+        return [(self._read_counter(node) - start) / operations
+                for node, start in zip(self.nodes, before)]
 
     def profile(self, client, operations, pipeline, prefix):
         """Runs one window and saves each node's profile for callgrind_annotate."""
@@ -244,15 +226,15 @@ class _Cluster:
             shutil.move(dump, f"{prefix}-node{number}.callgrind")
 
     def _read_counter(self, node):
-        """Returns the instructions that all threads of a node have executed, and the time."""
+        """Returns the instructions that all threads of a node have executed."""
         status = self._monitor(node, "status", "internal")
         threads = re.findall(r"^events-\d+: (\d+)", status, re.MULTILINE)
         if not threads:
             raise Failure(f"callgrind reported no instruction count: {status[:200]!r}")
-        return sum(map(int, threads)), time.monotonic()
+        return sum(map(int, threads))
 
     def _monitor(self, node, *command):
-        # --max-invoke-ms=0 turns off ptrace, which containers may forbid. A node's timers wake it
+        # --max-invoke-ms=0 turns off ptrace, which containers may forbid. slow_clock.c wakes a node
         # often enough for valgrind to notice the command.
         return output_of(["vgdb", self.vgdb_prefix, f"--pid={node.process.pid}",
                           "--max-invoke-ms=0", *command], 120)

@@ -70,11 +70,11 @@ def etcd_driver():
     return crate / "target/release/etcd-load"
 
 
-def native(name, directory):
+def native(name, directory, *flags):
     """Compiles a program of native/ into `directory`, unless it is there already. Returns its path."""
     path, source = directory / name, Path(__file__).with_name("native") / f"{name}.c"
     if not path.exists():
-        output_of(["cc", "-O2", "-Wall", "-o", path, source], 120)
+        output_of(["cc", "-O2", "-Wall", *flags, "-o", path, source], 120)
     return path
 
 

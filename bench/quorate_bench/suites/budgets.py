@@ -15,11 +15,8 @@ from ..suite import Suite, names
 from ..system import REPOSITORY, Failure, output_of
 
 PIPELINE = 16
-EFFORT = callgrind.Effort(windows=7, window_divisor=4, warm_up=2_000, idle_seconds=1.0)
+EFFORT = callgrind.Effort(windows=7, window_divisor=4, warm_up=2_000)
 ATTEMPTS = 3
-# The assumed relative error of the timer work that a count excludes. On a starved CPU the timers
-# fire in bursts, so the idle rate predicts their cost less well.
-TIMER_ERROR = 0.25
 
 suite = Suite()
 suite.option("--only", type=names(callgrind.WORKLOADS), metavar="WORKLOAD,...",
@@ -36,13 +33,13 @@ class Budget:
 
     def change(self, count):
         """Returns the difference between `count` and the budget, in percent of the budget."""
-        return (count.net - self.instructions) * 100 / self.instructions
+        return (count - self.instructions) * 100 / self.instructions
 
     def outcome(self, count):
         """Returns "over" or "under" if `count` is outside the tolerance, else "ok"."""
         if abs(self.change(count)) <= self.tolerance:
             return "ok"
-        return "over" if count.net > self.instructions else "under"
+        return "over" if count > self.instructions else "under"
 
 
 def parse(text):
@@ -82,15 +79,6 @@ def checked_count(budget, measure):
     return statistics.median_high(counts)
 
 
-def new_count(budget, measure):
-    """Returns the median of ATTEMPTS counts, if it is precise enough to become a budget."""
-    count = statistics.median_low(measure() for _ in range(ATTEMPTS))
-    if count.timers * TIMER_ERROR * 100 / count.net > budget.tolerance / 2:
-        raise Failure(f"timer work was {count.timers / count.net:.0%} of the count, which is too "
-                      "imprecise for a budget: repeat --update on a less busy machine")
-    return count
-
-
 def current_platform():
     """Describes the parts of this machine that affect the counts."""
     valgrind = output_of(["valgrind", "--version"], 60).strip().replace("-", " ", 1)
@@ -118,12 +106,12 @@ def run(options, build):
 
         budget = budgets[name]
         if options.update:
-            count = new_count(budget, measure)
-            text = rewrite(text, name, "instructions", round(count.net))
+            count = statistics.median_low(measure() for _ in range(ATTEMPTS))
+            text = rewrite(text, name, "instructions", round(count))
         else:
             count = checked_count(budget, measure)
         outcomes.append(budget.outcome(count))
-        print(f"{name:<16}{budget.instructions:>9,}{count.net:>10,.0f}{budget.change(count):>+8.2f}%"
+        print(f"{name:<16}{budget.instructions:>9,}{count:>10,.0f}{budget.change(count):>+8.2f}%"
               f"{budget.tolerance:>10g}%  {outcomes[-1]}", flush=True)
     if options.update:
         options.file.write_text(rewrite(text, "recorded", "platform", here))

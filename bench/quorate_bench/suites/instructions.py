@@ -26,7 +26,7 @@ def _count(name, bench):
               for _ in range(options.rounds)]
     for pipeline, node in rounds[0][0]:
         if node == "all" or active_nodes > 1:
-            sides = [[counts[pipeline, node].net for counts in side] for side in zip(*rounds)]
+            sides = [[counts[pipeline, node] for counts in side] for side in zip(*rounds)]
             bench.report.add(f"P={pipeline} node={node}", "instructions", "per op", *sides)
         if node != "all" and options.dumps:
             profile = (options.dumps / f"{name}-p{pipeline}-node{node}.callgrind").read_text()

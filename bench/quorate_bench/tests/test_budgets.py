@@ -1,17 +1,18 @@
 import contextlib
 import io
 import platform
+import sys
 import tempfile
+import time
 import unittest
 from argparse import Namespace
 from pathlib import Path
 from unittest import mock
 
-from .. import callgrind
-from ..callgrind import Count
+from .. import callgrind, programs
 from ..suites import budgets
 from ..suites.budgets import Budget
-from ..system import REPOSITORY, Failure
+from ..system import REPOSITORY, Failure, output_of
 
 FILE = f"""# header
 [recorded]
@@ -28,9 +29,9 @@ tolerance_percent = 2
 """
 
 
-def check(counts, update=False, text=FILE, timers=0):
+def check(counts, update=False, text=FILE):
     """Runs the subcommand on `set` with fake counts. Returns status, output and the file's text."""
-    results = [{(budgets.PIPELINE, "all"): Count(count, timers)} for count in counts]
+    results = [{(budgets.PIPELINE, "all"): count} for count in counts]
     with tempfile.TemporaryDirectory() as directory, \
             mock.patch.object(callgrind, "count", side_effect=results), \
             mock.patch.object(callgrind, "require_valgrind"), \
@@ -44,7 +45,7 @@ def check(counts, update=False, text=FILE, timers=0):
 
 class BudgetTest(unittest.TestCase):
     def test_tolerance_is_inclusive_in_both_directions(self):
-        outcomes = [Budget(1000, 2).outcome(Count(n)) for n in (979, 980, 1000, 1020, 1021)]
+        outcomes = [Budget(1000, 2).outcome(n) for n in (979, 980, 1000, 1020, 1021)]
         self.assertEqual(outcomes, ["under", "ok", "ok", "ok", "over"])
 
     def test_two_counts_within_tolerance_pass(self):
@@ -67,10 +68,6 @@ class BudgetTest(unittest.TestCase):
         status, _, text = check([1300, 1100, 1200], update=True)
         self.assertEqual((status, text), (0, FILE.replace("1000", "1200")))
 
-    def test_overloaded_machine_gets_no_margin_and_cannot_record_a_budget(self):
-        self.assertEqual(check([1021] * 2, timers=200)[0], 1)
-        self.assertRaises(Failure, check, [1000] * 3, update=True, timers=200)
-
     def test_invalid_files_are_rejected(self):
         for text in ["", FILE.replace("[set]", "[sett]"), FILE.replace("1000", "many"),
                      FILE.replace("1000", "0"), FILE.replace(platform.machine(), "vax")]:
@@ -82,9 +79,19 @@ class BudgetTest(unittest.TestCase):
         self.assertLessEqual({"get", "set", "hset", "evalsha", "set-replicated", "mset"},
                              set(recorded))
 
-    def test_timer_work_is_subtracted_in_proportion_to_the_duration(self):
-        idle, fast, slow = [(450, 1), (300, 3)], (5100, 1), (5900, 9)
-        self.assertEqual(callgrind.net_per_operation([fast, slow], idle, 10), [(500, 10), (500, 90)])
+    def test_clocks_and_sleeps_are_50_times_slower_after_the_signal(self):
+        script = """import os, select, signal, time
+os.kill(os.getpid(), signal.SIGUSR2)
+clocks = time.CLOCK_REALTIME, time.CLOCK_MONOTONIC, time.CLOCK_BOOTTIME
+begun = [time.clock_gettime_ns(clock) for clock in clocks]
+select.epoll().poll(0.001)
+print(*(time.clock_gettime_ns(clock) - start for clock, start in zip(clocks, begun)))"""
+        with tempfile.TemporaryDirectory() as directory:
+            library = programs.native("slow_clock", Path(directory), "-shared", "-fPIC")
+            begun = time.monotonic_ns()
+            slow = output_of(["env", f"LD_PRELOAD={library}", sys.executable, "-c", script], 60)
+        real = time.monotonic_ns() - begun
+        self.assertEqual([10**6 <= int(ns) <= real / 50 for ns in slow.split()], [True] * 3, slow)
 
     def test_allocations_are_the_calls_of_the_allocator(self):
         profile = ("fn=(1) main\ncfn=(2) __rustc::__rust_alloc\ncalls=3 0\n0 90\n"
