@@ -252,6 +252,8 @@ pub struct Snapshot {
     pub misses: u64,
     /// Writes to eventual tables that conflicted with a concurrent write.
     pub conflicts: u64,
+    /// Applied log records that their leader should have refused.
+    pub replay_faults: u64,
     /// Keys that anti-entropy found missing or stale on remote replicas.
     pub repairs: u64,
     /// Keys queued for delivery to remote replicas of eventual tables.

@@ -584,6 +584,7 @@ async fn collect(
         snapshot.hits += report.core.hits;
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;
+        snapshot.replay_faults += report.core.replay_faults;
         snapshot.table_bytes += report.bytes as u64;
         snapshot.memory.log += report.log_bytes;
         snapshot.memory_limit = report.memory_limit as u64;

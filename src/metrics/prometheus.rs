@@ -137,6 +137,8 @@ impl Scrape {
             "Replicas of the whole cluster that are being moved, added or removed.")?;
         page.by("quorate_replication_lag_entries", "peer", peers().map(|(id, peer)| (id, gauge(peer.lag))),
             "Log entries of the partitions led by this node that the peer has not acknowledged.")?;
+        page.one("quorate_replay_faults", counter(snapshot.replay_faults),
+            "Applied log records that a lock or a hold should have prevented. Any increase is a bug.")?;
         page.one("quorate_eventual_replication_lag_seconds", ConstGauge::new(snapshot.lag_ms as f64 / 1e3),
             "Longest time for which a remote replica of an eventual table has missed a write.")?;
         page.one("quorate_eventual_queued_keys", gauge(snapshot.queued_keys),

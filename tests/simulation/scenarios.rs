@@ -43,6 +43,7 @@ mod readiness;
 mod reboots;
 mod reconnection;
 mod redundancy;
+mod replay;
 mod scan;
 mod settings;
 mod split_faults;

@@ -39,6 +39,8 @@ thread_local! {
     pub static STDOUT: Cell<Option<i32>> = const { Cell::new(None) };
     /// The lines so far, if the trace is recorded instead of printed.
     static RECORDED: RefCell<Option<Vec<Line>>> = const { RefCell::new(None) };
+    /// Whether a scenario makes a leader log writes that it should have refused.
+    pub static EXPECTS_REPLAY_FAULTS: Cell<bool> = const { Cell::new(false) };
     static IS_ON: Cell<bool> = const { Cell::new(false) };
     static LEVEL: Cell<LevelFilter> = const { Cell::new(LevelFilter::Off) };
     static LINK_RETURNED: [Cell<Duration>; 11] = const { [const { Cell::new(Duration::ZERO) }; 11] };
@@ -154,6 +156,8 @@ impl Log for NodeLog {
         if level <= LEVEL.get() {
             trace!(format!("node {node}"), "{level} {target}: {}", record.args());
         }
+        // A node only logs such a fault, and its replicas may well stay equal.
+        assert!(target != "replay" || EXPECTS_REPLAY_FAULTS.get(), "{}", record.args());
     }
 
     fn flush(&self) {}

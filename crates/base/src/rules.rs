@@ -165,6 +165,14 @@ rules! {
     ScriptsWaitForEarlierWrites,
     /// Keyspace events are sent only after their write is committed.
     EventsWaitForTheCommit,
+    /// A replica applies every logged write, even if an intent or a hold seems to forbid it.
+    FollowersDoNotDecide,
+    /// A part of a transaction that names no key still takes a lock, so that a write of the whole
+    /// partition waits for its intent.
+    KeylessPartsTakeALock,
+    /// An operation that reads keys which it does not name, such as `SORT` with a pattern, is
+    /// ordered like an operation on its whole partition.
+    UnnamedKeysAreLocked,
     /// A leader's snapshot leaves out its uncommitted writes.
     SnapshotsAreCommitted,
 /// A seal fails once its split or merge has been cancelled.

@@ -24,7 +24,7 @@
 //! The caller must collect replies before starting commands, because the buffered reply bytes
 //! determine which commands may start.
 
-use super::machine::{Scope, StateMachine};
+use super::machine::{StateMachine, covers_partition};
 use super::pipeline::Pipeline;
 use super::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_base::ids::TableIndex;
@@ -347,14 +347,11 @@ impl InFlight {
                     let of = &mut self.queues[usize::from(queue)];
                     let number = of.places.len();
                     let op = of.batch.op(number);
-                    match M::scope(op.head.code) {
-                        Scope::Keys => {
-                            op_keys::<M>(&op, hasher, &mut named);
-                            order.pipeline.push(Some(queue), named.drain(..));
-                        }
-                        Scope::Partition | Scope::PartitionRead => {
-                            order.pipeline.push_exclusive(Some(queue));
-                        }
+                    if covers_partition::<M>(&op) {
+                        order.pipeline.push_exclusive(Some(queue));
+                    } else {
+                        op_keys::<M>(&op, hasher, &mut named);
+                        order.pipeline.push(Some(queue), named.drain(..));
                     }
                     of.places.push(place as u32);
                     order.numbers.push(number as u32);

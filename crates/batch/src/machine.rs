@@ -9,6 +9,7 @@
 use crate::refusal::Refusal;
 use crate::{Batch, Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
@@ -16,8 +17,9 @@ use quorate_store::waiters::WaitTarget;
 /// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only the keys named in the arguments. An operation without keys uses the catalog table. It
-    /// waits for no lock, so it must not access a key that a transaction writes.
+    /// Only the keys named in the arguments, unless the operation [reads others](reads_unnamed_keys).
+    /// An operation without keys uses the catalog table. It waits for no lock, so it must not
+    /// access a key that a transaction writes.
     Keys,
     /// The whole partition. A write takes a partition-wide lock.
     Partition,
@@ -357,6 +359,22 @@ pub fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     let mut bytes = 0;
     M::keys(op, &mut |table, key| bytes += tables.keyspace.value_bytes_of(table, key));
     bytes
+}
+
+/// Returns whether an operation may read any key of its partition besides those that it names.
+#[inline]
+pub fn reads_unnamed_keys<M: StateMachine>(op: &Op<'_>) -> bool {
+    M::has_dynamic_keys(op) && enabled(Rule::UnnamedKeysAreLocked)
+}
+
+/// Returns whether an operation may access any key of its partition, so that it must be locked and
+/// ordered against all of them.
+///
+/// That holds for `FLUSHDB` and `KEYS`, and also for `SORT ids BY price_*`, whose keys are known
+/// only once it runs.
+#[inline]
+pub fn covers_partition<M: StateMachine>(op: &Op<'_>) -> bool {
+    M::scope(op.head.code) != Scope::Keys || reads_unnamed_keys::<M>(op)
 }
 
 /// Returns whether an operation only reads keys, so that a large reply may be dropped and requested

@@ -80,12 +80,13 @@ struct StreamSize {
 }
 
 impl StreamSize {
-    fn of(spec: &Spec, call: &mut Call<'_>, table: TableIndex, name: &[u8]) -> Option<StreamSize> {
+    /// Measures a stream without a lookup, which could remove an expired key. Only a leader records
+    /// events, so its followers would keep that key.
+    fn of(spec: &Spec, call: &Call<'_>, table: TableIndex, name: &[u8]) -> Option<StreamSize> {
         if !spec.has(STREAM_EVENTS) {
             return None;
         }
-        let key = call.tables.key(table, name);
-        let stream = call.tables.stream(key).ok().flatten();
+        let stream = call.tables.live_stream(table, name);
         let consumers = |stream: &Stream| stream.groups().map(|one| one.consumers().count()).sum();
         Some(stream.map_or(StreamSize { entries: 0, consumers: 0 }, |stream| StreamSize {
             entries: stream.log().len(),

@@ -448,6 +448,8 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     if too_long {
         return key_too_long(place);
     }
+    // A table's only partition has all keys that a pattern can name, and the operation locks that
+    // whole partition.
     let has_dynamic_keys =
         sort::has_dynamic_keys(spec, argv.from(1)) && place.partitions().count() > 1;
     if parts.len() <= 1 && !has_dynamic_keys {

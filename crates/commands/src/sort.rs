@@ -5,6 +5,9 @@
 //! partition. If the database has several partitions, such a command therefore runs on a
 //! transaction's coordinator, on a locked copy of its key. If it looks up keys that have not been
 //! fetched, the coordinator fetches them and runs it again.
+//!
+//! If the database has one partition, the command runs there without copies, under a lock on the
+//! whole partition ([`covers_partition`](quorate_batch::machine::covers_partition)).
 
 use super::argv::{Argv, integer};
 use super::call::{Call, reserve};

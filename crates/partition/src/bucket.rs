@@ -141,6 +141,8 @@ pub struct BucketCounts {
     pub misses: u64,
     /// Writes from other replicas of an eventual table that were concurrent with local writes.
     pub conflicts: u64,
+    /// Applied mutations that their leader should have refused. See [`crate::replica`].
+    pub replay_faults: u64,
 }
 
 /// The partitions that one worker thread owns, and the batches that wait on them. It performs no
@@ -231,6 +233,7 @@ impl<M: StateMachine> Bucket<M> {
             counts.misses += tables.counts.misses;
             counts.conflicts += tables.eventual().map_or(0, |copy| copy.conflicts);
         }
+        counts.replay_faults = self.partitions().map(|one| one.replica().faults()).sum();
         counts
     }
 

@@ -452,7 +452,7 @@ impl<M: StateMachine> LocalReplica<M> {
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
             if !locks.is_locked(table, &key) {
-                self.submit(Mutation::Expire(table, &key), Completion::Nothing, timestamp);
+                self.expire(table, &key, timestamp);
             }
         }
     }
@@ -490,10 +490,9 @@ impl<M: StateMachine> LocalReplica<M> {
         timestamp: Millis,
     ) -> Option<(Completion, Applied)> {
         let first_event = self.event_count();
-        // The caller has checked the locks. They cover all intents that a follower has at this
-        // position.
+        // Followers repeat a removal unconditionally, so the caller has checked the locks and holds.
         match mutation {
-            _ if !self.kind.executes_ahead() || self.replica.tables().expiry.is_held() => {}
+            _ if !self.kind.executes_ahead() => {}
             Mutation::Expire(table, key) => {
                 self.tentatively(|replica| replica.tables_mut().expire(table, key, timestamp));
             }
@@ -526,15 +525,21 @@ impl<M: StateMachine> LocalReplica<M> {
     }
 
     /// Removes an expired key that is not locked, or some of its expired hash fields. Returns false
-    /// if the replica refuses.
+    /// if the table [allows no removals](Replica::allows_removals).
     pub(crate) fn expire(&mut self, table: TableIndex, key: &[u8], timestamp: Millis) -> bool {
-        let applied = self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
-        applied.is_none_or(|(_, applied)| applied == Applied::Done)
+        let is_allowed = self.replica.allows_removals(table);
+        if is_allowed {
+            self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
+        }
+        is_allowed
     }
 
-    /// Evicts a key that is not locked.
+    /// Evicts a key that is not locked, if its table [allows removals](Replica::allows_removals).
     #[inline]
     pub(crate) fn evict(&mut self, table: TableIndex, key: &[u8], only_expiring: bool, now: Now) {
+        if !self.replica.allows_removals(table) {
+            return;
+        }
         let (mutation, timestamp) =
             (Mutation::Evict { table, key, only_expiring }, self.timestamp(now));
         if self.kind.is_leader_only() && self.is_absent_from_log(table, key) {

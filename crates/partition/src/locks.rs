@@ -8,7 +8,7 @@ use crate::effect::PartitionEffect;
 use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{StateMachine, covers_partition};
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::Access;
 use quorate_txn::lock_requests::locks_for_part;
@@ -170,20 +170,14 @@ impl Locks {
         {
             return false;
         }
-        match M::scope(op.head.code) {
-            // An acknowledged write may still be an intent here, so even a `PartitionRead`
-            // operation must wait for intents.
-            Scope::PartitionRead | Scope::Partition => {
-                self.table.conflicts(None, &LockRequest { key: LockKey::Whole, access })
-            }
-            Scope::Keys => {
-                let mut blocked = false;
-                M::keys(op, &mut |table, key| {
-                    blocked |= self.table.blocks(table, key, access);
-                });
-                blocked
-            }
+        // An acknowledged write may still be an intent here, so even a read of the whole partition
+        // must wait for intents.
+        if covers_partition::<M>(op) {
+            return self.table.conflicts(None, &LockRequest { key: LockKey::Whole, access });
         }
+        let mut blocked = false;
+        M::keys(op, &mut |table, key| blocked |= self.table.blocks(table, key, access));
+        blocked
     }
 
     /// Returns whether a transaction would have to wait for these locks.

@@ -19,6 +19,12 @@
 //! 9 does not repeat the write, even after a snapshot. Followers increment `a` at entry 9. All use
 //! the timestamp of the prepare, and entry 8 cannot write `a`, so they reach the same state.
 //!
+//! Only the leader decides whether a write may run. It checks locks, holds, memory and the
+//! cluster's role first, and clients see the result. A follower that checked again and refused
+//! would silently differ from that leader, so a replica applies every logged write. If an intent
+//! or a hold forbids the write, the replica also reports a *fault* ([`Replica::faults`]). It does
+//! not stop, because all replicas would meet the same entry again after each restart.
+//!
 //! Three kinds of leader-only state live here for convenience: watched keys, blocked clients, and
 //! the *watermarks* below which each Coordinator has finished its transactions
 //! ([`TxnTable::done_below`]). They affect no mutation's result and are not in snapshots. The
@@ -49,6 +55,7 @@ use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
 use quorate_base::meter;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{CommittedWrite, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{BatchRef, Layout, Op, Replies};
@@ -68,7 +75,7 @@ pub enum Mutation<'a> {
     Run(Op<'a>),
     /// Removes an expired item.
     Expire(TableIndex, &'a [u8]),
-    /// Removes a key to free memory, unless an intent locks it or the partition has a hold.
+    /// Removes a key to free memory.
     Evict {
         /// The key's table.
         table: TableIndex,
@@ -154,6 +161,9 @@ const REPLIES_BYTES_MAX: usize = 1 << 31;
 const CONTRADICTED: &str = "abort of a transaction already applied here, because another partition \
     lost log entries; move this node's data directory away to resync from the other replicas";
 
+const LOCKED_WRITE: &str = "a write to keys that a transaction has locked";
+const PROTECTED_REMOVAL: &str = "the expiry or eviction of a key that is locked or held";
+
 /// The reply buffer capacity in bytes that is retained for the next entry.
 pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
 
@@ -176,6 +186,7 @@ pub struct Replica<M> {
     /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
     /// initialises that replica.
     restored_progress: Option<Box<ReplicationProgress>>,
+    faults: u64,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -190,6 +201,7 @@ impl<M: StateMachine> Replica<M> {
             parents: Vec::new(),
             is_keyless: false,
             restored_progress: None,
+            faults: 0,
         }
     }
 
@@ -222,6 +234,12 @@ impl<M: StateMachine> Replica<M> {
         self.timestamp
     }
 
+    /// Returns the number of applied mutations that their leader should not have logged, because an
+    /// intent or a hold forbids them. Each is evidence of a bug.
+    pub fn faults(&self) -> u64 {
+        self.faults
+    }
+
     /// Runs a single operation that may write. This is a shortcut for applying [`Mutation::Run`].
     #[inline(always)]
     pub fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
@@ -237,7 +255,7 @@ impl<M: StateMachine> Replica<M> {
     /// Applies a log entry.
     ///
     /// `leads` is true if local clients are waiting for the replies; otherwise read-only operations
-    /// are skipped. A write that conflicts with an intent changes nothing and gets an error reply.
+    /// are skipped.
     ///
     /// # Errors
     /// Fails if the entry is corrupt or was written by a newer version. Part of the entry may have
@@ -314,6 +332,11 @@ impl<M: StateMachine> Replica<M> {
                     }
                     if is_final {
                         if !has_executed {
+                            if !self.txns.intents().is_empty()
+                                && ops.iter().any(|op| self.txns.locked_by_another::<M>(&op))
+                            {
+                                self.report_fault(LOCKED_WRITE);
+                            }
                             self.engine.run_writes(ops, part.head.checked.unwrap_or(timestamp));
                         }
                         answers.applied.push(self.txns.finish_alone(part.head));
@@ -415,7 +438,9 @@ impl<M: StateMachine> Replica<M> {
         match M::access(op.head.code) {
             Access::Read if !leads => {}
             Access::Read => self.engine.read_measured(op, timestamp, usize::MAX, reply),
-            Access::Write if self.txns.locked_by_another::<M>(op) => {
+            Access::Write
+                if self.txns.locked_by_another::<M>(op) && !self.applies_despite(LOCKED_WRITE) =>
+            {
                 M::refuse(&Refusal::Locked, reply)
             }
             Access::Write if self.engine.journal.is_some() => {
@@ -439,15 +464,14 @@ impl<M: StateMachine> Replica<M> {
         let timestamp = self.timestamp;
         match mutation {
             Mutation::Run(op) => {
-                if self.txns.locked_by_another::<M>(&op) {
+                if self.txns.locked_by_another::<M>(&op) && !self.applies_despite(LOCKED_WRITE) {
                     return Applied::Refused;
                 }
                 self.run(&op, timestamp, reply);
                 Applied::Done
             }
             Mutation::Expire(table, key) => {
-                // A key of an eventual table is removed only when the watermark covers it.
-                if self.txns.locks_key(table, key) || self.engine.tables.rule(table).is_some() {
+                if self.is_protected(table, key) && !self.applies_despite(PROTECTED_REMOVAL) {
                     return Applied::Refused;
                 }
                 self.engine.record(CommittedWrite::Expire(table, key), timestamp);
@@ -455,11 +479,7 @@ impl<M: StateMachine> Replica<M> {
                 Applied::Done
             }
             Mutation::Evict { table, key, only_expiring } => {
-                let is_locked = !self.txns.intents().is_empty() && self.txns.locks_key(table, key);
-                if is_locked
-                    || self.engine.tables.rule(table).is_some()
-                    || self.engine.tables.expiry.is_held()
-                {
+                if self.is_protected(table, key) && !self.applies_despite(PROTECTED_REMOVAL) {
                     return Applied::Refused;
                 }
                 self.engine.record(CommittedWrite::Evict(table, key, only_expiring), timestamp);
@@ -482,6 +502,46 @@ impl<M: StateMachine> Replica<M> {
                 self.txns.finished.begin(node, incarnation);
                 Applied::Done
             }
+        }
+    }
+
+    /// Returns whether a leader may expire or evict the unlocked keys of a table. A hold suspends
+    /// both, and a key of an eventual table is removed only when the watermark covers it.
+    #[inline]
+    pub(crate) fn allows_removals(&self, table: TableIndex) -> bool {
+        !self.engine.tables.expiry.is_held() && self.engine.tables.rule(table).is_none()
+    }
+
+    /// Returns whether no leader should have expired or evicted a key at this position of the log.
+    fn is_protected(&self, table: TableIndex, key: &[u8]) -> bool {
+        !self.allows_removals(table)
+            || !self.txns.intents().is_empty() && self.txns.locks_key(table, key)
+    }
+
+    /// Reports a logged mutation that should have been refused. Returns true, because the leader
+    /// has executed the mutation, unless a test has broken that rule.
+    #[cold]
+    fn applies_despite(&mut self, fault: &str) -> bool {
+        self.report_fault(fault);
+        enabled(Rule::FollowersDoNotDecide)
+    }
+
+    /// Counts a fault. Logs the first, second, fourth and so on, because a client may repeat the
+    /// command that causes it.
+    #[cold]
+    fn report_fault(&mut self, fault: &str) {
+        if !enabled(Rule::FollowersDoNotDecide) {
+            return;
+        }
+        self.faults += 1;
+        if self.faults.is_power_of_two() {
+            log::error!(
+                target: "replay",
+                "partition {}: the log contains {fault} (fault {} of this replica); compare the \
+                 replicas with `quorate admin status --verify`, and report this bug",
+                self.id,
+                self.faults
+            );
         }
     }
 }

@@ -1,12 +1,18 @@
 //! Computes the locks that a part of a transaction needs.
 
 use crate::protocol::{LockKey, LockRequest, TxnPart};
+use quorate_base::ids::TableIndex;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Scope, StateMachine, reads_unnamed_keys};
 use quorate_store::tables::Access;
 
 /// Returns the locks that a part needs: the keys of its operations, its additional locks and its
 /// watched keys. The result is sorted by key, without duplicates.
+///
+/// The result is never empty. A write of the whole partition, such as a flush or a seal, must wait
+/// for every transaction, and finds them by their locks. A part that names no key, such as
+/// `SINTERCARD 0 LIMIT 5`, therefore gets a read lock on a key that nothing writes.
 pub fn locks_for_part<M: StateMachine>(part: &TxnPart) -> Vec<LockRequest> {
     let mut lock_requests = locks_for_ops::<M>(part.batch.iter());
     lock_requests.extend(part.locks.iter().cloned());
@@ -14,6 +20,14 @@ pub fn locks_for_part<M: StateMachine>(part: &TxnPart) -> Vec<LockRequest> {
         key: LockKey::Key(watched.table, watched.key.clone()),
         access: Access::Read,
     }));
+    // The lock would also hide the mistakes of a follower that decides.
+    if lock_requests.is_empty()
+        && enabled(Rule::KeylessPartsTakeALock)
+        && enabled(Rule::FollowersDoNotDecide)
+    {
+        let key = LockKey::Key(TableIndex::CATALOG, Vec::new());
+        lock_requests.push(LockRequest { key, access: Access::Read });
+    }
     merge(lock_requests)
 }
 
@@ -22,14 +36,15 @@ pub fn locks_for_ops<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> 
     let mut lock_requests = Vec::new();
     for op in ops {
         let access = M::access(op.head.code);
-        match M::scope(op.head.code) {
-            Scope::PartitionRead | Scope::Partition => {
-                lock_requests.push(LockRequest { key: LockKey::Whole, access })
-            }
-            Scope::Keys => M::keys(&op, &mut |table, key| {
+        let is_keyed = M::scope(op.head.code) == Scope::Keys;
+        if !is_keyed || reads_unnamed_keys::<M>(&op) {
+            lock_requests.push(LockRequest { key: LockKey::Whole, access });
+        }
+        if is_keyed {
+            M::keys(&op, &mut |table, key| {
                 let lock_key = LockKey::Key(table, key.to_vec());
                 lock_requests.push(LockRequest { key: lock_key, access });
-            }),
+            });
         }
     }
     merge(lock_requests)

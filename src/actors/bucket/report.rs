@@ -22,11 +22,20 @@ impl Bucket {
             let tables = partition.replica().tables();
             let conflicts = tables.eventual().map_or(0, |replica| replica.conflicts);
             let (expired, evicted) = (tables.counts.expirations, tables.counts.evictions);
-            let counts = [expired, evicted, tables.counts.hits, tables.counts.misses, conflicts];
+            let (hits, misses) = (tables.counts.hits, tables.counts.misses);
+            let counts = [expired, evicted, hits, misses, conflicts, partition.replica().faults()];
             self.table_counts.observe(partition.id(), counts);
         }
-        let [expired, evicted, hits, misses, conflicts] = self.table_counts.totals;
-        core::BucketCounts { expired, evicted, hits, misses, conflicts, ..self.core.counts() }
+        let [expired, evicted, hits, misses, conflicts, replay_faults] = self.table_counts.totals;
+        core::BucketCounts {
+            expired,
+            evicted,
+            hits,
+            misses,
+            conflicts,
+            replay_faults,
+            ..self.core.counts()
+        }
     }
 
     fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaStatus> {

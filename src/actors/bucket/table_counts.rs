@@ -6,8 +6,8 @@
 use quorate_base::ids::PartitionId;
 use std::collections::BTreeMap;
 
-/// Expirations, evictions, hits, misses and conflicts, in that order.
-type Counts = [u64; 5];
+/// Expirations, evictions, hits, misses, conflicts and replay faults, in that order.
+type Counts = [u64; 6];
 
 /// Totals that never decrease.
 #[derive(Debug, Default)]
@@ -39,8 +39,8 @@ mod tests {
     fn totals_survive_the_replacement_of_tables() {
         let mut counts = TableCounts::default();
         for (id, hits) in [(0, 5), (1, 7), (0, 9), (0, 2), (1, 7)] {
-            counts.observe(PartitionId(id), [0, 0, hits, 0, 0]);
+            counts.observe(PartitionId(id), [0, 0, hits, 0, 0, 0]);
         }
-        assert_eq!(counts.totals, [0, 0, 18, 0, 0]);
+        assert_eq!(counts.totals, [0, 0, 18, 0, 0, 0]);
     }
 }

@@ -2,7 +2,9 @@
 
 use super::{CODES, Redis, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
-use crate::command::{COPIES_VALUE, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES};
+use crate::command::{
+    COPIES_VALUE, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES, SORTS,
+};
 use crate::error::refusal_text;
 use crate::events::{self, default_event};
 use crate::reply::Reply;
@@ -154,8 +156,11 @@ impl StateMachine for Redis {
         super::standby::record(change, tables, now, journal)
     }
 
+    #[inline]
     fn has_dynamic_keys(op: &Op<'_>) -> bool {
-        by_code(op.head.code).is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
+        traits_of(op.head.code).flags & SORTS != 0
+            && by_code(op.head.code)
+                .is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
     }
 
     #[inline]

@@ -42,7 +42,13 @@ impl Leader {
         let txn = prepare.txn;
         cx.local.lamport = cx.local.lamport.max(prepare.age.time);
         cx.local.replica.txns.done_below(txn.node, txn.incarnation, prepare.done_below);
-        if self.locks.waiting(txn).is_some() || cx.local.replica.txns.intents().contains_key(&txn) {
+        // Ignore a duplicate. If it were rejected, it would release the locks of the original,
+        // whose intent may be on its way into the log.
+        if self.locks.waiting(txn).is_some()
+            || self.locks.has_intent(txn)
+            || self.has_waiting_prepare(txn)
+            || cx.local.replica.txns.intents().contains_key(&txn)
+        {
             return;
         }
         if enabled(Rule::LatePreparesAreRefused) && cx.local.replica.txns.is_finished(txn) {

@@ -64,7 +64,7 @@ impl Script {
     /// Applies the entry to both replicas and prints the result of each mutation.
     fn apply(&mut self, entry: &[u8], output: &mut String) -> Result<(), Failure> {
         let (mut led, mut followed) = (ApplyResults::default(), ApplyResults::default());
-        let logged = std::mem::take(&mut self.logged);
+        let (logged, faults) = (std::mem::take(&mut self.logged), self.follower.faults());
         if let Err(damaged) = self.leader.apply_entry(entry, true, &mut led) {
             *self = Script::new();
             writeln!(output, "{damaged}; the replica stops")?;
@@ -92,6 +92,9 @@ impl Script {
                     writeln!(output, "{what}: {came_to}")?;
                 }
             }
+        }
+        if self.follower.faults() > faults {
+            writeln!(output, "faults: {}", self.follower.faults() - faults)?;
         }
         if self.leader.digest() != self.follower.digest() {
             writeln!(output, "the follower differs from the leader")?;

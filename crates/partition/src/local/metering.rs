@@ -21,7 +21,7 @@ use quorate_base::rules::limit;
 use crate::replica::{Replica, replace_reply};
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::meter::{self, ReplyReservation, Work};
-use quorate_batch::machine::{Scope, StateMachine, TXN_COST_MAX, value_bytes};
+use quorate_batch::machine::{Scope, StateMachine, TXN_COST_MAX, covers_partition, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::KeyState;
@@ -238,7 +238,7 @@ impl<M: StateMachine> LocalReplica<M> {
         };
         // After `SWAPDB`, for example, the names refer to other values.
         let is_heavy = |op: Op<'_>| {
-            M::scope(op.head.code) != Scope::Keys
+            covers_partition::<M>(&op)
                 || M::is_heavy(&op)
                 || M::returns_values(&op) && touched(op) > meter::SMALL_REPLY_BYTES
         };

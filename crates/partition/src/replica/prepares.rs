@@ -34,7 +34,7 @@ impl<M: StateMachine> Replica<M> {
         if self.txns.intents().contains_key(&head.txn) {
             return Applied::Voted(Replies::default());
         }
-        if !self.txns.may_prepare(head, lock_requests.borrow()) {
+        if !self.may_prepare(head, lock_requests.borrow()) {
             return Applied::Refused;
         }
         self.store_intent(head, prepare.participants, lock_requests, Writes::Outcome(writes));
@@ -59,7 +59,7 @@ impl<M: StateMachine> Replica<M> {
         if self.txns.intents().contains_key(&head.txn) {
             return Applied::Voted(self.replies_of(head.txn));
         }
-        if !self.txns.may_prepare(head, lock_requests) {
+        if !self.may_prepare(head, lock_requests) {
             return Applied::Refused;
         }
         let participants: Participants = participants.collect();
@@ -85,6 +85,22 @@ impl<M: StateMachine> Replica<M> {
         };
         self.store_intent(head, participants, lock_requests.into(), Writes::Part(bytes.into()));
         applied
+    }
+
+    /// Returns whether a logged prepare may become an intent.
+    ///
+    /// No leader executes such a prepare ahead of the log. Its vote is the result of this check,
+    /// which is the same on all replicas, so a refusal is safe.
+    fn may_prepare(&mut self, head: PrepareHead, lock_requests: LockRequests<'_>) -> bool {
+        if self.txns.is_late(head) {
+            return false;
+        }
+        let conflicts = enabled(Rule::LocksAreAuthoritative)
+            && lock_requests.iter().any(|lock_request| self.txns.locks(lock_request));
+        if conflicts {
+            self.report_fault("a prepare of keys that another transaction has locked");
+        }
+        !conflicts
     }
 
     /// Returns the timestamp at which a transaction part runs: the one fixed in its prepare, capped

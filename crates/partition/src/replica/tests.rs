@@ -380,7 +380,7 @@ fn dry_run_frees_its_copy_of_a_large_collection() {
 }
 
 #[test]
-fn every_operation_gets_a_reply_even_if_rejected() {
+fn write_to_a_locked_key_is_applied_and_counted() {
     let mut replica = replica();
     let mut answers = ApplyResults::default();
     let mut writer = EntryWriter::new();
@@ -401,15 +401,30 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     let replies: Vec<String> = (0..answers.replies.len())
         .map(|index| answers.replies.get(index).escape_ascii().to_string())
         .collect();
-    let locked =
-        r"-TRYAGAIN timed out waiting for a locked key: retry, or raise limits.lock_wait\r\n";
-    assert_eq!(replies, [r"+OK\r\n", r":1\r\n", locked, r":2\r\n", r"$1\r\n2\r\n", r"$-1\r\n"]);
+    assert_eq!(replies, [r"+OK\r\n", r":1\r\n", r":2\r\n", r":2\r\n", r"$1\r\n2\r\n", r"$-1\r\n"]);
     let mut vote = Replies::default();
     vote.push(b"+OK\r\n");
-    let applied = [Applied::Voted(vote), Applied::Refused, Applied::Decided(Decision::Commit)];
+    let applied = [Applied::Voted(vote), Applied::Done, Applied::Decided(Decision::Commit)];
     assert_eq!(answers.applied, applied);
+    assert_eq!(replica.faults(), 2);
     assert_eq!(replica.txns.locked, LockedHashes::default());
     assert_eq!(replica.txns.outcomes().len(), 1, "the other participant has to confirm");
+}
+
+/// Only a leader records keyspace events, and it looks at a stream before the command does.
+#[test]
+fn recording_events_does_not_change_what_a_write_does() {
+    let [with_events, without] = [true, false].map(|records| {
+        let mut replica = replica();
+        replica.tables_mut().observers.record_events(records);
+        for (time, name, args) in
+            [(1, "psetex", &["a", "5", "v"][..]), (9, "xadd", &["a", "no-id", "field", "value"])]
+        {
+            replica.run(&single(name, args).op(0), Millis(time), &mut Vec::new());
+        }
+        replica.dump()
+    });
+    assert_eq!(with_events, without);
 }
 
 #[test]

@@ -4,8 +4,8 @@
 //! arrive late or twice. Its record therefore only moves forward. Take transaction 38 of some
 //! Coordinator:
 //!
-//! 1. Its prepare creates an [`Intent`], which holds its writes and locks its keys against other
-//!    intents and writes.
+//! 1. Its prepare creates an [`Intent`], which holds its writes and lists the keys that every
+//!    leader must keep locked.
 //! 2. Its commit removes the intent. [`FinishedTxns`] now rejects a duplicate of the prepare, and
 //!    [`Outcomes`] answers the other participants until they have logged the commit too.
 //! 3. Once the Coordinator reports that all its transactions below 39 have finished, that *low
@@ -22,13 +22,13 @@ use quorate_base::error::Damaged;
 use quorate_base::ids::{CoordinatorId, Incarnation, Millis, NodeId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Scope, StateMachine, reads_unnamed_keys};
 use quorate_batch::{Layout, Op};
 use quorate_store::pages;
 use quorate_store::tables::Observers;
 use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::maps::TxnMap;
-use quorate_txn::prepared_part::{LockRequestRef, LockRequests, PrepareHead};
+use quorate_txn::prepared_part::{LockRequestRef, PrepareHead};
 use quorate_txn::protocol::{Decision, TxnStatus};
 use std::collections::BTreeMap;
 
@@ -122,12 +122,13 @@ impl TxnTable {
         self.reported_finished.done_below(node, incarnation, below);
     }
 
+    /// Returns whether an operation is a write that would have had to wait for an intent.
     pub(super) fn locked_by_another<M: StateMachine>(&self, op: &Op<'_>) -> bool {
         let writes = M::access(op.head.code) == Access::Write;
         if self.intents.is_empty() || !writes {
             return false;
         }
-        let mut locked = M::scope(op.head.code) == Scope::Partition;
+        let mut locked = M::scope(op.head.code) == Scope::Partition || reads_unnamed_keys::<M>(op);
         M::keys(op, &mut |table, key| locked |= self.locks_key(table, key));
         locked
     }
@@ -139,7 +140,7 @@ impl TxnTable {
     }
 
     /// Returns whether any intent holds a lock that conflicts with `lock_request`.
-    fn locks(&self, lock_request: LockRequestRef<'_>) -> bool {
+    pub(super) fn locks(&self, lock_request: LockRequestRef<'_>) -> bool {
         let hasher = self.hasher;
         let may = lock_request.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.digest(key)));
         let locked = || {
@@ -172,18 +173,11 @@ impl TxnTable {
         Applied::Done
     }
 
-    pub(super) fn may_prepare(
-        &mut self,
-        head: PrepareHead,
-        lock_requests: LockRequests<'_>,
-    ) -> bool {
+    /// Records the low watermark of a prepare, and returns whether its attempt has finished.
+    pub(super) fn is_late(&mut self, head: PrepareHead) -> bool {
         let PrepareHead { txn, done_below, .. } = head;
         self.finished.done_below(txn.node, txn.incarnation, done_below);
-        if enabled(Rule::LatePreparesAreRefused) && self.finished.is_finished(txn) {
-            return false;
-        }
-        !enabled(Rule::LocksAreAuthoritative)
-            || !lock_requests.iter().any(|lock_request| self.locks(lock_request))
+        enabled(Rule::LatePreparesAreRefused) && self.finished.is_finished(txn)
     }
 
     /// Records a change for each key that an unapplied intent will write, once per intent. The keys

@@ -12,6 +12,7 @@ use crate::sorted_set::{SortedSetMut, SortedSetRef};
 use crate::stream::Stream;
 use crate::stream_edit::StreamMut;
 use crate::value::{Encoding, Value, ValueBuf, ValueType, WrongType};
+use quorate_base::ids::TableIndex;
 
 /// The maximum capacity in bytes of the edit buffer that is retained for reuse.
 const PACKED_BYTES_RETAINED: usize = 64 << 10;
@@ -69,6 +70,15 @@ impl Tables {
             None => Ok(None),
             Some(Value::Large(Large::Stream(stream))) => Ok(Some(stream)),
             Some(_) => Err(WrongType),
+        }
+    }
+
+    /// Returns the key's stream, if it holds one that has not expired. Has no side effects.
+    pub fn live_stream(&self, table: TableIndex, key: &[u8]) -> Option<&Stream> {
+        let now = self.expiry.time(self.now);
+        match self.stored(table, key).filter(|item| !item.is_expired(now))?.value() {
+            Value::Large(Large::Stream(stream)) => Some(stream),
+            _ => None,
         }
     }
 

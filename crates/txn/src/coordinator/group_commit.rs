@@ -16,7 +16,7 @@ use crate::protocol::{Mode, TxnPart, TxnRequest, TxnResult};
 use hashbrown::hash_map::{Entry, HashMap};
 use quorate_base::ids::{Now, PartitionId};
 use quorate_base::partition_map::PartitionMap;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{StateMachine, covers_partition};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::placement::Placement;
 use smallvec::SmallVec;
@@ -164,7 +164,7 @@ impl<M: StateMachine> Transactions<M> {
                 && part
                     .batch
                     .iter()
-                    .all(|op| M::scope(op.head.code) == Scope::Keys && M::max_growth(&op) == 0)
+                    .all(|op| !covers_partition::<M>(&op) && M::max_growth(&op) == 0)
         };
         let bytes: usize = work.parts.iter().map(|(_, part)| part.batch.encoded_len()).sum();
         work.mode == Mode::Write
