@@ -63,6 +63,7 @@ impl Fetches {
         after_heartbeat: bool,
     ) {
         let log = raft.store();
+        // A removed replica may still respond.
         let Some(progress) = raft.prs().get(to.0) else { return };
         let low = progress.next_idx;
         if low > log.base() || progress.is_paused() {

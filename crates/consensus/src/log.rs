@@ -314,7 +314,9 @@ impl Log {
     /// Appends `entry`, first truncating any entries at or after its index.
     fn push(&mut self, entry: Entry) {
         while self.last() >= entry.index {
-            let Some(gone) = self.entries.pop_back() else { break };
+            let Some(gone) = self.entries.pop_back() else {
+                unreachable!("a new entry follows the base of the log")
+            };
             self.bytes -= entry_size(&gone);
         }
         self.bytes += entry_size(&entry);
@@ -338,7 +340,9 @@ impl Log {
     /// Evicts the oldest entries up to `to` until at most `retain` bytes remain.
     pub(crate) fn compact(&mut self, to: u64, retain: u64) {
         while self.base.0 < to && self.bytes > retain {
-            let Some(gone) = self.entries.pop_front() else { break };
+            let Some(gone) = self.entries.pop_front() else {
+                unreachable!("an empty log has no bytes")
+            };
             self.bytes -= entry_size(&gone);
             self.compacted_bytes += entry_size(&gone);
             self.base = (gone.index, gone.term);

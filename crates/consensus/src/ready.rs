@@ -134,8 +134,10 @@ impl Group {
         }
         for read in reads {
             let ticket = read.request_ctx.as_slice().try_into().map(u64::from_le_bytes);
+            // The context has come back from other replicas, so it may be anything.
             let Ok(ticket) = ticket else { continue };
             let transferring = self.is_transferring() && enabled(GroupRule::TransferEndsLease);
+            // The replica may have stepped down since the quorum confirmed it.
             let Some(leading) = &mut self.leading else { break };
             let confirmed = leading.lease.confirm(ReadIndexTicket(ticket), self.now, transferring);
             out.confirmed = confirmed.max(out.confirmed);

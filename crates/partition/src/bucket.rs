@@ -395,6 +395,7 @@ impl<M: StateMachine> Bucket<M> {
         }
         for _ in 0..READY_CYCLES_EACH_MAX * (self.partitions.len() + 1) {
             let Some(id) = self.partitions.pop_dirty() else { return };
+            // A replica may be deleted while it is dirty.
             let Some(partition) = self.partitions.get_mut(id) else { continue };
             if partition.pipeline().is_none() {
                 partition.wake(now, &mut out.effects);
@@ -493,7 +494,7 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions.needs_raft_ticks = false;
         let mut needs_ticks = false;
         for id in self.partitions.active_ids() {
-            let Some(partition) = self.partitions.get_mut(id) else { continue };
+            let partition = self.partitions.listed(id);
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             if self.participation.is_suspect(id) {
                 continue;

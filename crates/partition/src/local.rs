@@ -234,9 +234,7 @@ impl<M: StateMachine> LocalReplica<M> {
             M::refuse(&Refusal::Exhausted, reply);
             return ExecuteStatus::Done;
         }
-        if let Some(pipeline) = self.kind.pipeline_mut() {
-            pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
-        }
+        self.kind.logged().propose(Mutation::Run(*op), Completion::Reply(waiter));
         ExecuteStatus::Proposed
     }
 
@@ -332,8 +330,8 @@ impl<M: StateMachine> LocalReplica<M> {
         // digest.
         let has_effect =
             self.replica.tables().undo.changes() != before || M::scope(op.head.code) != Scope::Keys;
-        if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
-            pipeline.log(op, timestamp);
+        if has_effect {
+            self.kind.logged().log(op, timestamp);
             self.hold_events(first_event);
         }
         has_effect
@@ -354,7 +352,7 @@ impl<M: StateMachine> LocalReplica<M> {
                 self.admit_prepare(&prepare, timestamp).map(|_| None)?
             }
         };
-        let Some(pipeline) = self.kind.pipeline_mut() else { return Ok(()) };
+        let pipeline = self.kind.logged();
         if prepare.synced {
             pipeline.sync();
         }
@@ -363,9 +361,7 @@ impl<M: StateMachine> LocalReplica<M> {
             self.tentatively(|replica| replica.engine.run_alone(*prepare, timestamp));
         }
         self.hold_events(first_event);
-        if let Some(pipeline) = self.kind.pipeline_mut() {
-            pipeline.hold(Completion::Executed(txn, Box::new(replies.unwrap_or_default())));
-        }
+        self.kind.logged().hold(Completion::Executed(txn, Box::new(replies.unwrap_or_default())));
         Ok(())
     }
 
@@ -406,7 +402,7 @@ impl<M: StateMachine> LocalReplica<M> {
     /// still led when it computed the reply.
     #[inline]
     pub(crate) fn hold_reply(&mut self, waiter: OpWaiter, now: Now) {
-        let Some(pipeline) = self.kind.pipeline_mut() else { return };
+        let pipeline = self.kind.logged();
         let has_entry =
             pipeline.has_open_entry() || pipeline.has_entries() && pipeline.has_lease(now);
         if !has_entry {

@@ -248,7 +248,9 @@ impl Locks {
 
     /// Adds locks, which must not conflict, to those that a transaction holds.
     pub(crate) fn hold_more(&mut self, lock: &Lock, lock_requests: &[LockRequest]) {
-        let Some(held) = self.held.get_mut(&lock.txn) else { return };
+        let Some(held) = self.held.get_mut(&lock.txn) else {
+            unreachable!("the release of a transaction's locks cancels its request for more")
+        };
         for lock_request in lock_requests {
             self.table.hold(lock_request, lock.txn, lock.age);
         }

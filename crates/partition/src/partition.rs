@@ -255,7 +255,9 @@ impl<M: StateMachine> Partition<M> {
         lock_requests: Vec<LockRequest>,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let Some(leader) = &mut self.leader else { return };
+        let Some(leader) = &mut self.leader else {
+            unreachable!("only a leader blocks an operation")
+        };
         self.local.lamport += 1;
         // Coordinator sequence numbers never set the top bit, so this tie-breaker keeps all ages
         // distinct.

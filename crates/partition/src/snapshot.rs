@@ -253,11 +253,11 @@ impl<M: StateMachine> Restorer<M> {
         &mut self,
         restore: impl FnOnce(&mut Replica<M>) -> Result<(), Damaged>,
     ) -> Result<(), Damaged> {
-        self.replica.as_mut().map_or(Ok(()), restore)
+        restore(self.replica.as_mut().ok_or_else(no_header)?)
     }
 
     fn on_items(&mut self, content: &[u8]) -> Result<(), Damaged> {
-        let Some(replica) = &mut self.replica else { return Ok(()) };
+        let replica = self.replica.as_mut().ok_or_else(no_header)?;
         self.pages.items(
             content,
             restore_into(replica.tables_mut(), &mut self.restored, &mut self.diverted),
@@ -265,7 +265,7 @@ impl<M: StateMachine> Restorer<M> {
     }
 
     fn on_page(&mut self, content: &[u8]) -> Result<(), Damaged> {
-        let Some(replica) = &mut self.replica else { return Ok(()) };
+        let replica = self.replica.as_mut().ok_or_else(no_header)?;
         self.pages.page(
             content,
             restore_into(replica.tables_mut(), &mut self.restored, &mut self.diverted),
@@ -307,6 +307,10 @@ fn restore_into<'a>(
         restored[item.table.index()] += 1;
         Ok(())
     }
+}
+
+fn no_header() -> Damaged {
+    Damaged("block before the snapshot header".into())
 }
 
 #[cfg(test)]

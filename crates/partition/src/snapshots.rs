@@ -356,6 +356,7 @@ impl<M: StateMachine> Snapshots<M> {
 
     /// Copies further chunks until the limit of unwritten chunks is reached.
     fn copy_chunks(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        // The store may acknowledge a chunk of a snapshot that has been abandoned.
         let Some(making) = &mut self.in_progress else { return };
         // The first chunk is small, so its acknowledgement fills the pipeline with several more.
         while !making.copied && making.unwritten < PIECES_MAX {
@@ -396,6 +397,7 @@ impl<M: StateMachine> Snapshots<M> {
         now: Now,
     ) {
         let id = local.id;
+        // The log of a move may have been closed while the snapshot was on its way.
         let Some(pipeline) = local.kind.pipeline_mut() else { return };
         let group = pipeline.group_mut();
         let stepped = if group.resume() { Ok(()) } else { group.step(&arrived.message, now) };
@@ -435,7 +437,7 @@ impl<M: StateMachine> Snapshots<M> {
         }
         (self.since, self.bytes, self.is_keyless) = (0, bytes, local.replica.is_keyless());
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
-        let Some(pipeline) = local.kind.pipeline_mut() else { return Ok(()) };
+        let pipeline = local.kind.logged();
         let token = token(&meta);
         pipeline.group_mut().offer_snapshot(meta, token);
         Ok(())

@@ -24,6 +24,7 @@
 //!
 //! Small writes that arrive together can share one group commit ([`group_commit`]).
 
+mod active;
 mod durability;
 mod evaluation;
 mod group_commit;
@@ -38,6 +39,7 @@ pub use self::group_commit::ClientTxn;
 pub use self::steps::{LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
+use self::active::ActiveTxns;
 pub use self::durability::{DurabilityLevel, Persistence};
 use self::routes::PartitionRoutes;
 use self::steps::PartitionWrites;
@@ -137,7 +139,7 @@ pub struct Transactions<M> {
     /// The Lamport clock, which gives each new transaction its age for wound-wait.
     clock: u64,
     next: u64,
-    active: BTreeMap<u64, Box<Txn>>,
+    active: ActiveTxns,
     /// The most recent commits by a decision, oldest first. Used to answer
     /// [`ToCoordinator::QueryStatus`].
     committed: VecDeque<TxnId>,
@@ -220,6 +222,17 @@ enum Phase {
     },
 }
 
+impl Phase {
+    /// Returns the missing and the received grants of an attempt that must be taking its locks.
+    #[track_caller]
+    fn lock_round(&mut self) -> (&mut Awaiting, &mut Grants) {
+        let Phase::Locking { waiting, grants } = self else {
+            unreachable!("an attempt uses its grants only until it prepares or confirms")
+        };
+        (waiting, grants)
+    }
+}
+
 /// The partitions that have not responded yet.
 type Awaiting = Participants;
 
@@ -274,7 +287,7 @@ impl<M: StateMachine> Transactions<M> {
             hasher,
             clock: 0,
             next: 1,
-            active: BTreeMap::new(),
+            active: ActiveTxns::default(),
             committed: VecDeque::new(),
             direct_voters_max: DIRECT_VOTERS_MAX,
             wait_ms,
@@ -319,7 +332,7 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Returns the number of unfinished transactions, counting each member of a group commit.
     pub fn active(&self) -> usize {
-        self.active.values().map(|txn| txn.members.len().max(1)).sum()
+        self.active.iter().map(|txn| txn.members.len().max(1)).sum()
     }
 
     /// Sets the maximum number of voters that exchange votes directly. The simulator has few
@@ -375,7 +388,7 @@ impl<M: StateMachine> Transactions<M> {
     /// Aborts a client's transaction, unless its commit has begun. The client gets a reply either
     /// way.
     pub fn cancel(&mut self, client: ClientId, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.values().find(|txn| txn.client == client) else { return };
+        let Some(txn) = self.active.iter().find(|txn| txn.client == client) else { return };
         if !matches!(txn.phase, Phase::Voting(_) | Phase::Deciding { .. }) {
             self.refuse(txn.id.sequence, Refusal::Locked, effects);
         }
@@ -428,15 +441,14 @@ impl<M: StateMachine> Transactions<M> {
             deadline,
             phase,
         };
-        Some(self.active.entry(sequence).or_insert(Box::new(txn)))
+        Some(self.active.insert(Box::new(txn)))
     }
 
     fn pause(&mut self, sequence: u64, leaderless: PartitionId, now: Now) {
         let since = self.failover_clock.advance(now.mono);
-        if let Some(txn) = self.active.get_mut(&sequence) {
-            txn.leaderless_since.get_or_insert(since);
-            txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, leaderless };
-        }
+        let txn = self.active.txn_mut(sequence);
+        txn.leaderless_since.get_or_insert(since);
+        txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, leaderless };
     }
 
     /// Handles one message from a partition or a lock manager, and appends the resulting actions to
@@ -479,7 +491,7 @@ impl<M: StateMachine> Transactions<M> {
                 self.retry_with(txn, |txn| txn.uses_clock = true, now, effects)
             }
             ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
-            ToCoordinator::NotLeader { txn, partition } => match self.current(txn) {
+            ToCoordinator::NotLeader { txn, partition } => match self.active.current(txn) {
                 // This is the response to the prepare itself, so it counts as a vote against.
                 Some(Txn { phase: Phase::Voting(_), .. }) => {
                     self.on_refused(txn, Some(PollReason::Lost(partition)), now, effects);
@@ -505,9 +517,9 @@ impl<M: StateMachine> Transactions<M> {
         let waited = self.timeout_clock.advance(now.mono);
         let failover_ms = self.failover_clock.advance(now.mono);
         self.group_commit.tick();
-        let sequences: Vec<u64> = self.active.keys().copied().collect();
+        let sequences: Vec<u64> = self.active.iter().map(|txn| txn.id.sequence).collect();
         for sequence in sequences {
-            let Some(txn) = self.active.get_mut(&sequence) else { continue };
+            let txn = self.active.txn_mut(sequence);
             if txn.is_waiting_for_client() {
                 // The transaction waits only for its client, which has its own time limit.
                 txn.deadline = waited.saturating_add(txn.wait_ms);
@@ -569,11 +581,11 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Returns the low watermark: all transactions with smaller sequence numbers have finished.
     fn done_below(&self) -> u64 {
-        self.active.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
+        self.active.iter().next().map_or(self.next, |txn| txn.id.sequence)
     }
 
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.get(&sequence) else { return };
+        let txn = self.active.txn(sequence);
         let leaderless = self.routes.first_leaderless(&txn.request);
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
@@ -587,7 +599,7 @@ impl<M: StateMachine> Transactions<M> {
             self.pause(sequence, leaderless, now);
             return;
         }
-        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        let txn = self.active.txn_mut(sequence);
         txn.id.attempt += 1;
         if txn.request.mode == Mode::Write && !txn.uses_clock {
             (txn.received, txn.round) = (TxnCost::default(), Round::new(now));
@@ -607,8 +619,8 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let done_below = self.done_below();
-        let Some(txn) = self.active.get_mut(&sequence) else { return };
-        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(sequence);
+        let (waiting, grants) = txn.phase.lock_round();
         txn.round = round;
         txn.round.is_extension = more.is_some();
         if more.is_none() {
@@ -647,7 +659,7 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let (mut writes, replies) = computed.unzip();
-        let Some(txn) = self.active.get(&sequence) else { return };
+        let txn = self.active.txn(sequence);
         let primary = self.routes.primary(&txn.request).unwrap_or(txn.primary);
         let primary_incarnation = match self.routes.has_log(primary) {
             true => Incarnation::REPLICATED,
@@ -699,18 +711,13 @@ impl<M: StateMachine> Transactions<M> {
                 false => effects.push(TxnEffect::Partition(id, ToPartition::Prepare(prepare))),
             }
         }
-        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        let txn = self.active.txn_mut(sequence);
         let replies = replies.map(|replies| (primary, replies)).into_iter().collect();
         txn.primary = primary;
         txn.phase = match later.len() == participants.len() {
             true => Phase::Voting(VoteState::open(later, replies, effects)),
             false => Phase::Preparing { waiting, replies, later },
         };
-    }
-
-    /// Returns the transaction if `id` is its current attempt.
-    fn current(&mut self, id: TxnId) -> Option<&mut Txn> {
-        self.active.get_mut(&id.sequence).map(Box::as_mut).filter(|txn| txn.id == id)
     }
 
     fn on_granted(
@@ -721,7 +728,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
         if !received(waiting, partition) {
             return;
@@ -755,8 +762,8 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn on_all_granted(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.current(id) else { return };
-        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(id.sequence);
+        let (_, grants) = txn.phase.lock_round();
         let is_consistent = txn.round.unify(grants, now);
         match txn.request.mode {
             Mode::Read => self.confirm(id, None, effects),
@@ -771,8 +778,8 @@ impl<M: StateMachine> Transactions<M> {
     /// Starts confirming that every partition held its locks until the last grant. If `result` is
     /// given, it replaces the partitions' replies.
     fn confirm(&mut self, id: TxnId, result: Option<Replies>, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.current(id) else { return };
-        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(id.sequence);
+        let (_, grants) = txn.phase.lock_round();
         let waiting: Awaiting = grants.keys().copied().collect();
         for (partition, grant) in &*grants {
             let confirm = ToPartition::Confirm { txn: id, term: grant.term };
@@ -798,7 +805,7 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let Phase::Preparing { waiting, replies, later } = &mut txn.phase else {
             return match vote {
                 Some(replies) => self.count_vote(id, partition, replies, effects),
@@ -849,7 +856,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let Phase::Deciding { replies, .. } = &mut txn.phase else {
             return match decision {
                 Decision::Commit => self.on_committed(id, now, effects),
@@ -883,7 +890,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let Phase::Confirming { waiting, held, replies } = &mut txn.phase else { return };
         if !received(waiting, partition) {
             return;
@@ -903,7 +910,7 @@ impl<M: StateMachine> Transactions<M> {
     /// Aborts a transaction that must not be executed, and returns `ended` to its client. This is
     /// safe during voting, because a voter reports such a rejection instead of logging its prepare.
     fn on_rejected(&mut self, id: TxnId, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         if matches!(txn.phase, Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_)) {
             self.end(id.sequence, ended, effects);
         }
@@ -918,7 +925,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
             select(txn);
             self.fail(id, now, effects);
@@ -927,7 +934,7 @@ impl<M: StateMachine> Transactions<M> {
 
     fn on_wound(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         self.group_commit.note_wound();
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let wounded = match txn.phase {
             Phase::Voting(_) if enabled(Rule::AllPreparedIsCommitted) => {
                 return self.poll_voters(id, PollReason::Wound, now, effects);
@@ -948,7 +955,7 @@ impl<M: StateMachine> Transactions<M> {
         if self.committed.contains(&id) {
             return TxnStatus::Committed;
         }
-        match self.active.get(&id.sequence) {
+        match self.active.get(id.sequence) {
             Some(txn) if txn.id == id => TxnStatus::Undecided,
             // This Coordinator will never send a commit for the attempt.
             _ => TxnStatus::Aborted,
@@ -958,16 +965,14 @@ impl<M: StateMachine> Transactions<M> {
     /// Aborts an attempt that failed for a reason other than a wound, and retries up to
     /// [`FAILURES_MAX`] times.
     fn fail(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.current(id) else { return };
+        let txn = self.active.txn_mut(id.sequence);
         txn.failures += 1;
         if txn.failures > FAILURES_MAX {
             self.refuse(id.sequence, Refusal::Contention, effects);
             return;
         }
         self.abort(id.sequence, effects);
-        if let Some(txn) = self.active.get(&id.sequence)
-            && let Some(refusal) = self.routes.fail_fast_reason(&txn.request)
-        {
+        if let Some(refusal) = self.routes.fail_fast_reason(&self.active.txn(id.sequence).request) {
             self.refuse(id.sequence, refusal, effects);
             return;
         }
@@ -982,20 +987,21 @@ impl<M: StateMachine> Transactions<M> {
     /// because only one member may be at fault.
     fn end(&mut self, sequence: u64, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
         self.abort(sequence, effects);
-        match self.active.get_mut(&sequence).filter(|txn| txn.is_group_commit()) {
-            Some(group) => group.phase = Phase::Pausing { until: 0, leaderless: group.primary },
-            None => self.finish(sequence, ended, effects),
+        let txn = self.active.txn_mut(sequence);
+        match txn.is_group_commit() {
+            true => txn.phase = Phase::Pausing { until: 0, leaderless: txn.primary },
+            false => self.finish(sequence, ended, effects),
         }
     }
 
     fn abort(&mut self, sequence: u64, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.get(&sequence) else { return };
+        let txn = self.active.txn(sequence);
         self.counts.aborts += 1;
         txn.broadcast_decision(Decision::Abort, effects);
     }
 
     fn done(&mut self, id: TxnId, replies: Vec<Replies>, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.get(&id.sequence) else { return };
+        let txn = self.active.txn(id.sequence);
         self.counts.commits += txn.members.len().max(1) as u64;
         self.finish(id.sequence, TxnResult::Done(replies), effects);
     }

@@ -365,6 +365,7 @@ impl Queues {
     /// Records that a transaction has released a lock.
     fn release(&mut self, number: KeySlot, txn: TxnId) {
         let Contended { holders, queue } = &mut self.keys[number.index()];
+        // The queue learns of a holder only while its key is contended.
         let Some(found) = holders.iter().position(|holder| holder.txn == txn) else { return };
         let holder = holders.remove(found);
         if !queue.is_empty() {
@@ -375,7 +376,9 @@ impl Queues {
 
     /// Subtracts one lock from its holder's summary.
     fn decrement_holding(&mut self, number: KeySlot, holder: Holder) {
-        let Some(holding) = self.holding.get_mut(&holder.txn) else { return };
+        let Some(holding) = self.holding.get_mut(&holder.txn) else {
+            unreachable!("every holder of a lock has a summary")
+        };
         holding.locks -= 1;
         let written = holder.access == Access::Write;
         holding.write_locks -= usize::from(written);
@@ -406,9 +409,7 @@ impl Queues {
 
     /// Cancels a request that is waiting or was just granted. Returns the number of steps used.
     fn cancel(&mut self, ticket: Ticket) -> usize {
-        if self.waiting.contains_key(&ticket) {
-            let waiter = self.leave(ticket);
-            let wants = waiter.map_or_else(Vec::new, |waiter| waiter.wants);
+        if let Some(LockWaiter { wants, .. }) = self.leave(ticket) {
             self.changed.extend(wants.iter().map(|want| want.number));
             return wants.len();
         }
@@ -502,7 +503,9 @@ impl Queues {
         partition: PartitionId,
         effects: &mut Vec<LockEffect>,
     ) -> usize {
-        let Some(waiter) = self.waiting.get(&place.ticket) else { return 1 };
+        let Some(waiter) = self.waiting.get(&place.ticket) else {
+            unreachable!("a request leaves all queues when it stops waiting")
+        };
         let count = waiter.wants.len();
         let round = (0..count).map(|step| (step, (waiter.watched + step) % count));
         let blocker = |(step, at): (usize, usize)| {
@@ -544,7 +547,9 @@ impl Queues {
     /// Makes the request watch the key in slot `number`, which blocks its lock at index `at`. The
     /// request is re-examined when that key's holders or waiters change.
     fn watch(&mut self, place: QueuePlace, at: usize, number: KeySlot) {
-        let Some(waiter) = self.waiting.get_mut(&place.ticket) else { return };
+        let Some(waiter) = self.waiting.get_mut(&place.ticket) else {
+            unreachable!("only a waiting request watches a key")
+        };
         waiter.watched = at;
         let before = waiter.watching.replace(number);
         if before == Some(number) {
@@ -562,7 +567,9 @@ impl Queues {
     }
 
     fn grant(&mut self, ticket: Ticket, partition: PartitionId, effects: &mut Vec<LockEffect>) {
-        let Some(mut waiter) = self.leave(ticket) else { return };
+        let Some(mut waiter) = self.leave(ticket) else {
+            unreachable!("only a waiting request is granted")
+        };
         effects.push(LockEffect::Grant { partition, ticket });
         let Some(txn) = waiter.owner else {
             // A single operation holds no lock after it has run, so the waiters behind it may

@@ -192,9 +192,10 @@ impl LockTable {
     /// forget, sorted.
     pub fn remove_waiter(&mut self, lock_requests: &[LockRequest]) -> Vec<LockKey> {
         for lock_request in lock_requests {
-            if let Some(lock) = self.lock_mut(&lock_request.key) {
-                lock.waiting -= 1;
-            }
+            let Some(lock) = self.lock_mut(&lock_request.key) else {
+                unreachable!("a lock stays in the table while a request waits for it")
+            };
+            lock.waiting -= 1;
             if lock_request.key == LockKey::Whole {
                 self.whole_waiting -= 1;
             }

@@ -540,7 +540,9 @@ impl Evictor {
                 key.clear();
                 key.extend_from_slice(item.key());
                 let only_expiring = cache.selector.policy().is_volatile();
-                let Some(partition) = partitions.touch(id) else { continue };
+                let Some(partition) = partitions.touch(id) else {
+                    unreachable!("a victim is in a partition of the pool")
+                };
                 if partition.locks().is_some_and(|locks| !locks.is_locked(cache.table, &key)) {
                     partition.local.evict(cache.table, &key, only_expiring, now);
                     let freed = bytes.min(cache.pool.evictable);

@@ -125,7 +125,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.partition(self.home).into_iter().for_each(|home| home.operations += 1);
         for op in effects.iter() {
             let Some(Partition { local, .. }) = self.bucket.partition_mut(op.head.partition) else {
-                continue;
+                unreachable!("a script writes only to partitions that it has opened");
             };
             let timestamp = local.timestamp(now);
             match local.kind.pipeline_mut().filter(|_| have_run) {
@@ -133,9 +133,9 @@ impl<M: StateMachine> InPlace<'_, M> {
                 None => self.is_ahead |= local.write(&op, timestamp, &mut Vec::new()),
             }
         }
-        let Some(partition) = self.logged.and_then(|id| self.bucket.partition_mut(id)) else {
-            return;
-        };
+        let Some(id) = self.logged else { return };
+        self.bucket.partitions.mark_dirty(id);
+        let partition = self.bucket.partitions.listed(id);
         self.is_ahead |= partition.remove_expired(now) || have_run && !effects.is_empty();
         if self.is_ahead || !partition.local.has_lease(now) {
             let waiter = OpWaiter { parked: self.run.parked, index: index as u32 };
@@ -250,7 +250,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
 
     fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {
         let now = self.now;
-        let Some(partition) = self.partition(op.head.partition) else { return false };
+        let partition = self.bucket.partitions.listed(op.head.partition);
         // A `keymiss` event could reveal an uncommitted deletion.
         let tables = partition.local.replica.tables_mut();
         if tables.observers.is_recording_events() && tables.undo.affects(key.table, key.hash) {

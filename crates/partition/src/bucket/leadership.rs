@@ -114,7 +114,7 @@ impl LeaderBalancer {
         self.is_draining = true;
         let mut left = 0;
         for id in partitions.ids() {
-            let Some(partition) = partitions.get_mut(id) else { continue };
+            let partition = partitions.listed(id);
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let group = pipeline.group_mut();
             let reachable = |one: &Progress| {
@@ -267,7 +267,7 @@ impl LeaderBalancer {
         now: Now,
     ) {
         for id in partitions.ids() {
-            let Some(partition) = partitions.get_mut(id) else { continue };
+            let partition = partitions.listed(id);
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             if pipeline.group_mut().leader_is_dead(node) {
                 self.leaderless.insert(id, (node, now.mono));
@@ -288,7 +288,7 @@ impl LeaderBalancer {
         now: Now,
     ) {
         for id in partitions.ids() {
-            let Some(partition) = partitions.get_mut(id) else { continue };
+            let partition = partitions.listed(id);
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let voters = &pipeline.group().members().voters;
             let near = voters.iter().filter(|voter| !liveness.is_unavailable(voter.node())).count();

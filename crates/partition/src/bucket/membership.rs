@@ -275,7 +275,9 @@ impl<M: StateMachine> Bucket<M> {
             details.evictable.push((one.id(), bytes as u64));
         }
         for (id, _) in led.into_iter().filter(|_| !closed.is_empty()) {
-            let Some(partition) = self.partition_mut(id) else { continue };
+            let Some(partition) = self.partition_mut(id) else {
+                unreachable!("a report deletes no replica")
+            };
             // A deposed leader lacks later writes, and an acknowledged one may still hold its
             // locks.
             let leads = partition.pipeline_mut().is_none_or(|pipeline| pipeline.has_lease(now));

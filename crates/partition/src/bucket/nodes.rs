@@ -27,7 +27,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn form(&mut self, now: Now) {
         self.participation.resume(&mut self.partitions, now);
         for id in self.partitions.ids() {
-            let Some(partition) = self.partitions.get_mut(id) else { continue };
+            let partition = self.partitions.listed(id);
             if self.participation.is_suspect(id) {
                 continue;
             }
@@ -78,7 +78,7 @@ impl<M: StateMachine> Bucket<M> {
         self.liveness.mark_alive(node, incarnation);
         self.wake_groups(|group| group.node_changed(node, now));
         for id in self.partitions.ids() {
-            let Some(partition) = self.partitions.get_mut(id) else { continue };
+            let partition = self.partitions.listed(id);
             if known.is_some_and(|known| known < incarnation) {
                 partition.coordinator_lost(node, &mut out.effects);
             }
@@ -103,7 +103,7 @@ impl<M: StateMachine> Bucket<M> {
             self.liveness.mark_exited(node, incarnation);
         }
         for id in self.partitions.ids() {
-            let Some(partition) = self.partitions.get_mut(id) else { continue };
+            let partition = self.partitions.listed(id);
             partition.coordinator_lost(node, &mut out.effects);
             partition.local.replica.waiters_mut().forget_node(node);
             if let Some(pipeline) = partition.pipeline_mut() {
@@ -176,7 +176,7 @@ impl<M: StateMachine> Bucket<M> {
     /// node is unresponsive.
     fn suspect_clients(&mut self, node: NodeId, suspected: bool) {
         for id in self.partitions.ids() {
-            let Some(partition) = self.partitions.get_mut(id) else { continue };
+            let partition = self.partitions.listed(id);
             partition.local.replica.waiters_mut().suspect(node, suspected);
             if partition.has_ready_waiters() {
                 self.partitions.mark_dirty(id);

@@ -114,6 +114,16 @@ impl<M: StateMachine> Parking<M> {
         waiting.as_mut().filter(|_| *generation == parked.generation)
     }
 
+    /// Returns the batch of a waiting operation.
+    #[inline]
+    #[track_caller]
+    fn batch(&mut self, parked: Parked) -> &mut ParkedBatch {
+        let Some(waiting) = self.get_mut(parked) else {
+            unreachable!("a batch stays parked until each of its holes has been closed")
+        };
+        waiting
+    }
+
     fn take(&mut self, parked: Parked) -> Option<ParkedBatch> {
         let (generation, waiting) = self.places.get_mut(parked.place as usize)?;
         let taken = waiting.take_if(|_| *generation == parked.generation)?;
@@ -151,21 +161,27 @@ impl<M: StateMachine> Parking<M> {
         now: Now,
         out: &mut Outbox,
     ) {
-        let (waiter, mut reply) =
-            (self.tickets.remove(&ticket).map(|(waiter, ..)| waiter), Vec::new());
-        let Some((waiter, waiting)) = waiter.and_then(|one| Some((one, self.get_mut(one.parked)?)))
-        else {
-            return drop(partition.granted(ticket, None, now, &mut reply, &mut out.effects));
+        let mut reply = Vec::new();
+        let Some((waiter, ..)) = self.tickets.remove(&ticket) else {
+            partition.granted(ticket, None, now, &mut reply, &mut out.effects);
+            return;
         };
+        let waiting = self.batch(waiter.parked);
         let op = waiting.batch.op(waiter.index as usize);
-        let status =
-            partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects);
-        if let Some(status @ (ExecuteStatus::Done | ExecuteStatus::Held)) = status {
-            // The outcome of a held reply closes a second hole.
-            waiting.holes += usize::from(status == ExecuteStatus::Held);
-            self.fill(waiter, &reply, out);
-        } else if status == Some(ExecuteStatus::NotLeader) {
-            self.redirect_one(waiter, out);
+        match partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects) {
+            Some(ExecuteStatus::Done) => self.fill(waiter, &reply, out),
+            Some(ExecuteStatus::Held) => {
+                // The outcome of a held reply closes a second hole.
+                waiting.holes += 1;
+                self.fill(waiter, &reply, out);
+            }
+            // The reply arrives with the commit.
+            Some(ExecuteStatus::Proposed) => {}
+            // Without a status, the operation was queued in an earlier term, and has not run.
+            Some(ExecuteStatus::NotLeader) | None => self.redirect_one(waiter, out),
+            Some(ExecuteStatus::Blocked(_) | ExecuteStatus::Oversized(_)) => {
+                unreachable!("a granted operation checks no lock, and has no allowance")
+            }
         }
     }
 
@@ -222,9 +238,7 @@ impl<M: StateMachine> Parking<M> {
     }
 
     fn may_write(&mut self, waiter: OpWaiter) -> bool {
-        let head =
-            self.get_mut(waiter.parked).map(|waiting| waiting.batch.head(waiter.index as usize));
-        head.is_none_or(|head| M::access(head.code) == Access::Write)
+        M::access(self.batch(waiter.parked).batch.head(waiter.index as usize).code) == Access::Write
     }
 
     /// Returns the batch of the operation that waits for a lock with this ticket.
@@ -235,6 +249,7 @@ impl<M: StateMachine> Parking<M> {
     /// Removes an operation from its lock queue and returns it unexecuted, so that it may be
     /// retried.
     pub fn withdraw(&mut self, partitions: &mut PartitionSet<M>, ticket: Ticket, out: &mut Outbox) {
+        // The operation may have run or timed out meanwhile.
         let Some((waiter, id, _)) = self.tickets.remove(&ticket) else { return };
         if let Some(partition) = partitions.touch(id) {
             partition.cancel(ticket, &mut out.effects);
@@ -244,7 +259,7 @@ impl<M: StateMachine> Parking<M> {
 
     /// Delivers the reply of a waiting operation, in place of any held reply.
     fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
-        let Some(waiting) = self.get_mut(waiter.parked) else { return };
+        let waiting = self.batch(waiter.parked);
         // Only the last operation can be deferred without being overtaken.
         if reply.len() > waiting.replies.bytes_max()
             && waiter.index as usize + 1 == waiting.replies.len()
@@ -268,12 +283,12 @@ impl<M: StateMachine> Parking<M> {
     /// Counts `count` waiting operations as finished. After the last one, assembles the replies and
     /// completes the batch.
     fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
-        let Some(waiting) = self.get_mut(parked) else { return };
+        let waiting = self.batch(parked);
         waiting.holes -= count;
         if waiting.holes > 0 {
             return;
         }
-        let Some(waiting) = self.take(parked) else { return };
+        let Some(waiting) = self.take(parked) else { unreachable!("a batch completes once") };
         let ParkedBatch { batch, mut replies, late, places, .. } = waiting;
         replies.not_leader.sort_unstable();
         replies.deferred.sort_unstable();
@@ -301,7 +316,7 @@ impl<M: StateMachine> Parking<M> {
         waiter: OpWaiter,
         out: &mut Outbox,
     ) {
-        let Some(waiting) = self.get_mut(waiter.parked) else { return };
+        let waiting = self.batch(waiter.parked);
         let partition = waiting.batch.head(waiter.index as usize).partition;
         // Avoid scanning all tickets in the common case of a single waiter. There can be many
         // tickets when leadership is lost.
@@ -329,7 +344,7 @@ impl<M: StateMachine> Parking<M> {
 
     /// Returns one waiting operation unexecuted, to be retried at the leader.
     fn redirect_one(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let Some(waiting) = self.get_mut(waiter.parked) else { return };
+        let waiting = self.batch(waiter.parked);
         if waiting.replace_reply(waiter.index, waiting.late.len()) {
             waiting.replies.not_leader.push(waiter.index);
         }
@@ -339,7 +354,7 @@ impl<M: StateMachine> Parking<M> {
     /// Marks a waiting read as skipped, so that the Session retries it. Fails the read instead if
     /// its batch later writes to the same partition.
     fn skip_read(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let Some(waiting) = self.get_mut(waiter.parked) else { return };
+        let waiting = self.batch(waiter.parked);
         let index = waiter.index as usize;
         let head = waiting.batch.head(index);
         // A retried read would see the client's later writes.

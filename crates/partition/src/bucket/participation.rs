@@ -161,6 +161,7 @@ impl Participation {
         if self.suspects.contains(&to) {
             return Ok(());
         }
+        // The sender may not know yet that this replica was deleted, or has closed its log.
         let Some(partition) = partitions.get_mut(to) else { return Ok(()) };
         let Some(pipeline) = partition.pipeline_mut() else { return Ok(()) };
         if let Err(reason) = pipeline.group_mut().step(message, now) {

@@ -123,6 +123,17 @@ impl<M: StateMachine> PartitionSet<M> {
         Some(&mut self.held_mut(id)?.partition)
     }
 
+    /// Like [`PartitionSet::get_mut`], for an id that the caller has just found in this set. An id
+    /// from a message may belong to a replica that has been deleted since.
+    #[inline]
+    #[track_caller]
+    pub(super) fn listed(&mut self, id: PartitionId) -> &mut Partition<M> {
+        let Some(partition) = self.get_mut(id) else {
+            unreachable!("partition {id} has left its worker thread while it was in use")
+        };
+        partition
+    }
+
     /// Marks a partition dirty, and returns it.
     #[inline]
     pub(super) fn touch(&mut self, id: PartitionId) -> Option<&mut Partition<M>> {

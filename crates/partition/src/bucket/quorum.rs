@@ -137,6 +137,7 @@ impl EventualReplicas {
             let Some(others) = self.others.get(&own).filter(|_| needed > 0) else {
                 continue;
             };
+            // The replica may have been deleted while the batch waited.
             let Some(tables) = partitions.get(own).map(|one| one.replica().tables()) else {
                 continue;
             };

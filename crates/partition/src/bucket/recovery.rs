@@ -8,13 +8,14 @@ use quorate_batch::machine::StateMachine;
 use quorate_consensus::{Committed, Group};
 
 impl<M: StateMachine> Bucket<M> {
-    /// Applies committed entries from the on-disk log to a partition that has not run yet.
-    /// [`Bucket::finish_replay`] must follow the last call.
+    /// Applies committed entries from the on-disk log to a partition that has been
+    /// [placed](Bucket::place) and has not run yet. [`Bucket::finish_replay`] must follow the last
+    /// call.
     ///
     /// # Errors
     /// Returns a description if an entry cannot be read.
     pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), Damaged> {
-        let Some(partition) = self.partitions.get_mut(id) else { return Ok(()) };
+        let partition = self.partitions.listed(id);
         partition.local.replica.engine.set_thresholds(self.maintenance.thresholds);
         // No client or transaction waits for these entries, so they have no output.
         let mut results = ApplyResults::default();
@@ -28,8 +29,6 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Gives a partition the raft group that continues after its replayed entries.
     pub fn finish_replay(&mut self, id: PartitionId, group: Group) {
-        if let Some(partition) = self.partitions.get_mut(id) {
-            partition.open_log(group);
-        }
+        self.partitions.listed(id).open_log(group);
     }
 }

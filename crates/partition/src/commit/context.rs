@@ -84,6 +84,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
 
     /// Queues an outcome marker, which is logged before any later proposal.
     pub(super) fn queue_marker(&mut self, txn: TxnId, decision: Decision) {
+        // Without a log, the outcome has no other replica to reach.
         let Some(pipeline) = self.local.kind.pipeline_mut() else { return };
         // Only commits need a sync. A lost abort is rediscovered, but other participants discard a
         // commit once it is confirmed.

@@ -201,7 +201,9 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) -> Millis {
         let timestamp = cx.local.timestamp_for(lock.pinned, cx.now);
-        let Some(held) = self.locks.owner_mut(lock.txn) else { return timestamp };
+        let Some(held) = self.locks.owner_mut(lock.txn) else {
+            unreachable!("a request is granted under its locks")
+        };
         if lock.part.locks.iter().any(|lock_request| lock_request.key == LockKey::Whole) {
             held.scan_timestamp = Some(timestamp);
         }

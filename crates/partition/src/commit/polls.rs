@@ -64,7 +64,9 @@ impl Leader {
     /// Polls the voters that have not replied yet, or commits the attempt if none remain. Called on
     /// a primary that is in doubt.
     pub(super) fn poll<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
-        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
+        let Some(intent) = cx.local.replica.txns.intents().get(&txn) else {
+            unreachable!("a primary that is in doubt has an intent")
+        };
         let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(cx.local.id));
         if waiting.is_empty() {
             return self.resolve_as_committed(txn, cx);
@@ -80,6 +82,7 @@ impl Leader {
         status: TxnStatus,
         cx: &mut CommitContext<'_, M>,
     ) {
+        // The answer may arrive after the outcome is known, or at a later leader.
         let Some(waiting) = self.polls.get_mut(&txn) else { return };
         waiting.retain(|id| *id != from);
         match status {

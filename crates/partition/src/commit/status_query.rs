@@ -143,6 +143,7 @@ impl StatusQueries {
         liveness: &Liveness,
         cx: &mut CommitContext<'_, M>,
     ) {
+        // The news of a lost primary may arrive after the outcome.
         let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let query = self.0.entry(txn).or_default();
         query.refresh(intent, liveness);

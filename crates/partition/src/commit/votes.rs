@@ -195,7 +195,9 @@ impl Leader {
             return false;
         }
         let timestamp = cx.local.timestamp(cx.now);
-        let Some(held) = self.locks.held().get(&prepare.txn) else { return false };
+        let Some(held) = self.locks.held().get(&prepare.txn) else {
+            unreachable!("a prepare is checked under its locks")
+        };
         let tables = cx.local.replica.tables();
         let expires_soon = |lock_request: &LockRequest| match &lock_request.key {
             LockKey::Key(table, key) if tables.keyspace.volatile(*table) > 0 => {

@@ -35,6 +35,16 @@ impl Kind {
         }
     }
 
+    /// Returns the pipeline of a partition that must have a log.
+    #[inline]
+    #[track_caller]
+    pub(crate) fn logged(&mut self) -> &mut ProposalPipeline {
+        let Some(pipeline) = self.pipeline_mut() else {
+            unreachable!("an in-memory partition takes a step that needs a log")
+        };
+        pipeline
+    }
+
     #[inline]
     pub(crate) fn has_log(&self) -> bool {
         !matches!(self, Kind::InMemory)

@@ -72,8 +72,8 @@ impl<M: StateMachine> LocalReplica<M> {
         let has_effect = self.try_write(op, budget, reply, |replica, reply| {
             replica.engine.run(op, timestamp, reply)
         }) && self.replica.tables().undo.changes() != before;
-        if let Some(pipeline) = self.kind.pipeline_mut().filter(|_| has_effect) {
-            pipeline.log(op, timestamp);
+        if has_effect {
+            self.kind.logged().log(op, timestamp);
         }
         has_effect
     }

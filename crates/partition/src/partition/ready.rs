@@ -68,7 +68,7 @@ impl<M: StateMachine> Partition<M> {
             // A follower proposes nothing, so it needs no new timestamp.
             false => self.local.replica.last_timestamp(),
         };
-        let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
+        let pipeline = self.local.kind.logged();
         let unproposed =
             pipeline.propose_entry(self.local.replica.tables_mut(), timestamp, now.mono);
         if !unproposed.is_empty() {
@@ -104,7 +104,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), Damaged> {
-        let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
+        let pipeline = self.local.kind.logged();
         pipeline.group_mut().set_clock_reading(self.local.clock.known());
         pipeline.drive(now, output);
         let group = pipeline.group();
@@ -142,9 +142,7 @@ impl<M: StateMachine> Partition<M> {
         }
         for incoming in output.persist.iter().filter_map(|persist| persist.snapshot.as_ref()) {
             self.snapshots.install(&mut self.local, incoming, &mut turn.snapshot_requests)?;
-            if let Some(pipeline) = self.pipeline_mut() {
-                pipeline.skip_to(incoming.meta.index, &mut turn.outcomes);
-            }
+            self.local.kind.logged().skip_to(incoming.meta.index, &mut turn.outcomes);
         }
         self.snapshots.drop_arrived();
         if let Some(persist) = output.persist.last() {
@@ -160,9 +158,7 @@ impl<M: StateMachine> Partition<M> {
         output.committed = committed;
         output.clear();
         self.update_leadership(now, effects, turn);
-        if let Some(pipeline) = self.pipeline_mut() {
-            pipeline.end_cycle(now.mono, &mut turn.outcomes);
-        }
+        self.local.kind.logged().end_cycle(now.mono, &mut turn.outcomes);
         Ok(())
     }
 
@@ -204,8 +200,7 @@ impl<M: StateMachine> Partition<M> {
     ) -> Result<(), Damaged> {
         let ReadyOutput { answers, replies, outcomes, .. } = turn;
         let position = Position { term: entry.term, index: entry.index };
-        let own =
-            self.pipeline_mut().and_then(|pipeline| pipeline.take_committed(position, outcomes));
+        let own = self.local.kind.logged().take_committed(position, outcomes);
         answers.waiting = replies.bytes.len();
         self.apply(entry, own.as_ref(), answers)?;
         let Some(own) = own else {
@@ -253,9 +248,7 @@ impl<M: StateMachine> Partition<M> {
         }
         drop(others);
         answers.clear();
-        if let Some(pipeline) = self.pipeline_mut() {
-            pipeline.resolve(resolved);
-        }
+        self.local.kind.logged().resolve(resolved);
         Ok(())
     }
 
@@ -266,7 +259,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) {
-        let Some(group) = self.pipeline().map(ProposalPipeline::group) else { return };
+        let group = self.local.kind.logged().group();
         let (term, elected) = (Term(group.term()), group.leader());
         let may_serve =
             group.is_serving() || !enabled(Rule::LeadersApplyFirst) && group.role() == Role::Leader;
@@ -333,12 +326,10 @@ impl<M: StateMachine> Partition<M> {
     /// Discards all leader-only state after this node loses leadership.
     #[cold]
     fn step_down(&mut self, now: Now, effects: &mut Vec<PartitionEffect>, turn: &mut ReadyOutput) {
-        let Some(leader) = self.leader.take() else { return };
-        let mut unproposed = Completions::new();
-        if let Some(pipeline) = self.local.kind.pipeline_mut() {
-            pipeline.undo(self.local.replica.tables_mut());
-            unproposed = pipeline.step_down();
-        }
+        let Some(leader) = self.leader.take() else { unreachable!("only a leader steps down") };
+        let pipeline = self.local.kind.logged();
+        pipeline.undo(self.local.replica.tables_mut());
+        let unproposed = pipeline.step_down();
         turn.leadership_change = Some(false);
         leader.step_down(&mut self.split(now, effects).1);
         let replica = &mut self.local.replica;
@@ -359,9 +350,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) {
-        if let Some(pipeline) = self.pipeline_mut() {
-            pipeline.reject(completions.len());
-        }
+        self.local.kind.logged().reject(completions.len());
         let (mut leader, mut cx) = self.split(now, effects);
         for completion in completions {
             turn.outcomes.extend(completion.waiters().map(|waiter| (waiter, OpOutcome::NotLeader)));

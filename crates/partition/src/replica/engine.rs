@@ -305,15 +305,11 @@ impl<M: StateMachine> Engine<M> {
     }
 
     /// Decodes the operations of an intent and passes them to `work`.
-    fn with_ops<T: Default>(
-        &mut self,
-        bytes: &[u8],
-        work: impl FnOnce(&mut Self, BatchRef<'_>) -> T,
-    ) -> T {
+    fn with_ops<T>(&mut self, bytes: &[u8], work: impl FnOnce(&mut Self, BatchRef<'_>) -> T) -> T {
         let mut layout = std::mem::take(&mut self.layout);
         let ops = EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut layout).ok());
-        assert!(ops.is_some(), "an intent was validated when it was prepared");
-        let result = ops.map(|ops| work(self, ops)).unwrap_or_default();
+        let Some(ops) = ops else { unreachable!("an intent was validated when it was prepared") };
+        let result = work(self, ops);
         self.layout = layout;
         result
     }

@@ -31,11 +31,12 @@ impl LockedHashes {
                 self.whole -= 1;
                 continue;
             };
-            if let Entry::Occupied(mut count) = self.keys.entry(hasher.digest(key)) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
-                }
+            let Entry::Occupied(mut count) = self.keys.entry(hasher.digest(key)) else {
+                unreachable!("an intent unlocks only the keys that it has locked")
+            };
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
             }
         }
     }

@@ -187,7 +187,9 @@ impl TxnTable {
         let is_new = |intent: &Intent| !intent.is_applied() && !intent.is_announced;
         let new = self.intents.iter().filter(|(_, intent)| is_new(intent));
         for txn in new.map(|(txn, _)| *txn).collect::<Vec<TxnId>>() {
-            let Some(intent) = self.intents.get_mut(&txn) else { continue };
+            let Some(intent) = self.intents.get_mut(&txn) else {
+                unreachable!("an announcement removes no intent")
+            };
             intent.is_announced = true;
             for lock_request in intent.lock_requests.borrow().iter() {
                 match lock_request.key {

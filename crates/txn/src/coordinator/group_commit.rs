@@ -196,7 +196,7 @@ impl<M: StateMachine> Transactions<M> {
     /// Splits a group into separate transactions, which inherit its age and deadline. The group
     /// must be aborted or not yet started.
     pub(super) fn split_group(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(group) = self.remove_active(sequence) else { return };
+        let group = self.remove_active(sequence);
         self.group_commit.members_max = self.group_commit.members_max.min(group.members.len() / 2);
         for (client, work) in group.members {
             let Some(txn) = self.admit(client, work, now, effects) else { continue };
@@ -206,14 +206,16 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    fn remove_active(&mut self, sequence: u64) -> Option<Box<Txn>> {
-        self.active.remove(&sequence).inspect(|txn| self.group_commit.note_ended(&txn.request))
+    fn remove_active(&mut self, sequence: u64) -> Box<Txn> {
+        let txn = self.active.remove(sequence);
+        self.group_commit.note_ended(&txn.request);
+        txn
     }
 
     /// Removes a transaction and returns the result to its client, or to the clients of its
     /// members.
     pub(super) fn finish(&mut self, sequence: u64, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.remove_active(sequence) else { return };
+        let txn = self.remove_active(sequence);
         match ended {
             _ if !txn.is_group_commit() => effects.push(TxnEffect::Reply(txn.client, ended)),
             TxnResult::Done(replies) => {

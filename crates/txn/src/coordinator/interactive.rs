@@ -42,7 +42,9 @@ impl<M: StateMachine> Transactions<M> {
     /// Performs the client's next step. A step for an attempt that is no longer current is ignored.
     pub fn step(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(txn) = self.current(id).filter(|txn| txn.is_waiting_for_client()) else { return };
+        let Some(txn) = self.active.current(id).filter(|txn| txn.is_waiting_for_client()) else {
+            return;
+        };
         // Each step starts a new wait.
         (txn.deadline, txn.leaderless_since) = (waited.saturating_add(txn.wait_ms), None);
         self.perform(id, step, now, effects);
@@ -57,8 +59,8 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.active.get_mut(&id.sequence) else { return };
-        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(id.sequence);
+        let (_, grants) = txn.phase.lock_round();
         let reads = txn.request.parts.iter().zip(grants.values_mut());
         let reads = reads.map(|((partition, part), grant)| LockedRead {
             partition: *partition,
@@ -82,8 +84,8 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn perform(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.get_mut(&id.sequence) else { return };
-        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(id.sequence);
+        let (_, grants) = txn.phase.lock_round();
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
             NextStep::Refresh => self.request_locks(id.sequence, Round::new(now), None, effects),
@@ -123,7 +125,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let txn = self.active.txn_mut(id.sequence);
         for (partition, part) in &more {
             let parts = &mut txn.request.parts;
             let at = parts.partition_point(|(other, _)| other < partition);
@@ -132,7 +134,7 @@ impl<M: StateMachine> Transactions<M> {
             }
             parts[at].1.locks.extend_from_slice(&part.locks);
         }
-        let Some(work) = self.active.get(&id.sequence).map(|txn| &txn.request) else { return };
+        let work = &txn.request;
         if let Some(refusal) = self.routes.fail_fast_reason(work) {
             return self.refuse(id.sequence, refusal, effects);
         }

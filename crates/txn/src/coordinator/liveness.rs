@@ -27,7 +27,7 @@ impl<M: StateMachine> Transactions<M> {
         for (sequence, _) in self.using(|partition| partition == id) {
             self.on_leader_lost(sequence, id, now, effects);
             // Retry now. Waiting for the next tick would double the clients' delay during a split.
-            if self.active.get(&sequence).is_some_and(
+            if self.active.get(sequence).is_some_and(
                 |txn| matches!(txn.phase, Phase::Pausing { leaderless, .. } if leaderless == id),
             ) {
                 self.attempt(sequence, now, effects);
@@ -56,7 +56,7 @@ impl<M: StateMachine> Transactions<M> {
             }
             if self
                 .active
-                .get(&sequence)
+                .get(sequence)
                 .is_some_and(|txn| matches!(txn.phase, Phase::Pausing { .. }))
             {
                 self.attempt(sequence, now, effects);
@@ -69,7 +69,7 @@ impl<M: StateMachine> Transactions<M> {
     fn using(&self, affected: impl Fn(PartitionId) -> bool) -> Vec<(u64, PartitionId)> {
         let first =
             |txn: &Txn| txn.request.parts.iter().map(|(id, _)| *id).find(|id| affected(*id));
-        self.active.iter().filter_map(|(sequence, txn)| Some((*sequence, first(txn)?))).collect()
+        self.active.iter().filter_map(|txn| Some((txn.id.sequence, first(txn)?))).collect()
     }
 
     /// Updates one transaction after `partition` lost its leader. That leader's unlogged locks are
@@ -85,7 +85,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        let txn = self.active.txn_mut(sequence);
         match &mut txn.phase {
             Phase::Pausing { .. } => {}
             // The first decision is final, so resending the request is safe. Wait for the next
@@ -148,7 +148,7 @@ impl<M: StateMachine> Transactions<M> {
         self.routes.reachable.remove(&node);
         self.routes.suspected.remove(&node);
         for (sequence, partition) in self.using(|id| self.routes.leader(id) == Some(node)) {
-            let Some(txn) = self.active.get(&sequence) else { continue };
+            let txn = self.active.txn(sequence);
             let deciding = matches!(txn.phase, Phase::Deciding { .. });
             let primary_lost = self.routes.leader(txn.primary) == Some(node);
             if matches!(txn.phase, Phase::Voting(_)) {

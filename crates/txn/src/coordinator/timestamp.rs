@@ -20,7 +20,7 @@
 //! transaction that finds one key missing and another about to expire therefore waits briefly for
 //! that expiry and reads again, like a read within its uncertainty interval in CockroachDB.
 
-use super::{Grant, Grants, Phase, Transactions, TxnEffect};
+use super::{Grant, Grants, Transactions, TxnEffect};
 use crate::protocol::{Mode, ReadKind, TxnRequest};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_batch::machine::StateMachine;
@@ -184,8 +184,8 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) -> bool {
-        let Some(txn) = self.current(id) else { return false };
-        let Phase::Locking { grants, .. } = &txn.phase else { return false };
+        let txn = self.active.txn_mut(id.sequence);
+        let (_, grants) = txn.phase.lock_round();
         match txn.round.next(grants, txn.request.mode, txn.uses_clock, now) {
             Next::Proceed => return false,
             Next::Pin(timestamp) => self.repeat_round(id, Some(timestamp), now, effects),
@@ -204,7 +204,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let txn = self.active.txn(id.sequence);
         let repeats = txn.round.repeats.saturating_add(1);
         self.request_locks(
             id.sequence,

@@ -95,7 +95,7 @@ impl VoteState {
 
 impl<M: StateMachine> Transactions<M> {
     fn vote_state(&mut self, id: TxnId) -> Option<&mut VoteState> {
-        match &mut self.current(id)?.phase {
+        match &mut self.active.current(id)?.phase {
             Phase::Voting(votes) => Some(votes),
             _ => None,
         }
@@ -109,7 +109,7 @@ impl<M: StateMachine> Transactions<M> {
         replies: Replies,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(txn) = self.current(id) else { return };
+        let Some(txn) = self.active.current(id) else { return };
         let Phase::Voting(votes) = &mut txn.phase else { return };
         if !received(&mut votes.waiting, partition) {
             return;
@@ -142,7 +142,7 @@ impl<M: StateMachine> Transactions<M> {
         let Some(votes) = self.vote_state(id) else { return };
         let cause = cause.or(votes.poll.as_ref().map(|poll| poll.reason));
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(txn) = self.active.get(&id.sequence) else { return };
+        let txn = self.active.txn(id.sequence);
         if let Some(refusal) = self.routes.fail_fast_reason(&txn.request) {
             return self.refuse(id.sequence, refusal, effects);
         }
@@ -165,7 +165,7 @@ impl<M: StateMachine> Transactions<M> {
     /// needed only for their replies.
     pub(super) fn on_committed(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(Txn { phase: Phase::Voting(votes), request, .. }) = self.current(id) else {
+        let Some(Txn { phase: Phase::Voting(votes), request, .. }) = self.active.current(id) else {
             return;
         };
         if let Some(poll) = &mut votes.poll {
@@ -197,7 +197,9 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(votes) = self.vote_state(id) else { return };
+        let Some(votes) = self.vote_state(id) else {
+            unreachable!("only an attempt that awaits votes is polled")
+        };
         // Many requests may wound the same attempt. Only a leader change justifies polling again at
         // once.
         if votes.poll.is_none() || matches!(reason, PollReason::Lost(_)) {
@@ -215,8 +217,10 @@ impl<M: StateMachine> Transactions<M> {
     /// - Its leader is out of contact. A node rejects prepares from a node with which it has lost
     ///   contact.
     pub(super) fn tick_voting(&mut self, id: TxnId, waited: u64, effects: &mut Vec<TxnEffect>) {
-        let Some(txn) = self.active.get_mut(&id.sequence) else { return };
-        let Phase::Voting(votes) = &mut txn.phase else { return };
+        let txn = self.active.txn_mut(id.sequence);
+        let Phase::Voting(votes) = &mut txn.phase else {
+            unreachable!("a poll does not end the vote")
+        };
         let Some(poll) = &mut votes.poll else {
             if txn.deadline <= waited {
                 votes.poll(id, PollReason::Late, waited, effects);

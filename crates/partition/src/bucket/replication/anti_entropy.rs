@@ -193,6 +193,7 @@ impl EventualReplicas {
         now: Now,
     ) {
         let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
+        // A missing or malformed reply abandons the round, and the next round starts afresh.
         let Some(mut reply) = reply else { return };
         let Some(address) = ReplicaAddress::read(&mut reply) else { return };
         let Some(timestamp) = take_u64(&mut reply) else { return };
