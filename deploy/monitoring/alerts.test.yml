@@ -412,3 +412,48 @@ tests:
             exp_annotations:
               summary: Some times in the last hour cannot be restored.
               runbook_url: docs/operating/runbooks.md#the-archive-is-behind
+
+  - interval: 1m
+    input_series:
+      - series: quorate_partitions_diverged{job="quorate",instance="a"}
+        values: 0+0x29 1+0x30
+    alert_rule_test:
+      - { alertname: QuorateReplicasDiffer, eval_time: 30m, exp_alerts: [] }
+      - alertname: QuorateReplicasDiffer
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations:
+              summary: The replicas of a partition differ, so a failover may change data.
+              runbook_url: docs/operating/divergence.md#choose-a-version
+
+  - interval: 1m
+    input_series:
+      - series: quorate_last_divergence_timestamp_seconds{job="quorate",instance="a"}
+        values: 0+0x29 1800+0x1500
+    alert_rule_test:
+      - { alertname: QuorateReplicasDiffered, eval_time: 29m, exp_alerts: [] }
+      - alertname: QuorateReplicasDiffered
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: warning }
+            exp_annotations:
+              summary: Replicas have differed within the last day.
+              runbook_url: docs/operating/divergence.md#choose-a-version
+      - { alertname: QuorateReplicasDiffered, eval_time: 25h, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - series: quorate_replicas_matched_timestamp_seconds{job="quorate",instance="a"}
+        values: 0+60x1900
+      - series: quorate_replicas_matched_timestamp_seconds{job="quorate",instance="b"}
+        values: 0+60x29 1800+0x1870
+    alert_rule_test:
+      - { alertname: QuorateComparisonOverdue, eval_time: 30h, exp_alerts: [] }
+      - alertname: QuorateComparisonOverdue
+        eval_time: 31h
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: warning }
+            exp_annotations:
+              summary: The replicas of a partition have not been compared for a day.
+              runbook_url: docs/operating/divergence.md#the-comparison-is-overdue

@@ -64,6 +64,31 @@ groups:
           summary: '{{ $value }} partitions lack a replica.'
           runbook_url: docs/operating/runbooks.md#a-replica-is-missing-or-behind
 
+      - alert: QuorateReplicasDiffer
+        expr: max by (job) (quorate_partitions_diverged) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The replicas of a partition differ, so a failover may change data.
+          runbook_url: docs/operating/divergence.md#choose-a-version
+
+      # An automatic repair can finish between two scrapes, but its cause needs attention.
+      - alert: QuorateReplicasDiffered
+        expr: time() - (max by (job) (quorate_last_divergence_timestamp_seconds) > 0) < 86400
+        labels: { severity: warning }
+        annotations:
+          summary: Replicas have differed within the last day.
+          runbook_url: docs/operating/divergence.md#choose-a-version
+
+      # A new partition reports 0 until its first pass has ended.
+      - alert: QuorateComparisonOverdue
+        expr: time() - min by (job) (quorate_replicas_matched_timestamp_seconds) > 86400
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: The replicas of a partition have not been compared for a day.
+          runbook_url: docs/operating/divergence.md#the-comparison-is-overdue
+
       # A rolling restart moves each partition about twice.
       - alert: QuorateLeadersUnstable
         expr: |

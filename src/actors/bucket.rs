@@ -7,6 +7,7 @@
 mod access;
 mod archive;
 mod commit_timer;
+mod comparison;
 mod leader_history;
 mod linger;
 mod membership;
@@ -59,6 +60,7 @@ use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
 use quorate_commands::archive::READ_LOG;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::settings::COMPARE_RATE;
 use quorate_consensus::Arena;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
@@ -342,6 +344,7 @@ impl Actor for Bucket {
             let now = bucket.now();
             bucket.core.tick(now, &mut bucket.out);
             bucket.reply_to_completed();
+            bucket.report_comparisons();
             bucket.maintain_replicas();
             bucket.leader_history.log_changes();
             bucket.log_holds();
@@ -622,6 +625,7 @@ impl Handler<SetSettings> for Bucket {
 
     fn handle(&mut self, SetSettings(settings, limits): SetSettings, _: &mut Context<Self>) {
         self.core.maintenance.set_thresholds(&mut self.core.partitions, settings.collections());
+        self.core.pace.rate = settings.size(COMPARE_RATE);
         self.set_memory_limits(&settings);
         if let Some(worker) = &self.worker {
             worker.configure(settings, limits);
@@ -789,6 +793,17 @@ impl Handler<BucketQuery> for Bucket {
                 return MessageResult(WorkerResponse::Count(
                     self.core.prefer(partition, node).into(),
                 ));
+            }
+            WorkerRequest::Compare(partition) => {
+                let round = self.core.request_check(partition, self.now());
+                return MessageResult(WorkerResponse::Count(round.unwrap_or(0)));
+            }
+            WorkerRequest::KeepVersion(partition, node) => {
+                let is_accepted = self.core.keep_version(partition, node, self.now());
+                return MessageResult(WorkerResponse::Count(is_accepted.into()));
+            }
+            WorkerRequest::Corrupt(key) => {
+                return MessageResult(WorkerResponse::Count(self.core.corrupt(&key)));
             }
             WorkerRequest::Snapshot => {
                 let here: Vec<PartitionId> = self.core.partitions().map(|one| one.id()).collect();

@@ -12,6 +12,7 @@
 //! A snapshot that a follower is waiting for goes first, unless the log is too long. Instead of
 //! these pauses, it obeys the rate limit of its transfer, if there is one.
 
+mod saved;
 mod transfer;
 mod upload;
 
@@ -19,7 +20,7 @@ use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket;
 use crate::actors::messages::snapshot_store::{
-    DeleteSnapshots, FreeReplicas, ReadChunk, SegmentsCollected, SnapshotRequest,
+    DeleteSnapshots, FreeReplicas, ReadChunk, ReadSaved, SegmentsCollected, SnapshotRequest,
 };
 use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
@@ -35,6 +36,7 @@ use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
 use quorate_wal::{DiscardedSnapshot, NodeDisk, Snapshot, SnapshotWriter, Snapshots};
+use saved::SavedVersions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +62,7 @@ pub struct SnapshotStore {
     throttle: SnapshotThrottle,
     transfers: Transfers,
     upload: Upload,
+    saved: SavedVersions,
     failpoint: Failpoint,
 }
 
@@ -129,6 +132,7 @@ impl SnapshotStore {
             throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
             transfers: Transfers::default(),
             upload: Upload::default(),
+            saved: SavedVersions::default(),
             failpoint,
         }
     }
@@ -329,6 +333,7 @@ impl Actor for SnapshotStore {
         run_interval(ctx, TICK, |snapshot_store, _| {
             snapshot_store.check_transfers();
             snapshot_store.upload.close_if_idle();
+            log_error("cannot delete an unfinished file", snapshot_store.saved.close_idle());
             snapshot_store.start_next();
         });
     }
@@ -374,10 +379,18 @@ impl Handler<ReadChunk> for SnapshotStore {
     type Result = MessageResult<ReadChunk>;
 
     fn handle(&mut self, ReadChunk(id, request): ReadChunk, _: &mut Context<Self>) -> Self::Result {
-        let read = self.upload.read(&self.snapshots, id, request);
+        let read = self.upload.read(&self.snapshots, id, request, request.index..);
         MessageResult(
             log_error("cannot read a snapshot for the archive", read).unwrap_or(Response::Nothing),
         )
+    }
+}
+
+impl Handler<ReadSaved> for SnapshotStore {
+    type Result = Result<Response>;
+
+    fn handle(&mut self, ReadSaved(id, request): ReadSaved, _: &mut Context<Self>) -> Self::Result {
+        self.saved.read(&self.snapshots, id, request)
     }
 }
 
@@ -422,6 +435,12 @@ impl Handler<SnapshotRequest> for SnapshotStore {
             ToSnapshotStore::Abandon => self.abandon(partition),
             ToSnapshotStore::Send(outgoing, is_keyless) => {
                 self.send(partition, outgoing, is_keyless)
+            }
+            ToSnapshotStore::Save(piece) => {
+                let written = self.saved.write(&self.snapshots, partition, &piece);
+                let context = format!("cannot save the diverged replica of partition {partition}");
+                let is_written = log_error(&context, written) == Some(true);
+                self.notify(partition, FromSnapshotStore::Saved { round: piece.round, is_written });
             }
         }
     }

@@ -359,6 +359,9 @@ impl WorkerState {
             // The Bucket handles these itself.
             WorkerRequest::SetActiveExpiry(_)
             | WorkerRequest::SetLeader(..)
+            | WorkerRequest::Compare(_)
+            | WorkerRequest::KeepVersion(..)
+            | WorkerRequest::Corrupt(_)
             | WorkerRequest::Snapshot => WorkerResponse::Done,
         }
     }

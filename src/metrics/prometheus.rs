@@ -70,6 +70,13 @@ pub(crate) struct ClusterGauges {
     pub leaderless: u64,
     /// The number of partitions that this node leads and that lack an up-to-date replica.
     pub under_replicated: u64,
+    /// The number of local replicas whose partition has an unrepaired divergence.
+    pub diverged: u64,
+    /// The start of the latest divergence in a local replica's partition, or 0.
+    pub diverged_at: Millis,
+    /// The time of the oldest complete match among the compared partitions that this node leads. It
+    /// is 0 if one of them has had none yet.
+    pub matched_at: Option<Millis>,
     /// The number of times that a partition's leadership has moved to another node.
     pub leader_changes: u64,
     /// The number of members in each state.
@@ -129,6 +136,12 @@ impl Scrape {
             "Partitions of the whole cluster for which this node can reach no working leader.")?;
         page.one("quorate_partitions_under_replicated", gauge(cluster.under_replicated),
             "Partitions led by this node with a replica that is down, far behind or being rebuilt.")?;
+        page.one("quorate_partitions_diverged", gauge(cluster.diverged),
+            "Partitions with a replica on this node whose replicas differ, until the repair is confirmed.")?;
+        page.one("quorate_last_divergence_timestamp_seconds", gauge(cluster.diverged_at.0 / 1000),
+            "Unix time at which replicas of a partition on this node were last found to differ, or 0.")?;
+        page.optional("quorate_replicas_matched_timestamp_seconds", cluster.matched_at.map(|at| gauge(at.0 / 1000)),
+            "Unix time of the oldest complete comparison of a partition led by this node, or 0 if one has had none. Absent if the node leads no compared partition.")?;
         page.one("quorate_leader_changes", counter(cluster.leader_changes),
             "Moves of any partition's leadership to another node, as seen by this node.")?;
         page.by("quorate_members", "state", cluster.members.iter().map(|(state, count)| (*state, gauge(*count))),

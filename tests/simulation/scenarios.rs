@@ -14,6 +14,7 @@ mod commit;
 mod directories;
 mod discovery;
 mod disks;
+mod divergence;
 mod dormancy;
 mod drain;
 mod eventual;

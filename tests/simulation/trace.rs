@@ -44,6 +44,8 @@ thread_local! {
     static IS_ON: Cell<bool> = const { Cell::new(false) };
     static LEVEL: Cell<LevelFilter> = const { Cell::new(LevelFilter::Off) };
     static LINK_RETURNED: [Cell<Duration>; 11] = const { [const { Cell::new(Duration::ZERO) }; 11] };
+    /// Whether a scenario has made the replicas differ on purpose.
+    pub static EXPECTS_DIVERGENCE: Cell<bool> = const { Cell::new(false) };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
@@ -158,6 +160,10 @@ impl Log for NodeLog {
         }
         // A node only logs such a fault, and its replicas may well stay equal.
         assert!(target != "replay" || EXPECTS_REPLAY_FAULTS.get(), "{}", record.args());
+        // The cluster may repair the difference, so the final comparison would miss it.
+        if target == "comparison" && !EXPECTS_DIVERGENCE.get() {
+            crate::run::fail("equal replicas", &record.args().to_string());
+        }
     }
 
     fn flush(&self) {}

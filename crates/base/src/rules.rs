@@ -311,13 +311,25 @@ SealedPartitionsKeepOutcomes,
     LostDisksGetNewReplicaIds,
     /// A stream's counters stop at the largest value that replies and `DUMP` payloads can hold.
     StreamCountersSaturate,
+
+    // The comparison of replicas.
+
+    /// A digest leaves out the keys that an intent writes, because a leader applies a committed
+    /// intent before its outcome is logged.
+    DigestsOmitIntents,
+    /// A replica that has led since the last match is never rebuilt without an operator's decision.
+    LeadersAreNotOutvoted,
+    /// A replica whose version is rejected hands over if it wins an election, and serves nothing.
+    RejectedReplicasServeNothing,
+    /// A leader keeps its leadership while the replicas differ, unless it stops or fails.
+    DivergedLeadersStay,
 }
 
 #[cfg(debug_assertions)]
-pub use switches::{broken, enabled, limit, use_small_limits};
+pub use switches::{broken, enabled, limit, skip_replay_of, skips_replay, use_small_limits};
 
 #[cfg(not(debug_assertions))]
-pub use constants::{broken, enabled, limit, use_small_limits};
+pub use constants::{broken, enabled, limit, skip_replay_of, skips_replay, use_small_limits};
 
 #[cfg(not(debug_assertions))]
 mod constants {
@@ -340,6 +352,15 @@ mod constants {
 
     /// Does nothing, because a release build has only the shipped limits.
     pub fn use_small_limits() {}
+
+    /// Does nothing, because a release build replays every write.
+    pub fn skip_replay_of(_word: &'static [u8]) {}
+
+    /// Returns `false`.
+    #[inline(always)]
+    pub const fn skips_replay(_arguments: &[u8]) -> bool {
+        false
+    }
 }
 
 #[cfg(debug_assertions)]
@@ -350,6 +371,7 @@ mod switches {
     thread_local! {
         static BROKEN: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) };
         static HAS_SMALL_LIMITS: Cell<bool> = const { Cell::new(false) };
+        static SKIPPED_WORD: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
     }
 
     /// A guard that restores all rules on drop, so that a panicking test does not affect the next
@@ -386,5 +408,16 @@ mod switches {
     /// otherwise runs only for large ones.
     pub fn use_small_limits() {
         HAS_SMALL_LIMITS.set(true);
+    }
+
+    /// Plants a bug on this thread: followers and restarts skip every logged command whose
+    /// arguments contain `word`, although its leader has executed it.
+    pub fn skip_replay_of(word: &'static [u8]) {
+        SKIPPED_WORD.set(Some(word));
+    }
+
+    /// Returns whether [`skip_replay_of`] applies to a command with these concatenated arguments.
+    pub fn skips_replay(arguments: &[u8]) -> bool {
+        SKIPPED_WORD.get().is_some_and(|word| arguments.windows(word.len()).any(|at| at == word))
     }
 }

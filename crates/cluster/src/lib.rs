@@ -55,6 +55,7 @@
 //! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |
 //! | [`availability`] | Tracks the nodes that clients may be sent to. |
 //! | [`unverified`] | Decides whether an unverified replica is replaced or trusted. |
+//! | [`comparison`] | Decides what happens when the replicas of a partition differ. |
 //! | [`watchdog`] | Distinguishes a busy node from a hung one. |
 
 #![forbid(unsafe_code)]
@@ -63,6 +64,7 @@ pub mod availability;
 pub mod barrier;
 pub mod challenge;
 pub mod cluster_id;
+pub mod comparison;
 pub mod holdings;
 pub mod link;
 pub mod map;

@@ -238,6 +238,8 @@ fn debug(call: NodeCall<'_>, reply: &mut Reply<'_>) -> NodeResult {
     } else if is("set-active-expire", 3) {
         let is_on = integer(value)? != 0;
         broadcast(WorkerRequest::SetActiveExpiry(is_on), NodeReplyFormat::Ok)
+    } else if cfg!(debug_assertions) && is("corrupt", 3) {
+        broadcast(WorkerRequest::Corrupt(value.to_vec()), NodeReplyFormat::Sum)
     } else {
         Err(unsupported::debug(name).map_or_else(|| wrong_subcommand("debug", name), Into::into))
     }

@@ -12,10 +12,10 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, AWAITS_COMMITS, CLUSTER_MODE, CONNECTION, CONNECTION_STATE, CommandGroup, DANGEROUS,
-    Doc, EXPORTS, FAST, Flags, LOADING, Merge, NAMES_KEYS, NEEDS_ORDER, NO_MULTI, NOSCRIPT,
-    NodeCall, PLAIN, REACHES_DATA, READONLY, Run, SHOWS_SLOTS, STALE, SessionCall, Spec, Split,
-    TableScope, WRITE, data, data_with_keys, help,
+    ADMIN, CLUSTER_MODE, CONNECTION, CONNECTION_STATE, CommandGroup, DANGEROUS, Doc, EXPORTS, FAST,
+    Flags, LOADING, Merge, NAMES_KEYS, NEEDS_ORDER, NO_MULTI, NOSCRIPT, NodeCall, PLAIN,
+    REACHES_DATA, READONLY, Run, SHOWS_SLOTS, STALE, SessionCall, Spec, Split, TableScope, WRITE,
+    data, data_with_keys, help,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::key_spec::NO_KEYS;
@@ -115,8 +115,15 @@ const CLUSTER: &[Spec] = &[
     Spec { name: "transfer", arity: 4, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(transfer),
         doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node"),
         audit: Some(|argv, _| audit::join([b"partition", argv.get(2), b"to node", argv.get(3)])), ..PLAIN },
-    Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI | AWAITS_COMMITS, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
-        doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token"), ..PLAIN },
+    Spec { name: "verify", arity: 3, flags: ADMIN | NOSCRIPT | NO_MULTI | LOADING, keys: NO_KEYS, run: Run::Node(verify),
+        doc: doc("7.0.0", "Compares a partition's replicas now. Returns the lowest round that answers the request, or 0 if this node does not lead the partition.", "partition"), ..PLAIN },
+    Spec { name: "keep", arity: 4, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI | LOADING, keys: NO_KEYS, run: Run::Node(keep_version),
+        doc: doc("7.0.0", "Keeps one node's version of a diverged partition, and rebuilds the replicas that differ. Returns whether this node, as the leader, has accepted the choice.", "partition node"),
+        audit: Some(|argv, _| audit::join([b"partition", argv.get(2), b"of node", argv.get(3)])), ..PLAIN },
+    Spec { name: "saved", arity: 5, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI | LOADING | NAMES_KEYS, keys: NO_KEYS, run: Run::Node(read_saved),
+        doc: doc("7.0.0", "Returns the next chunk of the data that this node has saved after a divergence, or an empty chunk at the end.", "partition round offset"),
+        unnamed_keys: Some(|_| Some("A saved replica")),
+        audit: Some(|argv, _| if parse_int(argv.get(4)) == Some(0) { audit::join([b"partition", argv.get(2)]) } else { Vec::new() }), ..PLAIN },
     Spec { name: "writable", arity: 2, flags: MIGRATION | LOADING, keys: NO_KEYS, run: Run::Session(writable),
         doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write although quorate-read-only is on.", "") }, ..PLAIN },
     Spec { name: "slots", arity: 2, flags: STALE | LOADING | CLUSTER_MODE | SHOWS_SLOTS, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
@@ -156,14 +163,27 @@ fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) 
     }
 }
 
-/// Starts computing a digest of the partition. Each replica does so when it applies this operation,
-/// so all digests cover the same log position.
-fn verify(call: &mut Call<'_>) -> CommandResult {
-    let token =
-        name(call.args.get(2)).ok_or("ERR invalid token: expected 16 hexadecimal digits")?;
-    call.tables.verifier.begin(&mut call.tables.keyspace, token);
-    call.reply.ok();
-    Ok(())
+/// Parses the argument at position `at` as a number that fits `N`.
+fn number<N: TryFrom<i64>>(call: &NodeCall<'_>, at: usize) -> CommandResult<N> {
+    N::try_from(integer(call.argv.get(at))?).map_err(|_| NOT_AN_INTEGER)
+}
+
+fn verify(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    broadcast(WorkerRequest::Compare(PartitionId(number(&call, 2)?)), NodeReplyFormat::Sum)
+}
+
+fn keep_version(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let (partition, node) = (PartitionId(number(&call, 2)?), NodeId(number(&call, 3)?));
+    broadcast(WorkerRequest::KeepVersion(partition, node), NodeReplyFormat::Sum)
+}
+
+fn read_saved(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let partition = PartitionId(number(&call, 2)?);
+    Ok(Some(NodeQuery::ReadSaved {
+        partition,
+        round: number(&call, 3)?,
+        offset: number(&call, 4)?,
+    }))
 }
 
 fn parse_slot(call: &Call<'_>) -> Option<Slot> {
@@ -190,7 +210,7 @@ fn get_keys(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Parses an opaque identifier of 16 hexadecimal digits, such as a backup name or a token.
+/// Parses an opaque identifier of 16 hexadecimal digits, such as a backup name.
 fn name(arg: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(arg).ok().filter(|arg| arg.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
@@ -268,8 +288,7 @@ fn reconfigure(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
 
 fn transfer(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
     let stats = call.stats;
-    let partition = u32::try_from(integer(call.argv.get(2))?).map_err(|_| NOT_AN_INTEGER)?;
-    let node = u16::try_from(integer(call.argv.get(3))?).map_err(|_| NOT_AN_INTEGER)?;
+    let (partition, node): (u32, u16) = (number(&call, 2)?, number(&call, 3)?);
     if !stats.cluster.iter().any(|one| one.node == node) {
         return Err(format!("ERR unknown node {node}").into());
     }

@@ -255,8 +255,6 @@ pub(crate) const SETS_CACHING: Flags = 1 << 43;
 pub const IN_SCRIPT: Flags = 1 << 44;
 /// The command marks one point in a log, which the replicas of an eventual table do not share.
 pub(crate) const NEEDS_ORDER: Flags = 1 << 45;
-/// The command waits until no transaction is open, because a leader applies commits early.
-pub(crate) const AWAITS_COMMITS: Flags = 1 << 46;
 /// The command reads all tables, except any that follow its `SKIP` argument.
 pub(crate) const EXPORTS: Flags = 1 << 47;
 /// The session accesses partitions for the command, although it is not a data command.
@@ -701,9 +699,6 @@ impl Spec {
                     | Split::Slot,
                 ..
             }) => Scope::PartitionRead,
-            Run::Data(Data { split: Split::Partition, .. }) if self.has(AWAITS_COMMITS) => {
-                Scope::PartitionRead
-            }
             _ => Scope::Keys,
         }
     }

@@ -256,7 +256,6 @@ mod tests {
     #[test]
     fn every_write_command_has_an_event() {
         let silent = [
-            "verify",
             "v.merge",
             "flushall",
             "hold",

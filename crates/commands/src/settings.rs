@@ -166,6 +166,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("notify-keyspace-events", "", Events),
     ("port", "0", Immutable),
     ("proto-max-bulk-len", "536870912", UpTo(&Bytes(1 << 20, i64::MAX), 512 << 20)),
+    (COMPARE_RATE, "2097152", Bytes(0, 40 << 20)),
     (READ_ONLY, "no", Switch),
     ("repl-backlog-size", "1048576", Fixed(NO_REPLICAS, &Bytes(1, i64::MAX))),
     ("replica-read-only", "yes", Fixed(NO_REPLICAS, &Switch)),
@@ -198,6 +199,10 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
 /// The setting that changes the password of the user `default`. Its value is not stored here, so
 /// `CONFIG GET` never reveals it.
 const REQUIREPASS: &str = "requirepass";
+
+/// The setting that limits the continuous comparison of replicas, in bytes per second and worker
+/// thread.
+pub const COMPARE_RATE: &str = "quorate-compare-rate";
 
 /// The setting with which `admin follow` keeps clients from writing until the cut-over.
 pub const READ_ONLY: &str = "quorate-read-only";

@@ -91,6 +91,8 @@ pub enum Alarm {
     Memory,
     /// The disk of the write-ahead log is stalled.
     Disk,
+    /// A local replica differs from another replica of its partition.
+    Divergence,
 }
 
 /// One line of the timeline.
@@ -227,6 +229,8 @@ impl TimelineEntry {
                     (Alarm::Memory, false) => ("memory_alarm", "The memory alarm ended"),
                     (Alarm::Disk, true) => ("disk_stall", "The disk stalled"),
                     (Alarm::Disk, false) => ("disk_stall", "The disk recovered"),
+                    (Alarm::Divergence, true) => ("divergence", "Replicas differ"),
+                    (Alarm::Divergence, false) => ("divergence", "Replicas match again"),
                 };
                 (kind, if *is_raised { "warning" } else { "info" }, format!("{text} on {nodes}"))
             }

@@ -48,6 +48,8 @@ pub struct ClusterHealth {
     pub unavailable: Vec<u32>,
     /// The partitions that are served, but lack an up-to-date replica.
     pub under_replicated: Vec<u32>,
+    /// The partitions whose replicas differ.
+    pub diverged: Vec<u32>,
 }
 
 /// Returns the cluster's health. `nodes` must list every configured node.
@@ -69,6 +71,7 @@ pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealt
     } else if nodes.iter().all(|node| node.condition == NodeCondition::Up)
         && !nodes.iter().flat_map(|node| &node.unreachable).any(is_member)
         && findings.under_replicated.is_empty()
+        && findings.diverged.is_empty()
     {
         HealthLevel::Healthy
     } else {
@@ -83,5 +86,6 @@ pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealt
         may_fail: findings.may_fail.values().copied().min().unwrap_or(0),
         unavailable: findings.unavailable.iter().copied().collect(),
         under_replicated: under_replicated.copied().collect(),
+        diverged: findings.diverged.iter().copied().collect(),
     }
 }

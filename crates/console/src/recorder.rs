@@ -60,9 +60,12 @@ impl Recorder {
         if !elections.is_empty() {
             self.events.push(now, NodeEvent::Elected(elections));
         }
+        let has_diverged =
+            |status: &NodeStatus| status.replicas.iter().any(|one| one.divergence().is_some());
         for (alarm, was_raised, is_raised) in [
             (Alarm::Memory, self.status.memory.alarm, status.memory.alarm),
             (Alarm::Disk, self.status.disk_stalled, status.disk_stalled),
+            (Alarm::Divergence, has_diverged(&self.status), has_diverged(&status)),
         ] {
             if was_raised != is_raised {
                 self.events.push(now, NodeEvent::AlarmChanged { alarm, is_raised });

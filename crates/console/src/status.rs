@@ -3,6 +3,7 @@
 
 use quorate_base::archive::ArchiveStatus;
 use quorate_base::governor::MemoryUses;
+use quorate_cluster::comparison::{ComparisonFindings, Divergence};
 use quorate_cluster::node_health::HealthSummary;
 use serde::{Deserialize, Serialize};
 
@@ -172,9 +173,9 @@ pub struct ReplicaStatus {
     pub holds: Vec<String>,
     /// The replication state of the other replicas, for a partition of an eventual table.
     pub peer_replicas: Vec<PeerReplicaStatus>,
-    /// The replica's latest content digest, for comparison with the other replicas: the token of
-    /// the verification request and the digest, as 16 hex digits each.
-    pub verified: Option<[String; 2]>,
+    /// The results of the comparison with the other replicas, if the partition has any that must be
+    /// equal.
+    pub comparison: Option<ComparisonFindings>,
 }
 
 /// The replication state of another replica of an eventual table's partition.
@@ -257,6 +258,11 @@ impl ReplicaStatus {
     /// Returns whether the replica is its group's leader, although it may not serve yet.
     pub fn leads(&self) -> bool {
         self.role == ReplicaRole::Leader
+    }
+
+    /// Returns the unrepaired difference between the partition's replicas, if there is one.
+    pub fn divergence(&self) -> Option<&Divergence> {
+        self.comparison.as_ref()?.divergence.as_ref()
     }
 
     /// Returns whether a node has a complete, voting replica, according to this leader.

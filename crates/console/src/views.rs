@@ -178,6 +178,7 @@ impl CurrentReports<'_> {
                 "slots": partition.slots,
                 "state": match partition.id {
                     id if health.unavailable.contains(&id) => "unavailable",
+                    id if health.diverged.contains(&id) => "diverged",
                     id if health.under_replicated.contains(&id) => "under_replicated",
                     _ => "healthy",
                 },

@@ -9,6 +9,7 @@
 //! | [`Parking`] | The batches that wait for the log or a lock | `parking` |
 //! | [`Evictor`] | Memory usage, the budget for writes, and eviction | `eviction`, [`memory`] |
 //! | [`Maintenance`] | Expiry, snapshots and backups | `maintenance` |
+//! | [`ComparisonPace`] | The budget for comparing the replicas | `comparison` |
 //! | [`TailBudget`] | The memory of log entries that are not archived yet | `tails` |
 //! | [`LeaderBalancer`] | Leadership transfers, early elections | `leadership`, `failback` |
 //! | [`Participation`] | The replicas that are held back from raft | `participation` |
@@ -22,7 +23,7 @@
 
 mod admission;
 mod batches;
-
+mod comparison;
 mod eviction;
 mod failback;
 mod in_place;
@@ -42,6 +43,7 @@ mod surveyor;
 mod tails;
 
 pub use self::batches::Executed;
+pub use self::comparison::ComparisonPace;
 pub use self::eviction::{Evictor, NodeConditions};
 pub use self::in_place::InPlace;
 pub use self::leadership::LeaderBalancer;
@@ -67,6 +69,7 @@ use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
+use quorate_cluster::comparison::DigestReport;
 use quorate_cluster::topology::Topology;
 use quorate_consensus::{Envelope, Fetch, Persist, ReplicaId};
 use quorate_store::events::KeyEvent;
@@ -103,9 +106,13 @@ pub struct Outbox {
     /// Partitions whose local replica has become verified: it is a voter and is not suspected of
     /// data loss.
     pub verified: Vec<PartitionId>,
-    /// Partitions whose local replica has applied writes that its group has lost, and must be
-    /// rebuilt.
+    /// Partitions whose local replica must be rebuilt, because it has applied writes that its group
+    /// has lost, or because a comparison has rejected it.
     pub diverged: Vec<PartitionId>,
+    /// Reports on the digests of local followers, each for the leader on the given node.
+    pub digest_reports: Vec<(NodeId, PartitionId, DigestReport)>,
+    /// Records for the audit log, each with its action and description.
+    pub audited: Vec<(&'static str, String)>,
     /// The keys that partitions pass to their children in a split or merge. Give each element to
     /// [`Bucket::inherit`] on its child's thread.
     ///
@@ -159,6 +166,8 @@ pub struct Bucket<M> {
     pub memory: Evictor,
     /// The settings of the periodic work.
     pub maintenance: Maintenance,
+    /// The budget for comparing the replicas.
+    pub pace: ComparisonPace,
     /// The limit on the entries that wait for the archive.
     pub tails: TailBudget,
     /// The placement of leaders.
@@ -195,6 +204,7 @@ impl<M: StateMachine> Bucket<M> {
             parking: Parking::new(first_ticket, lock_wait_ms),
             memory: Evictor::new(topology.clone()),
             maintenance: Maintenance::default(),
+            pace: ComparisonPace::default(),
             tails: TailBudget::default(),
             leaders: LeaderBalancer::new(topology.placement().clone()),
             participation: Participation::default(),
@@ -363,6 +373,9 @@ impl<M: StateMachine> Bucket<M> {
         out: &mut Outbox,
     ) {
         if let Some(partition) = self.partitions.get_mut(id) {
+            if let FromSnapshotStore::Saved { round, is_written } = event {
+                return partition.comparer.on_saved(round, is_written);
+            }
             let mut requests = Vec::new();
             let covered =
                 partition.snapshots.handle(&mut partition.local, event, now, &mut requests);
@@ -525,6 +538,7 @@ impl<M: StateMachine> Bucket<M> {
             partition.local.replica.tables_mut().accesses.track(self.memory.tracked());
             self.maintenance.visit(partition, self.memory.is_full(), now, out);
         }
+        self.compare(now, out);
         self.change_members();
         self.tick_succession(now, out);
         let Bucket { partitions, liveness, maintenance, leaders, .. } = self;

@@ -52,6 +52,7 @@
 //! | [`bucket`] | The partitions of one worker thread, batches, leader balancing |
 //! | `partition` | [`Partition`], which composes the parts below and drives raft |
 //! | `commit` | The leader's side of two-phase commit, and recovery of in-doubt transactions |
+//! | `comparer` | The digests with which the replicas are compared |
 //! | [`snapshots`], `sweep`, `backups` | Snapshots, expiry and backup timeouts |
 //! | `local` | Executing, measuring and proposing mutations |
 //! | `locks` | The leader's lock holders and queued requests |
@@ -66,6 +67,7 @@ pub mod bucket;
 pub mod budget;
 mod clock;
 mod commit;
+mod comparer;
 mod effect;
 mod liveness;
 mod local;

@@ -246,6 +246,24 @@ impl<M: StateMachine> LocalReplica<M> {
         self.replica.tables().restrictions.seal().is_some() && enabled(Rule::SealedPartitionsReject)
     }
 
+    /// Returns whether the replica is compared with others. A sealed partition's keys are compared
+    /// in its children.
+    pub(crate) fn is_compared(&self) -> bool {
+        let Kind::Replicated(pipeline) = &self.kind else { return false };
+        let has_others = pipeline.group().members().voters.len() > 1;
+        (has_others || self.replica.comparison.divergence().is_some())
+            && self.replica.tables().restrictions.seal().is_none()
+    }
+
+    /// Returns whether a comparison has found this replica's keys to be wrong. Neither clients nor
+    /// other replicas may then receive them.
+    #[inline]
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.replica.comparison.rejects(self.node)
+            && self.is_compared()
+            && enabled(Rule::RejectedReplicasServeNothing)
+    }
+
     /// Rejects an operation if a seal or the cluster's role forbids it.
     #[cold]
     fn restrict(&self, op: &Op<'_>, reply: &mut Vec<u8>) -> Option<ExecuteStatus> {
@@ -327,7 +345,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let (before, first_event) = (self.replica.tables().undo.changes(), self.event_count());
         self.tentatively(|replica| replica.engine.run(op, timestamp, reply));
         // A command on the whole partition can have effects outside the keys, such as starting a
-        // digest.
+        // backup.
         let has_effect =
             self.replica.tables().undo.changes() != before || M::scope(op.head.code) != Scope::Keys;
         if has_effect {
@@ -646,9 +664,13 @@ impl<M: StateMachine> LocalReplica<M> {
         };
         pipeline.group_mut().applied(last.index);
         // An entry of an earlier term has waited for an election, so its timestamp is old. Without
-        // a reading, this replica requests one if it becomes leader.
+        // a reading, this replica requests one if it becomes leader. Some entries, such as those of
+        // the comparison, have no timestamp.
         let term = pipeline.group().term();
-        let is_recent = |entry: &Committed| entry.term == term && !entry.data.is_empty();
+        let is_recent = |entry: &Committed| {
+            entry.term == term
+                && Entry::read(&entry.data).is_ok_and(|one| one.timestamp() > Millis(0))
+        };
         if self.clock.known().is_none()
             && self.follows_recent_log()
             && entries.iter().any(is_recent)

@@ -8,6 +8,7 @@ pub(crate) use self::ready::ReadyOutput;
 use crate::backups::BackupTimer;
 use crate::budget::MemoryBudget;
 use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader, SentReplies};
+use crate::comparer::Comparer;
 use crate::effect::PartitionEffect;
 use crate::liveness::Liveness;
 use crate::local::{Kind, LocalReplica};
@@ -19,8 +20,10 @@ use crate::snapshots::Snapshots;
 use crate::sweep::Sweep;
 use crate::tail::{LogEnd, LogTail};
 use quorate_base::ids::{Age, Incarnation, NodeId, Now, PartitionId, Term};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
+use quorate_cluster::comparison::ComparisonFindings;
 use quorate_consensus::{Group, SnapshotMeta};
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::KeyHasher;
@@ -46,6 +49,7 @@ pub struct Partition<M> {
     follower_reads: FollowerReads,
     pub(crate) snapshots: Snapshots<M>,
     pub(crate) backup: BackupTimer,
+    pub(crate) comparer: Comparer,
     expiry: Sweep,
     pub(crate) tombstones: Sweep,
     /// Whether any client subscribes to keyspace events.
@@ -91,6 +95,7 @@ impl<M: StateMachine> Partition<M> {
             follower_reads: FollowerReads::default(),
             snapshots: Snapshots::default(),
             backup: BackupTimer::default(),
+            comparer: Comparer::default(),
             expiry: Sweep::default(),
             tombstones: Sweep::default(),
             events_enabled: false,
@@ -159,6 +164,23 @@ impl<M: StateMachine> Partition<M> {
         self.replica().tables().backups.is_running()
     }
 
+    /// Returns the results of the replicas' comparison, or `None` for a kind of partition whose
+    /// replicas need not be equal, or that has no other replica.
+    pub fn findings(&self) -> Option<&ComparisonFindings> {
+        self.local.is_compared().then(|| &self.replica().comparison.findings)
+    }
+
+    /// Returns whether the replicas differ, so that another leader could show clients other data.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.findings().is_some_and(|findings| findings.divergence.is_some())
+            && enabled(Rule::DivergedLeadersStay)
+    }
+
+    /// Returns whether moves, splits and merges must leave the leader in place for now.
+    pub(crate) fn must_keep_leader(&self) -> bool {
+        self.is_backing_up() || self.has_diverged()
+    }
+
     /// Returns whether this node is the leader and is ready to serve requests.
     #[inline]
     pub fn is_led_here(&self) -> bool {
@@ -209,6 +231,7 @@ impl<M: StateMachine> Partition<M> {
             && tables.observers.waiters.is_empty()
             && tables.eventual().is_none()
             && !tables.backups.is_running()
+            && !Comparer::is_busy(&self.local)
             && !(self.is_led_here() && Sweep::steps_per_round(tables) > 0)
     }
 

@@ -20,6 +20,7 @@ use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::{Op, Replies};
+use quorate_cluster::comparison::Comparison;
 use quorate_consensus::{Group, Output, Position, ReadIndexTicket, ReplicaId};
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::{Savepoint, Tables};
@@ -430,6 +431,18 @@ impl ProposalPipeline {
             let position = self.group.propose(entry.take(Millis(0)));
             self.writer_term = position.map_or(self.writer_term, |position| position.term);
         }
+    }
+
+    /// Proposes an entry with only the new state of the replicas' comparison, and returns its
+    /// position. Even a leader that serves nothing may do so.
+    pub(crate) fn propose_comparison(&mut self, comparison: &Comparison) -> Option<Position> {
+        let mut entry = EntryWriter::new();
+        entry.comparison(comparison);
+        // A replica deletes itself on such an entry, so a power failure must not remove it.
+        if comparison.divergence().is_some() {
+            entry.sync();
+        }
+        self.group.propose(entry.take(Millis(0)))
     }
 
     /// Starts a leadership transfer and returns whether it began. Queued markers are proposed

@@ -30,6 +30,7 @@ use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
+use quorate_cluster::comparison::Comparison;
 use quorate_consensus::Arena;
 use quorate_store::pages::DamagedAt;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
@@ -89,6 +90,7 @@ enum SectionKind {
     Writer = 11,
     Time = 12,
     Executed = 13,
+    Comparison = 14,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -244,6 +246,14 @@ impl EntryWriter {
         self.section(SectionKind::Writer, |out| out.extend_from_slice(&writer.0.to_le_bytes()));
     }
 
+    /// Appends the new state of the replicas' comparison.
+    pub(crate) fn comparison(&mut self, comparison: &Comparison) {
+        self.section(SectionKind::Comparison, |out| {
+            let written = rmp_serde::encode::write(out, comparison);
+            assert!(written.is_ok(), "serializing to memory cannot fail");
+        });
+    }
+
     /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
@@ -358,6 +368,8 @@ pub enum Section<'a> {
     /// The next section is the prepare of a transaction that has no other participant, and that the
     /// leader has executed. It commits unconditionally.
     Executed,
+    /// The new state of the replicas' comparison.
+    Comparison(Box<Comparison>),
 }
 
 impl<'a> Entry<'a> {
@@ -429,6 +441,9 @@ impl<'a> Entry<'a> {
             }
             kind if kind == SectionKind::Executed as u8 => {
                 content.is_empty().then_some(Section::Executed)
+            }
+            kind if kind == SectionKind::Comparison as u8 => {
+                rmp_serde::from_slice(content).ok().map(Section::Comparison)
             }
             kind if kind == SectionKind::Part as u8 => {
                 PreparedPart::read(content, at).map(Section::Part)

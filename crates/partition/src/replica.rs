@@ -55,10 +55,11 @@ use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
 use quorate_base::meter;
-use quorate_base::rules::{Rule, enabled};
+use quorate_base::rules::{Rule, enabled, skips_replay};
 use quorate_batch::machine::{CommittedWrite, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{BatchRef, Layout, Op, Replies};
+use quorate_cluster::comparison::Comparison;
 use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::pages::DamagedAt;
@@ -130,6 +131,8 @@ pub struct ApplyResults {
     pub waiting: usize,
     /// The results of the mutations other than single operations, in order.
     pub applied: Vec<Applied>,
+    /// The previous [`Replica::comparison`], if the entry has replaced it.
+    pub(crate) comparison: Option<Box<Comparison>>,
     layout: Layout,
 }
 
@@ -139,6 +142,7 @@ impl ApplyResults {
         self.replies.clear();
         self.replies.bytes.shrink_to(REPLY_BYTES_RETAINED);
         self.applied.clear();
+        self.comparison = None;
     }
 }
 
@@ -175,6 +179,8 @@ pub struct Replica<M> {
     pub engine: Engine<M>,
     /// The prepared and the finished transactions.
     pub txns: TxnTable,
+    /// The state of the comparison with the other replicas, as the leader has logged it.
+    pub comparison: Box<Comparison>,
     /// The timestamp of the latest mutation.
     timestamp: Millis,
 
@@ -196,6 +202,7 @@ impl<M: StateMachine> Replica<M> {
             id,
             engine: Engine::new(hasher),
             txns: TxnTable::new(hasher),
+            comparison: Box::default(),
             timestamp: Millis(0),
             snapshot: None,
             parents: Vec::new(),
@@ -377,6 +384,10 @@ impl<M: StateMachine> Replica<M> {
                     self.engine.tables.eventual.iter_mut().for_each(|copy| copy.set_writer(writer));
                     continue;
                 }
+                Section::Comparison(comparison) => {
+                    answers.comparison = Some(std::mem::replace(&mut self.comparison, comparison));
+                    continue;
+                }
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
                 Section::Watermarks(watermarks, from) => Mutation::Watermarks(watermarks, from),
@@ -438,6 +449,7 @@ impl<M: StateMachine> Replica<M> {
         match M::access(op.head.code) {
             Access::Read if !leads => {}
             Access::Read => self.engine.read_measured(op, timestamp, usize::MAX, reply),
+            Access::Write if skips_replay(op.args.bytes()) => {}
             Access::Write
                 if self.txns.locked_by_another::<M>(op) && !self.applies_despite(LOCKED_WRITE) =>
             {

@@ -88,6 +88,22 @@ pub enum ToSnapshotStore {
     /// A request to stream a snapshot to a follower, with whether it is keyless. The store replies
     /// with [`FromSnapshotStore::Sent`].
     Send(OutgoingSnapshot, bool),
+    /// The next part of a diverged replica's data. The store replies with
+    /// [`FromSnapshotStore::Saved`].
+    Save(SavedPiece),
+}
+
+/// A part of the backup image that a replica saves after a divergence.
+#[derive(Debug)]
+pub struct SavedPiece {
+    /// The round of the comparison, which identifies the file.
+    pub round: u64,
+    /// The next bytes of the image.
+    pub bytes: Vec<u8>,
+    /// Whether the piece starts the file.
+    pub is_first: bool,
+    /// Whether the piece ends the file, which must then be made durable.
+    pub is_last: bool,
 }
 
 /// An event from the node's snapshot store to a partition.
@@ -113,6 +129,13 @@ pub enum FromSnapshotStore<M> {
         to: ReplicaId,
         /// Whether the follower received the snapshot.
         arrived: bool,
+    },
+    /// A [`SavedPiece`] has been written, or its file has been abandoned.
+    Saved {
+        /// The piece's round.
+        round: u64,
+        /// Whether the piece and all earlier ones were written.
+        is_written: bool,
     },
     /// A snapshot from the leader has been received and synced to disk.
     ReceivedSnapshot(Box<ReceivedSnapshot<M>>),
@@ -332,6 +355,8 @@ impl<M: StateMachine> Snapshots<M> {
                 }
             }
             FromSnapshotStore::ReceivedSnapshot(arrived) => self.on_received(local, arrived, now),
+            // The partition's comparer has requested that file.
+            FromSnapshotStore::Saved { .. } => {}
         }
         None
     }

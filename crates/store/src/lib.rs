@@ -53,6 +53,7 @@ pub mod access_stats;
 pub mod builder;
 pub mod collection;
 mod cursor;
+mod digest;
 mod encoding;
 pub mod events;
 pub mod eventual;

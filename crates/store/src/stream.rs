@@ -34,7 +34,7 @@ pub use group::{
 };
 pub use log::{EntryLog, EntryRange, EntryRangeBack, Trim};
 
-use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
+use crate::varint::{take_bytes, take_varint};
 use group::Groups;
 use quorate_base::ids::Millis;
 use quorate_base::rules::{Rule, enabled};
@@ -278,46 +278,6 @@ impl Stream {
         let ids: Vec<EntryId> =
             examined.filter(|id| !self.is_needed(*id)).take(most as usize).collect();
         ids.into_iter().filter(|id| self.log.discard(*id)).count() as u64
-    }
-
-    /// Calls `show` with a canonical encoding of each part of the stream: its metadata and every
-    /// entry, group, consumer and pending entry. Equal streams produce identical output.
-    pub fn describe(&self, show: &mut dyn FnMut(&[u8])) {
-        let mut out = Vec::new();
-        let mut emit_part = |mark: u8, numbers: &[u64], words: &mut dyn Iterator<Item = &[u8]>| {
-            out.clear();
-            out.push(mark);
-            numbers.iter().for_each(|number| put_varint(&mut out, *number));
-            words.for_each(|word| put_bytes(&mut out, word));
-            show(&out);
-        };
-        let (last, removed) = (self.log.last_id(), self.log.max_removed_id());
-        let state = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
-        emit_part(0, &state, &mut std::iter::empty());
-        for entry in self.log.range(EntryId::MIN, EntryId::MAX) {
-            let words = &mut entry.fields.flat_map(|(name, value)| [name, value]);
-            emit_part(1, &[entry.id.ms, entry.id.seq], words);
-        }
-        for group in self.groups() {
-            let state = group.state();
-            let read = state.read.map_or(0, |read| read.wrapping_add(1));
-            emit_part(2, &[state.last.ms, state.last.seq, read], &mut [group.name()].into_iter());
-            for consumer in group.consumers() {
-                let words = &mut [group.name(), consumer.name()].into_iter();
-                // An active time equal to the seen time is omitted, so that backups from before it
-                // was recorded keep their digests.
-                let (seen, active) = (consumer.seen(), consumer.active());
-                let times = [seen.0, active.map_or(u64::MAX, |time| time.0)];
-                match active == Some(seen) {
-                    true => emit_part(3, &times[..1], words),
-                    false => emit_part(5, &times, words),
-                }
-            }
-            for PendingEntry { id, delivery } in group.pending(EntryId::MIN) {
-                let words = &mut [group.name(), group.consumer_name(delivery.consumer)].into_iter();
-                emit_part(4, &[id.ms, id.seq, delivery.time.0, delivery.count], words);
-            }
-        }
     }
 
     /// Performs one bounded step of lazily freeing a deleted stream. Returns whether more remains.

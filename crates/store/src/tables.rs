@@ -64,7 +64,7 @@ use serde::{Deserialize, Serialize};
 pub use sizes::TableSizes;
 use std::ops::Range;
 pub use undo::{Savepoint, UndoLog};
-pub use verification::{ContentDigest, Verifier};
+pub use verification::{DigestStep, Verifier};
 
 /// The tables of one partition.
 pub struct Tables {
@@ -82,7 +82,7 @@ pub struct Tables {
     pub accesses: AccessTracker,
     /// The backup in progress.
     pub backups: Backups,
-    /// The digests for comparison with other replicas.
+    /// The digest for comparison with other replicas.
     pub verifier: Verifier,
     /// The replica state, if this partition holds eventual tables. A caller that takes the state
     /// out must put it back.

@@ -18,6 +18,10 @@ use crate::packed::{self, Element, Packed};
 use quorate_base::error::Damaged;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+/// The approximate number of a large collection's elements that one call of
+/// [`Value::visit_elements`] visits.
+const VISITED_ELEMENTS: usize = 256;
+
 impl Encoding {
     /// Validates `content` for this encoding. The content of a large collection must be the output
     /// of [`Large::write_whole`].
@@ -92,54 +96,73 @@ impl<'a> Value<'a> {
     /// forms compare equal.
     pub fn describe(self, hasher: KeyHasher, out: &mut Vec<u8>) {
         let encoding = self.encoding();
-        if let Value::Encoded(
-            encoding @ (Encoding::Plain
-            | Encoding::Float
-            | Encoding::Raw
-            | Encoding::Siblings
-            | Encoding::Pieces),
-            content,
-        ) = self
-        {
+        if encoding.value_type() == ValueType::String {
             out.push(encoding.number());
-            return out.extend_from_slice(content);
+            return out.extend_from_slice(self.content());
         }
         out.extend_from_slice(encoding.value_type().name().as_bytes());
-        let mut digest: u64 = 0;
-        self.for_each_element(&mut |element| digest = digest.wrapping_add(hasher.digest(element)));
+        let (mut digest, mut next) = (0_u64, Some(0));
+        while let Some(at) = next {
+            next = self.visit_elements(at, &mut |element| {
+                digest = digest.wrapping_add(hasher.digest(element))
+            });
+        }
         out.extend_from_slice(&digest.to_le_bytes());
     }
 
-    /// Passes each element of a collection to `show`, in a byte form that is independent of the
-    /// collection's encoding.
-    fn for_each_element(self, show: &mut dyn FnMut(&[u8])) {
-        let pair =
-            |one: &[u8], other: &[u8]| [&(one.len() as u32).to_le_bytes(), one, other].concat();
-        let placed = |index: usize, element: Element<'_>| {
-            [&(index as u64).to_le_bytes(), &*element.text()].concat()
+    /// Passes some elements to `show`, in a byte form that is independent of the collection's
+    /// encoding. A string is its own only element.
+    ///
+    /// The first call has the position 0. Returns the position for the next call, or `None` after
+    /// the last element. Only a large collection needs several calls, and must not change between
+    /// them.
+    pub(crate) fn visit_elements(self, at: u64, show: &mut dyn FnMut(&[u8])) -> Option<u64> {
+        let mut line = Vec::new();
+        let mut join = |parts: &[&[u8]]| {
+            line.clear();
+            parts.iter().for_each(|part| line.extend_from_slice(part));
+            show(&line);
         };
-        let scored = |member: &[u8], score: f64| [&score.to_le_bytes(), member].concat();
+        let length = |name: &[u8]| (name.len() as u32).to_le_bytes();
+        let ranks = |len: usize| {
+            let end = len.min(at as usize + VISITED_ELEMENTS);
+            (at as usize..end, (end < len).then_some(end as u64))
+        };
         match self {
-            Value::Large(Large::Hash(fields)) => fields.iter().for_each(|field| {
-                let expires = field.expires.map_or(Vec::new(), |at| at.0.to_le_bytes().to_vec());
-                show(&[pair(field.name, field.value), expires].concat());
-            }),
+            Value::Large(Large::Hash(fields)) => {
+                let next = fields.scan(at, VISITED_ELEMENTS, &mut |field| {
+                    let expires = field.expires.map(|at| at.0.to_le_bytes());
+                    let expires = expires.as_ref().map_or(&[][..], |bytes| bytes);
+                    join(&[&length(field.name), field.name, field.value, expires]);
+                });
+                return Some(next).filter(|next| *next != 0);
+            }
+            Value::Large(Large::Set(members)) => {
+                let next = members.scan(at, VISITED_ELEMENTS, &mut |member| show(member));
+                return Some(next).filter(|next| *next != 0);
+            }
             Value::Large(Large::List(list)) => {
-                list.iter().enumerate().for_each(|(index, element)| show(&placed(index, element)));
+                let (indexes, next) = ranks(list.len());
+                for (index, element) in (at..).zip(list.range(indexes)) {
+                    join(&[&index.to_le_bytes(), &element.text()]);
+                }
+                return next;
             }
-            Value::Large(Large::Set(members)) => members.iter().for_each(show),
             Value::Large(Large::SortedSet(set)) => {
-                set.iter().for_each(|entry| show(&scored(entry.member, entry.score)));
+                let (ranks, next) = ranks(set.len());
+                set.range(ranks).for_each(|one| join(&[&one.score.to_le_bytes(), one.member]));
+                return next;
             }
-            Value::Large(Large::Stream(stream)) => stream.describe(show),
+            Value::Large(Large::Stream(stream)) => return stream.describe_part(at, show),
             Value::Encoded(Encoding::PackedHash, content) => {
                 for (name, value) in Packed::new(content).pairs() {
-                    show(&pair(&name.text(), &value.text()));
+                    join(&[&length(&name.text()), &name.text(), &value.text()]);
                 }
             }
             Value::Encoded(Encoding::PackedList, content) => {
-                let elements = Packed::new(content).iter().enumerate();
-                elements.for_each(|(index, element)| show(&placed(index, element)));
+                for (index, element) in (0_u64..).zip(Packed::new(content).iter()) {
+                    join(&[&index.to_le_bytes(), &element.text()]);
+                }
             }
             Value::Encoded(Encoding::IntSet, content) => {
                 IntSet::new(content)
@@ -148,12 +171,14 @@ impl<'a> Value<'a> {
             }
             Value::Encoded(Encoding::PackedSortedSet, content) => {
                 let members = Packed::new(content).scores();
-                members.for_each(|(member, score)| show(&scored(&member.text(), score)));
+                members.for_each(|(member, score)| join(&[&score.to_le_bytes(), &member.text()]));
             }
-            Value::Encoded(_, content) => {
+            Value::Encoded(Encoding::PackedSet, content) => {
                 Packed::new(content).iter().for_each(|element| show(&element.text()));
             }
+            Value::Encoded(_, content) => show(content),
         }
+        None
     }
 
     /// Returns the bytes of a string.

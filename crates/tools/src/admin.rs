@@ -14,6 +14,7 @@ mod compare;
 mod copy;
 mod dialogue;
 mod discovery;
+mod divergence;
 mod export;
 #[cfg(test)]
 mod fake;
@@ -56,6 +57,7 @@ use quorate_console::status_page::StatusPage;
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
 use quorate_transport::socket::blocking;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -92,11 +94,12 @@ enum AdminCommand {
         /// List all partitions, not only those with a problem
         #[arg(long, conflicts_with = "verify")]
         partitions: bool,
-        /// Check that the replicas of each partition match, by comparing digests taken at the same
-        /// log position
+        /// Compare the replicas of each partition now; exits with 6 if they differ
         #[arg(long)]
         verify: bool,
     },
+    /// List the partitions whose replicas differ, with their keys, or choose the version to keep
+    Divergence(divergence::DivergenceOptions),
     /// List the audit records of changes, exports and refused requests
     Audit(audit::AuditOptions),
     /// Make a node the leader of a partition, until that node restarts
@@ -297,7 +300,8 @@ pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
 fn serve(admin: &Admin, recover: Recover) -> Result<(), Failure> {
     let cluster = || admin.cluster();
     let done = match &admin.verb {
-        AdminCommand::Status { verify: true, .. } => verify::compare(cluster()?),
+        AdminCommand::Status { verify: true, .. } => return verify::compare(cluster()?),
+        AdminCommand::Divergence(options) => return divergence::run(cluster()?, options),
         AdminCommand::Status { partitions, .. } => return status::status(cluster()?, *partitions),
         AdminCommand::Audit(options) => return audit::run(cluster, options),
         AdminCommand::TransferLeader { partition, node } => {
@@ -396,6 +400,22 @@ impl Cluster {
         Ok(replies)
     }
 
+    /// Returns, for each partition whose replicas are compared, the replica that has applied the
+    /// most entries. It has the latest results.
+    fn compared(&self) -> BTreeMap<u32, &ReplicaStatus> {
+        let mut all = Vec::from_iter(self.nodes.iter().flat_map(Node::replicas));
+        all.sort_by_key(|one| one.applied);
+        let mut newest = BTreeMap::from_iter(all.into_iter().map(|one| (one.id, one)));
+        newest.retain(|_, one| one.comparison.is_some() && !one.retiring);
+        newest
+    }
+
+    /// Returns a node that has responded.
+    fn responding(&self, id: u16) -> Result<&Node, String> {
+        let node = self.nodes.iter().find(|node| node.id == id && node.status.is_some());
+        node.ok_or_else(|| format!("node {id} is unreachable, or not a member"))
+    }
+
     /// Returns the leader of a partition: the node that claims leadership in the highest term.
     fn leader(&self, partition: u32) -> Option<u16> {
         let replicas = self.nodes.iter().filter_map(|node| {
@@ -441,6 +461,11 @@ fn check_transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), St
             true => format!("unknown partition {partition}: the highest is {last}"),
             false => format!("no reachable node has a replica of partition {partition}"),
         });
+    }
+    if cluster.compared().get(&(partition as u32)).is_some_and(|one| one.divergence().is_some()) {
+        return Err(format!(
+            "the replicas of partition {partition} differ, so its leader stays: see `admin divergence`"
+        ));
     }
     if named.status.is_none() {
         return Err(format!("node {node} is unreachable: choose another node"));

@@ -69,6 +69,14 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(Snapshots { disk, dir: dir.to_owned() })
     }
 
+    /// Opens a directory for other files of this format, beside this directory.
+    pub fn sibling(&self, name: &str) -> Result<Snapshots<D>> {
+        let sibling = Snapshots::open(self.disk.clone(), &self.dir.with_file_name(name))?;
+        let parent = self.dir.parent().unwrap_or(&self.dir);
+        self.disk.sync_dir(parent).map_err(failed("sync", parent))?;
+        Ok(sibling)
+    }
+
     /// Returns the newest snapshot of `partition`, if any.
     pub fn latest(&self, partition: PartitionId) -> Result<Option<Snapshot>> {
         let all = self.all()?;

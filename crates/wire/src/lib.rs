@@ -33,6 +33,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::comparison::DigestReport;
 use quorate_cluster::link::Epoch;
 use quorate_cluster::map::MapMessage;
 use quorate_console::report::ConsoleMessage;
@@ -195,6 +196,8 @@ pub enum Packet {
         /// The revision of the sender's cluster map.
         map_revision: u64,
     },
+    /// A follower's progress in the comparison of a partition's replicas.
+    Digest(PartitionId, DigestReport),
 }
 
 /// A node's request to be listed in the cluster map.
@@ -465,6 +468,7 @@ impl Packet {
             }
             Packet::Transfer(transfer) => extent.partition(transfer.partition()),
             Packet::Replicas(replicas) => extent.partitions(replicas.iter().map(|one| &one.partition)),
+            Packet::Digest(id, _) => extent.partition(*id),
             Packet::Verified(ids) => extent.partitions(ids),
             Packet::Wake(waiters) => waiters.iter().try_for_each(|waiter| extent.node(waiter.node)),
             Packet::Published { bytes, .. } => {

@@ -12,7 +12,6 @@ use quorate_consensus::Role;
 use quorate_console::status::{FollowerStatus, PeerReplicaStatus, ReplicaRole, ReplicaStatus};
 use quorate_partition::Partition;
 use quorate_partition::bucket::replication::ReplicationStatus;
-use quorate_store::tables::ContentDigest;
 use std::collections::BTreeSet;
 
 impl Bucket {
@@ -104,10 +103,7 @@ fn replica_status<M: StateMachine>(
         idle: partition.is_idle(),
 
         holds: tables.restrictions.removable_holds().map(str::to_owned).collect(),
-
-        verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
-            [token, digest].map(|number| format!("{number:016x}"))
-        }),
+        comparison: partition.findings().cloned(),
         ..ReplicaStatus::default()
     };
     let Some(pipeline) = partition.pipeline() else { return report };

@@ -13,6 +13,7 @@ use quorate_acl::lease::LeaseDeadlines;
 use quorate_acl::users::Users;
 use quorate_base::ids::{AnnouncedReplica, Incarnation, NodeId, Now, PartitionId, ReplicaId};
 use quorate_cluster::barrier::{Hello, Readiness};
+use quorate_cluster::comparison::DigestReport;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::reports::PollReport;
 use quorate_cluster::placement::Placement;
@@ -40,13 +41,18 @@ address! {
     /// The address of a Bucket.
     BucketAddress:
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    ConnectConsole, CutOff, DeliverMessages, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
+    ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
+
+/// A follower's progress in the comparison of a partition's replicas.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Digested(pub PartitionId, pub DigestReport);
 
 /// Commit protocol messages for this Bucket's partitions, in the order sent.
 #[derive(Message)]

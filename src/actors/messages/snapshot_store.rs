@@ -10,7 +10,7 @@ use std::path::PathBuf;
 address! {
     /// The address of the SnapshotStore.
     SnapshotStoreAddress:
-    DeleteSnapshots, FreeReplicas, ReadChunk, SegmentsCollected, SnapshotRequest, TransferReceived,
+    DeleteSnapshots, FreeReplicas, ReadChunk, ReadSaved, SegmentsCollected, SnapshotRequest, TransferReceived,
 }
 
 /// The result of a garbage collection of the WAL's oldest segment.
@@ -49,3 +49,8 @@ pub struct FreeReplicas(pub Box<dyn Send>);
 #[derive(Message)]
 #[rtype(result = "Response")]
 pub struct ReadChunk(pub PartitionId, pub ChunkRequest);
+
+/// A client's request for the next chunk of the data that a diverged replica has saved.
+#[derive(Message)]
+#[rtype(result = "quorate_base::error::Result<Response>")]
+pub struct ReadSaved(pub PartitionId, pub ChunkRequest);

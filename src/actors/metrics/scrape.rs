@@ -48,6 +48,7 @@ impl Metrics {
             let replicas = led().flat_map(|one| &one.followers).filter(|one| one.node == id.0);
             (id, PeerGauges { is_up: view.is_up(id), lag: replicas.map(|one| one.lag).sum() })
         };
+        let findings = || details.partitions.iter().filter_map(|one| one.comparison.as_ref());
         let placement = self.router.topology.placement();
 
         // The replicas of an eventual table's partition are available together, so count only one.
@@ -58,6 +59,11 @@ impl Metrics {
             led: led().count() as u64,
             leaderless: all.filter(|id| !view.is_served(*id)).count() as u64,
             under_replicated: view.under_replicated() as u64,
+            diverged: details.partitions.iter().filter_map(|one| one.divergence()).count() as u64,
+            diverged_at: findings().filter_map(|one| one.diverged_at).max().unwrap_or_default(),
+            matched_at: led()
+                .filter_map(|one| Some(one.comparison.as_ref()?.matched_at.unwrap_or_default()))
+                .min(),
             leader_changes: self.router.leader_changes.load(Ordering::Relaxed),
             members: members_by_state(&self.router.map()),
             moves: placement.iter().filter(|(_, one)| one.moving.is_some()).count() as u64,

@@ -181,6 +181,9 @@ impl Peer {
                 // The packet is forwarded unwrapped, so it is relayed at most once.
                 peer.do_send(SendPacket(relayed.into()));
             }
+            Packet::Digest(id, report) if report.replica.node() == self.other => {
+                router.buckets[router.bucket_of(id)].do_send(bucket::Digested(id, report))
+            }
             Packet::Keepalive => {}
             _ => return Err("peer sent a packet that is invalid on a data connection".into()),
         }

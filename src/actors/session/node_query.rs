@@ -4,9 +4,11 @@ use super::{Session, catalog};
 use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
 use crate::actors::messages::map_store::{Edit, EditError};
 use crate::actors::messages::metrics::{HttpQuery, Refresh, ResetStats};
+use crate::actors::messages::snapshot_store::ReadSaved;
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::net::http::NodeRequest;
-use quorate_base::ids::TableIndex;
+use quorate_archive::source::{ChunkRequest, Response};
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::{MapEdit, parse_edits};
 use quorate_commands::CommandError;
@@ -114,6 +116,13 @@ impl Session {
                     reply.error(&error);
                 }
             }
+            NodeQuery::ReadSaved { partition, round, offset } => {
+                let _turn = self.wait_for_query_turn().await?;
+                match self.read_saved(partition, ChunkRequest { index: round, offset }).await {
+                    Ok(chunk) => Reply::new(out, false).bulk(&chunk),
+                    Err(error) => Reply::new(out, false).error(&error),
+                }
+            }
             NodeQuery::Collect(show, argv) => self.reply_with_stats(show, &argv, out).await?,
             // `MONITOR` produces a stream of replies, so it cannot run in a transaction.
             NodeQuery::Monitor => {
@@ -140,6 +149,26 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Returns a chunk of the data that a diverged replica has saved, or an error reply.
+    async fn read_saved(
+        &self,
+        id: PartitionId,
+        request: ChunkRequest,
+    ) -> Result<Vec<u8>, CommandError> {
+        let store =
+            self.worker.router.snapshot_store.as_ref().ok_or("ERR this node has no disk")?;
+        let (read, round) = (store.send(ReadSaved(id, request)).await, request.index);
+        let problem = match read.map_err(|_| "ERR the node is stopping")? {
+            Ok(Response::Chunk(_, chunk)) => return Ok(chunk),
+            Ok(Response::Pending) => {
+                format!("no data of partition {id} was saved in round {round}")
+            }
+            Ok(_) => "another client has read a saved file meanwhile: start again".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(format!("ERR {problem}").into())
     }
 
     /// Applies a JSON list of edits to the cluster map. Returns the new map, or an error reply.

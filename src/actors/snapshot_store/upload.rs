@@ -1,10 +1,11 @@
-//! The snapshot that the archiver is reading. Its file stays open, so a newer snapshot can replace
-//! it meanwhile.
+//! A snapshot that the archiver or a client is reading. Its file stays open, so a newer snapshot can
+//! replace it meanwhile.
 
 use quorate_archive::source::{ChunkRequest, Response};
 use quorate_base::error::Result;
 use quorate_base::ids::PartitionId;
 use quorate_wal::{Snapshot, SnapshotReader, Snapshots};
+use std::ops::RangeBounds;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -16,20 +17,23 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Upload(Option<(SnapshotReader, ChunkRequest, Instant)>);
 
 impl Upload {
-    /// Answers the archiver. A request at offset 0 abandons the previous file.
+    /// Returns the next chunk. A request at offset 0 abandons the previous file, and opens the
+    /// partition's newest one whose index is `acceptable`.
     pub(super) fn read(
         &mut self,
         snapshots: &Snapshots,
         id: PartitionId,
         request: ChunkRequest,
+        acceptable: impl RangeBounds<u64>,
     ) -> Result<Response> {
         let open = self
             .0
             .take_if(|(reader, next, _)| (reader.snapshot().partition, *next) == (id, request));
+        let is_wanted = |one: &Snapshot| one.partition == id && acceptable.contains(&one.index);
         let mut reader = match open {
             Some((reader, ..)) => reader,
             None if request.offset > 0 => return Ok(Response::Nothing),
-            None => match snapshots.latest(id)?.filter(|latest| latest.index >= request.index) {
+            None => match snapshots.all()?.into_iter().rfind(is_wanted) {
                 Some(latest) => snapshots.read(&latest)?,
                 None => return Ok(Response::Pending),
             },

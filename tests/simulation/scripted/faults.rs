@@ -24,6 +24,19 @@ pub enum LinkKind {
 }
 
 impl Cluster {
+    /// Flips a bit of a string of table 0 in one node's memory.
+    #[track_caller]
+    pub fn corrupt(&self, id: u16, key: &str) {
+        crate::trace::EXPECTS_DIVERGENCE.set(true);
+        assert_eq!(self.call(id, &format!("DEBUG CORRUPT {key}")), "1");
+    }
+
+    /// Makes followers and restarts skip every write whose arguments contain `word`.
+    pub fn skip_replay_of(&self, word: &'static str) {
+        crate::trace::EXPECTS_DIVERGENCE.set(true);
+        quorate_base::rules::skip_replay_of(word.as_bytes());
+    }
+
     /// Imposes a condition on a machine, such as a hung disk, until [`Cluster::lift`].
     pub fn impose(&self, id: u16, condition: Condition) {
         trace!("fault", "node {id}: {condition:?} begins");

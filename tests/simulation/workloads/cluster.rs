@@ -1,16 +1,13 @@
 //! The checks of a repaired cluster, after all workloads have finished.
 
-use crate::client::{Checked, ensure, eventually, status, tick};
+use crate::client::{Checked, eventually, status};
 use crate::connection::Connection;
 use crate::plan::CLIENT_PORT;
 use serde_json::Value as Json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The counts in `/status` that are 0 on an idle node.
 const IDLE_METRICS: [&str; 5] = ["active", "unresolved", "lock_waiters", "queued_keys", "topics"];
-
-/// The digests of each partition, by node. A voter that has not reported one has `None`.
-type Digests = BTreeMap<u64, BTreeMap<u64, Option<String>>>;
 
 /// Checks that every node serves every partition, that replicas are equal, and that no transaction,
 /// lock or key is left behind.
@@ -71,62 +68,49 @@ fn check_idle(status: &Json) -> Result<(), String> {
     }
 }
 
-/// Makes all replicas compute a digest at the same log index, as `admin status --verify` does.
-async fn compare_replicas(nodes: &[u16]) -> Checked {
-    eventually("replicas catch up", async || {
-        // A replica that receives a snapshot skips the request, so each attempt sends a new one.
-        let token = format!("{:016x}", tick());
-        let Ok(before) = statuses(nodes).await else { return Ok(Err("no status".into())) };
-        let verify = |partition| format!("CLUSTER VERIFY {partition} {token}");
-        insist(nodes[0], &digests(&before, &token).keys().map(verify).collect::<Vec<_>>()).await?;
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        match statuses(nodes).await {
-            Ok(after) => check_digests(&digests(&after, &token)),
-            Err(reason) => Ok(Err(reason)),
+/// Waits until each partition's leader has compared all slots of all voters, as for
+/// `admin status --verify`. A difference ends the run as soon as a node logs it.
+pub async fn compare_replicas(nodes: &[u16]) -> Checked {
+    // The term and the lowest round of each partition's request.
+    let mut requests = BTreeMap::new();
+    eventually("replicas are compared", async || {
+        let all = match statuses(nodes).await {
+            Ok(all) => all,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let mut result = Ok(());
+        for (node, status) in nodes.iter().zip(&all) {
+            for replica in replicas(status).filter(|one| one["comparison"].is_object()) {
+                if let Err(problem) = check_compared(*node, replica, &mut requests).await {
+                    result = Err(format!("partition {} on node {node}: {problem}", replica["id"]));
+                }
+            }
         }
+        Ok(result)
     })
     .await
 }
 
-fn digests(statuses: &[Json], token: &str) -> Digests {
-    let mut digests = Digests::new();
-    for status in statuses {
-        for replica in replicas(status).filter(|one| one["retiring"] != true) {
-            let nodes = digests.entry(replica["id"].as_u64().unwrap_or_default()).or_default();
-            for voter in replica["voters"].as_array().into_iter().flatten() {
-                nodes.entry(voter.as_u64().unwrap_or_default()).or_default();
-            }
-            let verified = &replica["verified"];
-            let digest = (verified[0] == token).then(|| verified[1].to_string());
-            nodes.insert(status["node"].as_u64().unwrap_or_default(), digest);
+/// Checks that a replica knows of a complete round. Its leader requests one if none is under way.
+async fn check_compared(
+    node: u16,
+    replica: &Json,
+    requests: &mut BTreeMap<Option<u64>, (Option<u64>, u64)>,
+) -> Result<(), String> {
+    let (id, term, findings) =
+        (replica["id"].as_u64(), replica["term"].as_u64(), &replica["comparison"]);
+    let (request, result) = (requests.get(&id).copied(), &findings["requested"]);
+    let is_answered = request.is_some_and(|(_, lowest)| result["round"].as_u64() >= Some(lowest));
+    if is_answered && result["missing"][0].is_null() && findings["divergence"].is_null() {
+        return Ok(());
+    }
+    if replica["role"] == "leader" && (is_answered || request.is_none_or(|(old, _)| old < term)) {
+        let mut connection =
+            Connection::open(node, CLIENT_PORT).await.map_err(|e| e.to_string())?;
+        connection.queue(&["CLUSTER", "VERIFY", &replica["id"].to_string()]);
+        if let Ok(quorate_resp::Value::Int(round @ 1..)) = connection.reply().await {
+            requests.insert(id, (term, round as u64));
         }
     }
-    digests
-}
-
-/// Fails if two digests of a partition differ. The inner error names a missing digest.
-fn check_digests(digests: &Digests) -> Checked<Result<(), String>> {
-    for (partition, nodes) in digests {
-        let distinct: BTreeSet<&String> = nodes.values().flatten().collect();
-        ensure!(distinct.len() <= 1, "equal replicas", "partition {partition}: {nodes:?}");
-    }
-    Ok(match digests.iter().find(|(_, nodes)| nodes.values().any(Option::is_none)) {
-        Some((partition, nodes)) => Err(format!("partition {partition}: {nodes:?}")),
-        None => Ok(()),
-    })
-}
-
-#[test]
-fn different_and_missing_digests_are_detected() {
-    let check = |digests_by_node: [&str; 2]| {
-        let statuses = [0, 1].map(|at| {
-            let verified = digests_by_node[at].split(' ').collect::<Vec<_>>();
-            let replica = serde_json::json!({ "id": 0, "voters": [0, 1], "verified": verified });
-            serde_json::json!({ "node": at, "replicas": [replica] })
-        });
-        check_digests(&digests(&statuses, "new")).ok().map(|complete| complete.is_ok())
-    };
-    assert_eq!(check(["new a", "new a"]), Some(true));
-    assert_eq!(check(["new a", "old b"]), Some(false));
-    assert_eq!(check(["new a", "new b"]), None);
+    Err(findings.to_string())
 }

@@ -41,6 +41,15 @@ pub enum NodeQuery {
     Status,
     /// Replies with up to this many audit records of each class.
     Audit(u64),
+    /// Replies with a chunk of the data that a replica has saved after a divergence.
+    ReadSaved {
+        /// The replica's partition.
+        partition: PartitionId,
+        /// The round of the comparison in which the data was saved.
+        round: u64,
+        /// The number of bytes that the client has received. Chunks are read in order.
+        offset: u64,
+    },
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.
@@ -117,6 +126,12 @@ pub enum WorkerRequest {
     /// Makes the node the partition's preferred leader. The current leader transfers leadership to
     /// it.
     SetLeader(PartitionId, NodeId),
+    /// Compares all slots of the partition's replicas, if this thread leads the partition.
+    Compare(PartitionId),
+    /// Keeps the node's version of a diverged partition, if this thread leads the partition.
+    KeepVersion(PartitionId, NodeId),
+    /// Flips a bit of this key in the local replica. Only a debug build accepts the command.
+    Corrupt(Vec<u8>),
     /// Takes a snapshot of every local partition.
     Snapshot,
     /// Records the time of a `SAVE`.

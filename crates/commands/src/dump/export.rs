@@ -18,7 +18,7 @@
 use super::file::RdbWriter;
 use super::target::RdbTarget;
 use crate::argv::ArgvBuf;
-use quorate_base::ids::{Millis, PartitionId};
+use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_store::eventual::progress::ImageWatermark;
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::image::ImageStream;
@@ -237,7 +237,10 @@ impl Export {
             if matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces) {
                 is_valid &= self.replicas.add(item);
             } else {
-                self.writer.put(item);
+                // Only the saved data of a diverged replica has items of the catalog.
+                if item.table != TableIndex::CATALOG {
+                    self.writer.put(item);
+                }
                 self.held_bytes = 0;
             }
         });

@@ -127,13 +127,7 @@ impl StateMachine for Redis {
     }
 
     fn ignores_seal(code: OpCode) -> bool {
-        matches!(
-            code,
-            codes::READ_CATALOG
-                | codes::CHANGE_CATALOG
-                | codes::CANCEL_SEAL
-                | codes::CLUSTER_VERIFY
-        )
+        matches!(code, codes::READ_CATALOG | codes::CHANGE_CATALOG | codes::CANCEL_SEAL)
     }
 
     fn is_maintenance(code: OpCode) -> bool {

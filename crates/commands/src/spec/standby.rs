@@ -200,7 +200,6 @@ pub(super) fn record(
     Redis::keys(&op, &mut |table, _| has_keys |= table != TableIndex::CATALOG);
     let step = spec.keys.step as usize;
     match data.code {
-        codes::CLUSTER_VERIFY => {}
         codes::FENCED | codes::FENCED_ADD | codes::FENCED_MSET
             if fence::check_epoch(op.args, tables).is_err() => {}
         _ if !has_keys => record_keyless(&op, tables, (now, header), journal),

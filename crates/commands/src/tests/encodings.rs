@@ -139,13 +139,17 @@ fn reply(cluster: &mut Cluster, template: &str, args: &[String]) -> Vec<String> 
     lines
 }
 
-/// Returns the digest that `admin status --verify` compares.
-fn digest(cluster: &mut Cluster) -> u64 {
+/// Returns the digest with which replicas are compared.
+fn digest(cluster: &mut Cluster) -> quorate_store::tables::DigestStep {
     let tables = &mut cluster.partitions[0];
     tables.begin(cluster.now, Access::Write);
-    tables.verifier.begin(&mut tables.keyspace, 1);
-    while tables.verifier.step(&mut tables.keyspace) {}
-    tables.verifier.completed().unwrap().digest
+    tables.begin_digest(quorate_base::slots::SlotRange::ALL, &[]);
+    loop {
+        match tables.verifier.step(&mut tables.keyspace, &mut Vec::new()) {
+            quorate_store::tables::DigestStep::Advanced(_) => {}
+            done => return done,
+        }
+    }
 }
 
 proptest! {

@@ -59,6 +59,8 @@ pub(super) enum DataRisk {
     RecentWrites,
     /// Too many replicas are catching up.
     FewCopies,
+    /// The replicas differ, so a failover may change the data.
+    Diverged,
 }
 
 /// The state of one range of keys.
@@ -76,6 +78,7 @@ pub(super) struct Findings {
     pub(super) unavailable: BTreeSet<u32>,
     pub(super) under_replicated: BTreeSet<u32>,
     pub(super) unavailable_tables: BTreeSet<u8>,
+    pub(super) diverged: BTreeSet<u32>,
     /// The nodes that lack an up-to-date replica of an available range.
     pub(super) behind: BTreeSet<u16>,
     /// The tables that each risk concerns.
@@ -98,10 +101,12 @@ impl Findings {
         health: RangeHealth,
     ) {
         let partitions = range.iter().map(|place| place.partition);
+        let has_diverged = health.risk == Some(DataRisk::Diverged);
+        self.diverged.extend(partitions.clone().filter(|_| has_diverged));
         if !health.is_available {
             self.unavailable.extend(partitions);
             self.unavailable_tables.extend(&layout.tables);
-        } else if health.current.len() < range.len() {
+        } else if health.current.len() < range.len() && !has_diverged {
             self.under_replicated.extend(partitions);
             let nodes = range.iter().map(|place| place.node);
             self.behind.extend(nodes.filter(|node| !health.current.contains(node)));
@@ -276,6 +281,16 @@ impl<'a> Observations<'a> {
         } else {
             (copies <= range.len() / 2).then_some(DataRisk::FewCopies)
         };
+        // A replica that lags may report a divergence that has ended.
+        let newest = reports().max_by_key(|(_, replica)| replica.applied);
+        if newest.is_some_and(|(_, replica)| replica.divergence().is_some()) {
+            return RangeHealth {
+                is_available,
+                may_fail: 0,
+                current,
+                risk: Some(DataRisk::Diverged),
+            };
+        }
         RangeHealth { is_available, may_fail: self.margin(&current, quorum), current, risk }
     }
 }

@@ -79,6 +79,10 @@ fn problems(seen: &Observations<'_>, findings: &Findings) -> String {
     add(ids(seen, |node| most > 0 && broken_links(node) == most), "cut off from other nodes");
     let is_explained = |node: u16| !seen.is_sound(node) || broken_links(node) > 0;
     add(ids(seen, |node| findings.behind.contains(&node) && !is_explained(node)), "catching up");
+    if !findings.diverged.is_empty() {
+        let partitions = numbered("partition", findings.diverged.iter().copied());
+        parts.push(format!("the replicas of {partitions} differ (see `quorate admin divergence`)"));
+    }
     if !findings.unavailable.is_empty() {
         let count = findings.unavailable.len();
         let plural = if count == 1 { "" } else { "s" };
@@ -98,6 +102,7 @@ fn data(layout: &[TableLayout], findings: &Findings) -> String {
             DataRisk::DiskMissing => format!("some keys{of} are only on a missing node's disk"),
             DataRisk::RecentWrites => format!("recent writes{to} may exist only on missing nodes"),
             DataRisk::FewCopies => format!("some keys{of} have too few up-to-date copies"),
+            DataRisk::Diverged => format!("a failover may change some keys{of}"),
         }
     });
     if !findings.risks.is_empty() {

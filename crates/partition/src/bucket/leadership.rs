@@ -12,6 +12,8 @@
 //! - When the leader's process is known to be dead, the replicas skip the election timeout and
 //!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
 //!   once the leases that they granted it expire.
+//!
+//! While a partition's replicas differ, only a shutdown moves its leadership voluntarily.
 
 use super::PartitionSet;
 use super::failback::Failback;
@@ -114,14 +116,20 @@ impl LeaderBalancer {
         self.is_draining = true;
         let mut left = 0;
         for id in partitions.ids() {
-            let partition = partitions.listed(id);
-            let Some(pipeline) = partition.pipeline_mut() else { continue };
-            let group = pipeline.group_mut();
+            let Partition { local, .. } = partitions.listed(id);
+            let Some(pipeline) = local.kind.pipeline_mut() else { continue };
+            let (group, comparison) = (pipeline.group_mut(), &local.replica.comparison);
             let reachable = |one: &Progress| {
                 let is_away = liveness.is_unavailable(one.id.node());
-                one.is_active && !is_away && liveness.announcements.is_current(id, one.id)
+                one.is_active
+                    && !is_away
+                    && liveness.announcements.is_current(id, one.id)
+                    && !comparison.rejects(one.id.node())
             };
-            let Some(successor) = transferee(group, reachable) else { continue };
+            let is_alike =
+                |one: &Progress| reachable(one) && comparison.agree(local.node, one.id.node());
+            let successor = transferee(group, is_alike).or_else(|| transferee(group, reachable));
+            let Some(successor) = successor else { continue };
             left += 1;
             if !group.is_transferring() {
                 pipeline.transfer(successor.id);
@@ -140,7 +148,9 @@ impl LeaderBalancer {
         id: PartitionId,
         node: NodeId,
     ) -> bool {
-        if self.placement.replicas(id).is_empty() {
+        if self.placement.replicas(id).is_empty()
+            || partitions.get(id).is_some_and(Partition::has_diverged)
+        {
             return false;
         }
         self.overrides.insert(id, node);
@@ -209,7 +219,7 @@ impl LeaderBalancer {
         id: PartitionId,
         mono: u64,
     ) -> Option<ReplicaId> {
-        let partition = partitions.get_mut(id)?;
+        let partition = partitions.get_mut(id).filter(|partition| !partition.has_diverged())?;
         let preferred = self.preferred(id).filter(|node| *node != partition.node())?;
         let incarnation = *liveness.incarnations.get(&preferred)?;
         let is_backing_up = partition.is_backing_up();

@@ -171,7 +171,7 @@ pub(super) fn run_background_work<M: StateMachine>(
     while steps < WORK_STEPS_MAX && !busy.is_empty() {
         busy.retain_mut(|partition| {
             steps += 1;
-            partition.local.replica.engine.run_background_step()
+            partition.local.replica.tables_mut().free_some()
         });
     }
     busy.iter().map(|partition| partition.id()).collect()

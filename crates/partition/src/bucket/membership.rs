@@ -14,7 +14,7 @@
 //! is not carried out by the leader of term 6.
 //!
 //! A change of leader would restart a backup, so a leader does not start its own removal during
-//! one.
+//! one. Nor does it while the replicas differ.
 
 use super::Bucket;
 use super::leadership::transferee;
@@ -173,7 +173,7 @@ impl<M: StateMachine> Bucket<M> {
             // The snapshot for a new replica of an eventual table must name its writer.
             let copy = partition.replica().tables().eventual();
             let is_ready = copy.is_none_or(|copy| copy.progress.logged_writer().is_some());
-            let is_backing_up = partition.is_backing_up();
+            let must_stay = partition.must_keep_leader();
             let pipeline = partition.pipeline_mut().filter(|pipeline| pipeline.leads() && is_ready);
             let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
                 continue;
@@ -182,8 +182,7 @@ impl<M: StateMachine> Bucket<M> {
             let (own, reconciler) = (group.id(), Reconciler { id, group, assignment, liveness });
             if group.members().voters.contains(&own) {
                 match reconciler.next_change() {
-                    Some(MemberChange::Switch { old, .. })
-                        if is_backing_up && old.contains(&own) => {}
+                    Some(MemberChange::Switch { old, .. }) if must_stay && old.contains(&own) => {}
                     Some(change) => propose(id, pipeline, change, self.incarnation),
                     None => {}
                 }
@@ -221,7 +220,7 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Returns whether a partition is led here and may be sealed for a split or merge. All voters
-    /// must be keeping up, so that they soon apply the seal, and no backup may be running.
+    /// must be keeping up, so that they soon apply the seal. A backup or a divergence prevents it.
     pub(super) fn is_steady(&self, partition: &Partition<M>) -> bool {
         let (id, liveness) = (partition.id(), &self.liveness);
         let Some((pipeline, assignment)) =
@@ -233,7 +232,7 @@ impl<M: StateMachine> Bucket<M> {
         let (reconciler, voters) =
             (Reconciler { id, group, assignment, liveness }, &group.members().voters);
         partition.is_led_here()
-            && !partition.is_backing_up()
+            && !partition.must_keep_leader()
             && group.has_stable_members()
             && voters.len() == assignment.replicas.len()
             && voters.iter().all(|voter| reconciler.is_alive(*voter) && group.is_following(*voter))
@@ -249,7 +248,7 @@ impl<M: StateMachine> Bucket<M> {
                 let is_leaving =
                     moving.phase == MovePhase::Copy && moving.from.contains(&partition.node());
                 let result = Reconciler { id, group, assignment, liveness }.result(moving)?;
-                (!is_leaving || !partition.is_backing_up()).then_some((moving.id, result))
+                (!is_leaving || !partition.must_keep_leader()).then_some((moving.id, result))
             };
             LeaderReport {
                 partition: id,

@@ -63,6 +63,14 @@ impl Participation {
         self.unverified.insert(id);
     }
 
+    /// Takes a replica out of raft, and has the node replace it with an empty one.
+    pub(super) fn discard(&mut self, id: PartitionId) {
+        if !self.is_suspect(id) {
+            self.mark_unverified(id);
+            self.diverged.push(id);
+        }
+    }
+
     pub(super) fn is_suspect(&self, id: PartitionId) -> bool {
         self.suspects.contains(&id)
     }
@@ -172,8 +180,7 @@ impl Participation {
                 target: "raft",
                 "partition {to}: {reason}; rebuilding this replica, because a majority has lost writes"
             );
-            self.mark_unverified(to);
-            self.diverged.push(to);
+            self.discard(to);
             return Ok(());
         }
         // Most heartbeat responses only update the leader's record of the follower, and need no

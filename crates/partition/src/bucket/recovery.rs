@@ -22,7 +22,7 @@ impl<M: StateMachine> Bucket<M> {
         for entry in entries {
             partition.apply(entry, None, &mut results)?;
         }
-        while partition.local.replica.engine.run_background_step() {}
+        while partition.local.replica.tables_mut().free_some() {}
         self.tails.enforce(&mut self.partitions, usize::MAX);
         Ok(())
     }

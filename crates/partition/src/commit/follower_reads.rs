@@ -59,7 +59,10 @@ impl FollowerReads {
             group.map_or((0, 0), |group| (group.applied_index(), group.applied_term()));
         for (follower_read, since) in std::mem::take(&mut self.0) {
             let FollowerRead { index, term, time, timestamp, .. } = follower_read;
-            if applied >= index && applied_term >= term.0
+            if local.replica.comparison.divergence().is_some() {
+                // The values may differ from the leader's.
+                effects.push(decline(local.id, follower_read));
+            } else if applied >= index && applied_term >= term.0
                 || !enabled(Rule::FollowerReadsWaitForTheLog)
             {
                 if enabled(Rule::FollowerReadsCarryCommits) {

@@ -115,6 +115,14 @@ impl<M: StateMachine> Partition<M> {
             pipeline.undo(self.local.replica.tables_mut());
         }
         turn.messages.append(&mut output.messages);
+        let is_rejected = self.local.is_rejected();
+        let Some(pipeline) = self.local.kind.pipeline_mut() else { return Ok(()) };
+        if is_rejected {
+            output.wants_snapshot.clear();
+            for unsent in output.snapshots.drain(..) {
+                pipeline.group_mut().report_snapshot(unsent.to, false);
+            }
+        }
         if let Some(members) = &output.members {
             // Skip a joint configuration or one with learners: another change follows.
             if !members.is_joint() && members.learners.is_empty() {
@@ -204,6 +212,9 @@ impl<M: StateMachine> Partition<M> {
         answers.waiting = replies.bytes.len();
         self.apply(entry, own.as_ref(), answers)?;
         let Some(own) = own else {
+            if let Some(previous) = &answers.comparison {
+                self.comparer.on_logged(&mut self.local, previous, now.mono);
+            }
             answers.clear();
             return Ok(());
         };
@@ -265,6 +276,7 @@ impl<M: StateMachine> Partition<M> {
             group.is_serving() || !enabled(Rule::LeadersApplyFirst) && group.role() == Role::Leader;
         let serves = may_serve
             && !self.pipeline().is_some_and(|pipeline| pipeline.is_closing)
+            && self.comparer.allows_serving(&self.local, term)
             && self.local.try_claim_writer()
             && (self.is_led_here() || self.local.try_init_clock(now));
         if self.is_led_here() && (!serves || term != self.local.term) {

@@ -100,12 +100,6 @@ impl<M: StateMachine> Engine<M> {
         self.tables.expiry.has_expired().then(|| self.tables.expiry.take_expired())
     }
 
-    /// Performs one step of lazy freeing and digest computation. Returns false if no work remains.
-    pub(crate) fn run_background_step(&mut self) -> bool {
-        let frees = self.tables.free_some();
-        self.tables.verifier.step(&mut self.tables.keyspace) || frees
-    }
-
     /// Scans for expired items and records them for [`Engine::expired`]. See [`Tables::sweep`].
     pub(crate) fn sweep(
         &mut self,

@@ -10,6 +10,7 @@ use quorate_base::ids::{Millis, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::SlotRange;
 use quorate_batch::machine::StateMachine;
+use quorate_cluster::comparison::Comparison;
 use quorate_store::tables::{KeyHasher, SlotKeys};
 
 /// The part of one sealed replica that goes to one child.
@@ -48,6 +49,7 @@ impl<M: StateMachine> Replica<M> {
         let mut replica = Replica {
             timestamp: timestamp.unwrap_or_default(),
             parents: parts.iter().map(|part| part.parent).collect(),
+            comparison: Box::new(Comparison::inherited()),
             ..Replica::new(id, hasher)
         };
         replica

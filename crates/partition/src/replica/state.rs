@@ -8,8 +8,9 @@ use quorate_base::ids::{CoordinatorId, Millis, PartitionId, STORED_TABLES, Table
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::SlotRange;
 use quorate_batch::machine::StateMachine;
+use quorate_cluster::comparison::Comparison;
 use quorate_store::pages::{self, BlockKind, put_value};
-use quorate_store::tables::{CopyPurpose, Keyspace};
+use quorate_store::tables::{Access, CopyPurpose, Expires, Keyspace};
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of a snapshot, which its format version follows.
@@ -29,6 +30,8 @@ pub(crate) struct SnapshotHead {
     pub is_flat: bool,
     /// Whether a split or merge had removed the keys.
     pub is_keyless: bool,
+    /// See [`Replica::comparison`].
+    pub comparison: Box<Comparison>,
 }
 
 impl SnapshotHead {
@@ -63,6 +66,7 @@ impl<M: StateMachine> Replica<M> {
             layouts,
             is_flat: self.engine.tables.keyspace.is_flat,
             is_keyless: self.is_keyless,
+            comparison: self.comparison.clone(),
         };
         put_value(out, BlockKind::Head, &head);
         self.txns.intents().iter().for_each(|intent| put_value(out, BlockKind::Intent, &intent));
@@ -112,7 +116,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
-        self.timestamp = head.timestamp;
+        (self.timestamp, self.comparison) = (head.timestamp, head.comparison.clone());
         (self.engine.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
         for table in TableIndex::stored().filter(|_| self.engine.journal.is_none()) {
             self.engine.tables.keyspace.reserve(table, &head.layouts[table.index()]);
@@ -122,6 +126,34 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn restore_progress(&mut self, content: &[u8]) -> Result<(), Damaged> {
         self.restored_progress = Some(pages::read_value(content)?);
         Ok(())
+    }
+
+    /// Starts a digest of the committed items in `slots`, which every replica can repeat at the
+    /// same log position. Returns false if an intent may write any key of the partition.
+    ///
+    /// The digest omits the keys that intents write, because some replicas apply a committed intent
+    /// before its outcome is logged. Waiting for the intents instead would delay clients.
+    pub(crate) fn begin_digest(&mut self, slots: SlotRange) -> bool {
+        let intents = self.txns.intents().iter().filter(|_| enabled(Rule::DigestsOmitIntents));
+        let locks = intents.flat_map(|(_, intent)| intent.lock_requests.borrow().iter());
+        let written = locks.filter(|lock| lock.access == Access::Write).map(|lock| lock.key);
+        let Some(omitted) = written.collect::<Option<Vec<_>>>() else { return false };
+        self.engine.tables.begin_digest(slots, &omitted);
+        true
+    }
+
+    /// Flips a bit of a string in table 0 without logging it. Returns whether the key holds a
+    /// string that is not empty.
+    pub(crate) fn flip_bit(&mut self, key: &[u8]) -> bool {
+        let (tables, table) = (&mut self.engine.tables, TableIndex::default());
+        let hash = tables.hasher().hash(key);
+        tables.begin(self.timestamp, Access::Read);
+        let value = tables.peek(table, hash, key).and_then(|item| item.value().string().ok());
+        let Some([first, rest @ ..]) = value else { return false };
+        let flipped = [&[first ^ 1], rest].concat();
+        tables.begin(self.timestamp, Access::Write);
+        tables.put(table, hash, key, &flipped, Expires::Keep);
+        true
     }
 
     /// Returns a hash of the replicated state, in time linear in the number of items.

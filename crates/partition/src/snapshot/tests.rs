@@ -223,6 +223,7 @@ fn impossible_item_count_is_rejected_before_allocation() {
         (items[0], items[1]) = (first - 1, 1);
         let layouts = items.map(|count| vec![(quorate_base::slots::SlotRange::ALL, count)]);
         let head = SnapshotHead {
+            comparison: Box::default(),
             partition: ID,
             timestamp: Millis(1),
             layouts,

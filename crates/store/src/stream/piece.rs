@@ -64,6 +64,58 @@ impl Stream {
         }
     }
 
+    /// Calls `show` with a canonical encoding of each row or entry in the part at position `at`,
+    /// which is 0 for the first part. Returns the next position, or `None` at the end.
+    ///
+    /// Equal streams produce the same set of lines, although their blocks and the numbers of their
+    /// consumers may differ.
+    pub(crate) fn describe_part(&self, at: u64, show: &mut dyn FnMut(&[u8])) -> Option<u64> {
+        let mut out = Vec::new();
+        let mut emit = |mark: u64, numbers: &[u64], words: &mut dyn Iterator<Item = &[u8]>| {
+            out.clear();
+            put_varint(&mut out, mark);
+            numbers.iter().for_each(|number| put_varint(&mut out, *number));
+            words.for_each(|word| put_bytes(&mut out, word));
+            show(&out);
+        };
+        let (at, part) = self.part_from(at)?;
+        match part {
+            StreamPart::Metadata => {
+                let (last, removed) = (self.log.last_id(), self.log.max_removed_id());
+                let state = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
+                emit(METADATA, &state, &mut std::iter::empty());
+            }
+            StreamPart::Groups(rows) => {
+                for (name, group) in rows {
+                    let read = group.read.map_or(0, |read| read.wrapping_add(1));
+                    let words = &mut [&name[..]].into_iter();
+                    emit(GROUPS, &[group.last.ms, group.last.seq, read], words);
+                }
+            }
+            StreamPart::Consumers(rows) => {
+                for (_, consumer) in rows {
+                    let times = [consumer.seen.0, consumer.active.map_or(u64::MAX, |time| time.0)];
+                    let words = &mut [&consumer.group[..], &consumer.name[..]].into_iter();
+                    emit(CONSUMERS, &times, words);
+                }
+            }
+            StreamPart::Pending(rows) => {
+                for ((_, id), delivery) in rows {
+                    let owner = self.consumer_numbered(delivery.consumer).into_iter();
+                    let words = &mut owner.flat_map(|owner| [&owner.group[..], &owner.name[..]]);
+                    emit(PENDING, &[id.ms, id.seq, delivery.time.0, delivery.count], words);
+                }
+            }
+            StreamPart::Entries(block) => {
+                for entry in block.iter() {
+                    let words = &mut entry.fields.flat_map(|(name, value)| [name, value]);
+                    emit(ENTRIES, &[entry.id.ms, entry.id.seq], words);
+                }
+            }
+        }
+        Some(at + 1)
+    }
+
     /// Returns the first part at or after position `at`, and that part's position.
     fn part_from(&self, at: u64) -> Option<(u64, StreamPart<'_>)> {
         let (mut mark, mut place) = (at >> POSITION_BITS, at & POSITION_MASK);
@@ -145,9 +197,12 @@ impl Stream {
     }
 
     /// Returns the name of the group that a consumer belongs to.
-    fn group_of(&self, ConsumerNumber(number): ConsumerNumber) -> &[u8] {
-        let consumer = self.groups.as_ref().and_then(|groups| groups.consumers.get(&number));
-        consumer.map_or(b"", |consumer| &consumer.group)
+    fn group_of(&self, number: ConsumerNumber) -> &[u8] {
+        self.consumer_numbered(number).map_or(b"", |consumer| &consumer.group)
+    }
+
+    fn consumer_numbered(&self, ConsumerNumber(number): ConsumerNumber) -> Option<&Consumer> {
+        self.groups.as_ref()?.consumers.get(&number)
     }
 
     /// Returns a progress counter for a stream that is being rebuilt from pieces. Each piece

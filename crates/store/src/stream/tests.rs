@@ -72,8 +72,11 @@ fn check(stream: &Stream) {
 }
 
 fn described(stream: &Stream) -> Vec<Vec<u8>> {
-    let mut shown = Vec::new();
-    stream.describe(&mut |part| shown.push(part.to_vec()));
+    let (mut shown, mut next) = (Vec::new(), Some(0));
+    while let Some(at) = next {
+        next = stream.describe_part(at, &mut |line| shown.push(line.to_vec()));
+    }
+    shown.sort();
     shown
 }
 

@@ -176,14 +176,14 @@ impl Table {
         SlotRange { first: slot & !rest, last: slot | rest }
     }
 
-    fn blocks(&self) -> impl Iterator<Item = SlotRange> {
+    pub(super) fn blocks(&self) -> impl Iterator<Item = SlotRange> {
         let next =
             |block: &SlotRange| (block.last + 1 < SLOTS).then(|| self.block_of(block.last + 1));
         std::iter::successors(Some(self.block_of(0)), next)
     }
 
     /// Returns the segments of the block that contains a slot, in order of hash.
-    fn segments_of(&self, slot: u16) -> impl Iterator<Item = usize> {
+    pub(super) fn segments_of(&self, slot: u16) -> impl Iterator<Item = usize> {
         let (entry, nested) = (self.entry(slot), self.nested(self.entry(slot)));
         let runs = nested.into_iter().flat_map(|nested| nested.directory.entries.chunk_by(u32::eq));
         runs.map(|run| run[0]).chain(nested.is_none().then_some(entry)).map(|at| at as usize)

@@ -27,11 +27,13 @@
 //!   harmless, because that time may differ between replicas anyway.
 
 use super::{SPLIT_AHEAD, Table, prefetch};
+use crate::digest::PartialDigest;
 use crate::item::ItemRef;
 use crate::large::Large;
 use crate::pages::{ItemsWriter, PAGE_BYTES, put_page};
 use crate::value::Value;
 use quorate_base::ids::TableIndex;
+use quorate_base::slots::{SlotRange, slot_of};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The size in bytes above which an item is copied separately from its segment.
@@ -80,6 +82,8 @@ pub(super) struct TableCopy {
     /// Whether the old values were dropped for lack of memory. The copy then never completes, and
     /// must be abandoned.
     is_lost: bool,
+    /// The items that were copied since the last step, if the purpose is verification.
+    digest: Option<PartialDigest>,
 }
 
 /// Data that was copied early because of a write.
@@ -113,7 +117,41 @@ impl Table {
             large: BTreeSet::new(),
             open: None,
             is_lost: false,
+            digest: (purpose == CopyPurpose::Verification).then(PartialDigest::default),
         });
+    }
+
+    /// Leaves the items outside `slots` out of a copy that has just begun.
+    pub(crate) fn restrict_copy(&mut self, purpose: CopyPurpose, slots: SlotRange) {
+        let bit = purpose.bit();
+        for block in Vec::from_iter(self.blocks()) {
+            let shared = block.intersection(slots);
+            if shared == Some(block) {
+                continue;
+            }
+            for index in Vec::from_iter(self.segments_of(block.first)) {
+                let segment = &mut self.segments[index];
+                if shared.is_none() {
+                    segment.epochs ^= bit;
+                    continue;
+                }
+                for cell in 0..segment.capacity() {
+                    let item = segment.at(cell).item();
+                    if item.is_some_and(|item| !slots.contains(slot_of(item.key()).0)) {
+                        segment.mark(cell, bit);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Leaves a key out of a copy that has just begun.
+    pub(crate) fn omit_from_copy(&mut self, purpose: CopyPurpose, hash: u64, key: &[u8]) {
+        let Some(place) = self.find(hash, key) else { return };
+        let segment = &mut self.segments[place.segment as usize];
+        if (segment.epochs ^ self.epochs) & purpose.bit() != 0 {
+            segment.mark(place.cell as usize, purpose.bit());
+        }
     }
 
     /// Abandons the copy with this purpose, if one is in progress.
@@ -142,6 +180,14 @@ impl Table {
         self.copies.iter().any(|copying| copying.purpose == purpose && copying.is_lost)
     }
 
+    /// Returns whether the copy with this purpose holds old values, or the clone of a collection.
+    pub(crate) fn copy_holds_values(&self, purpose: CopyPurpose) -> bool {
+        let holds = |one: &TableCopy| {
+            !one.ahead.is_empty() || matches!(one.open, Some((Paging::Large(_), _)))
+        };
+        self.copies.iter().any(|copying| copying.purpose == purpose && holds(copying))
+    }
+
     /// Returns whether any copy is in progress.
     pub(crate) fn has_active_copy(&self) -> bool {
         !self.copies.is_empty()
@@ -164,16 +210,18 @@ impl Table {
     ///
     /// The output exceeds `full` by at most one page, or one segment without its large items. A
     /// copy that was lost to memory pressure appends nothing and never completes, so check
-    /// `is_copy_lost`.
+    /// `is_copy_lost`. A copy for verification also adds its items to `digest`.
     pub(crate) fn copy_some(
         &mut self,
         purpose: CopyPurpose,
         out: &mut Vec<u8>,
         full: usize,
+        digest: &mut PartialDigest,
         rehash: impl Fn(&[u8]) -> u64,
     ) -> bool {
         let Some(mut copying) = self.take_copy(purpose) else { return false };
-        while out.len() < full && !copying.is_lost {
+        let mut has_more = true;
+        while has_more && out.len() < full && !copying.is_lost {
             if let Some((paging, at)) = copying.open.take() {
                 // Finish the paged value first, because the reader supports only one open value per
                 // table.
@@ -207,11 +255,12 @@ impl Table {
                 copying.next += 1;
                 self.copy_segment(index, &mut copying, out);
             } else {
-                return false;
+                has_more = false;
             }
         }
-        self.copies.push(copying);
-        true
+        copying.digest.iter_mut().for_each(|copied| digest.absorb(copied));
+        self.copies.extend(has_more.then_some(copying));
+        has_more
     }
 
     /// Looks up a large item that still needs copying.
@@ -245,6 +294,7 @@ impl Table {
             // A follower cannot refuse the write, so the copy gives way.
             if quorate_base::meter::is_critical() && copying.holds_much() {
                 (copying.ahead, copying.ahead_bytes, copying.open) = Default::default();
+                copying.digest = None;
                 copying.is_lost = true;
                 continue;
             }
@@ -295,6 +345,7 @@ impl Table {
             if is_large(&item) {
                 copying.large.insert(item.key().to_vec());
             } else {
+                copying.digest.iter_mut().for_each(|digest| digest.add(copying.label, &item));
                 let paged = items.put(&item);
                 debug_assert!(!paged, "a paged item is large");
             }
@@ -313,7 +364,8 @@ impl TableCopy {
     }
 
     /// Writes an item in a block of its own. Returns `true` if its pages must follow.
-    fn write_item(&self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
+    fn write_item(&mut self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
+        self.digest.iter_mut().for_each(|digest| digest.add(self.label, &item));
         let mut items = ItemsWriter::begin(out, self.label);
         let paged = items.put(&item);
         items.end();

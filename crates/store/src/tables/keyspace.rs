@@ -5,6 +5,7 @@
 
 use super::garbage::Garbage;
 use super::sizes::TableSizes;
+use crate::digest::PartialDigest;
 use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
 use crate::table::TableCursor;
@@ -206,6 +207,26 @@ impl Keyspace {
         slots
     }
 
+    /// Returns the slots from `first` on that hold about `bytes` bytes, and their actual size. The
+    /// range has at least one slot, which may be much larger.
+    pub fn slots_holding(&self, first: u16, bytes: usize) -> (SlotRange, usize) {
+        let mut blocks = Vec::new();
+        for table in self.tables.iter().flatten() {
+            table.bytes_by_slot(usize::MAX, |_| 0, &mut |slot, size| {
+                blocks.extend((slot >= first).then_some((slot, size)))
+            });
+        }
+        blocks.sort_unstable();
+        let mut total = 0;
+        for (slot, size) in blocks {
+            if total >= bytes && slot > first {
+                return (SlotRange { first, last: slot - 1 }, total);
+            }
+            total += size;
+        }
+        (SlotRange { first, ..SlotRange::ALL }, total)
+    }
+
     /// Returns the handle for prefetching a key, or `None` if its table has never held one.
     #[inline(always)]
     pub fn lookahead(&self, table: TableIndex, hash: u64) -> Option<Lookahead<'_>> {
@@ -397,10 +418,47 @@ impl Keyspace {
     /// The budget is exceeded by at most one table segment or one large item. A copy that was lost
     /// to memory pressure never completes, so check `is_copy_lost`.
     pub fn copy_some(&mut self, purpose: CopyPurpose, out: &mut Vec<u8>, budget: usize) -> bool {
+        self.copy_and_digest(purpose, out, budget, &mut PartialDigest::default())
+    }
+
+    /// Like [`Keyspace::copy_some`], but a copy for verification also adds its items to `digest`.
+    pub(super) fn copy_and_digest(
+        &mut self,
+        purpose: CopyPurpose,
+        out: &mut Vec<u8>,
+        budget: usize,
+        digest: &mut PartialDigest,
+    ) -> bool {
         let hasher = self.hasher;
         let full = out.len().saturating_add(budget.max(1));
-        self.all_in_memory_mut()
-            .any(|table| table.copy_some(purpose, out, full, |key| hasher.hash(key)))
+        let mut copy =
+            |table: &mut Table| table.copy_some(purpose, out, full, digest, |key| hasher.hash(key));
+        // A verification is slow, so the old values of a later table must not wait for an earlier one.
+        let goes_first = |table: &&mut Table| {
+            purpose == CopyPurpose::Verification && table.copy_holds_values(purpose)
+        };
+        self.all_in_memory_mut().filter(goes_first).any(&mut copy)
+            || self.all_in_memory_mut().any(copy)
+    }
+
+    /// Starts a copy for verification, of the items in `slots` other than the `omitted` keys.
+    pub(super) fn begin_verification(&mut self, slots: SlotRange, omitted: &[(TableIndex, &[u8])]) {
+        let (purpose, hasher) = (CopyPurpose::Verification, self.hasher);
+        self.begin_copy(purpose);
+        for table in self.tables.iter_mut().flatten().filter(|table| table.is_copying(purpose)) {
+            table.restrict_copy(purpose, slots);
+        }
+        for (table, key) in omitted {
+            if let Some(table) = self.table_mut(*table) {
+                table.omit_from_copy(purpose, hasher.hash(key), key);
+            }
+        }
+    }
+
+    /// Returns whether a copy keeps old values or a cleared table in memory.
+    pub(super) fn copy_retains_memory(&self, purpose: CopyPurpose) -> bool {
+        self.all_in_memory().any(|table| table.copy_holds_values(purpose))
+            || self.retired.iter().any(|table| table.is_copying(purpose))
     }
 
     /// Abandons the copy with this purpose, if one is in progress.

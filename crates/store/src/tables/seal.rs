@@ -13,7 +13,7 @@
 //! ```
 
 use super::restrictions::{HOLDS_KEY, Restrictions, SEAL_KEY, latest_attempt};
-use super::{Access, CopyPurpose, Expires, Tables};
+use super::{Access, Expires, Tables};
 use crate::table::{SlotBlock, Table};
 use quorate_base::ids::{Millis, TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
@@ -68,8 +68,7 @@ impl Tables {
     /// must cover them. All copies in progress are abandoned.
     pub fn take_keys(&mut self, ranges: &[SlotRange]) -> Vec<SlotKeys> {
         self.backups.abandon(&mut self.keyspace);
-        self.keyspace.abandon_copy(CopyPurpose::Verification);
-        self.verifier = Default::default();
+        self.verifier.abandon(&mut self.keyspace);
         let empty = |&slots| SlotKeys { slots, tables: Default::default(), catalog: Vec::new() };
         let (mut all, hasher) = (Vec::from_iter(ranges.iter().map(empty)), self.hasher());
         for table in TableIndex::all() {

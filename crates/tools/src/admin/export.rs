@@ -7,6 +7,7 @@
 use super::archive::{OptionalArchive, Rebuilt};
 use super::backup::{Failure, Moment, read_moment};
 use super::dialogue::set_field;
+use super::divergence::SavedFile;
 use super::progress::{Progress, Unit};
 use super::retry::RetryingClient;
 use super::{Cluster, show, unexpected_reply};
@@ -34,6 +35,15 @@ pub(super) struct ExportArgs {
     file: PathBuf,
     #[command(flatten)]
     archive: OptionalArchive,
+    /// Export the data that --node has saved of this partition after its replicas differed
+    #[arg(long, value_name = "PARTITION", requires = "node", conflicts_with_all = ["archive", "skip_tables"])]
+    diverged: Option<u32>,
+    /// ID of the node whose saved data is exported
+    #[arg(long, value_name = "ID", requires = "diverged")]
+    node: Option<u16>,
+    /// Round in which the data was saved, instead of the latest
+    #[arg(long, value_name = "N", requires = "diverged")]
+    round: Option<u64>,
     /// Oldest server that must load the file; Valkey also loads the default, redis-7.0
     #[arg(long, value_name = "SERVER", value_parser = target_parser())]
     target: Option<RdbTarget>,
@@ -81,7 +91,13 @@ pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), Str
         }
         None => {
             let cluster = cluster.ok_or("--archive is needed without a cluster")?;
-            (cluster.name.clone(), convert_cluster(&cluster, args)?)
+            let converted = match args.diverged.zip(args.node) {
+                Some(replica) => {
+                    convert_saved(SavedFile::find(&cluster, replica, args.round)?, args)
+                }
+                None => convert_cluster(&cluster, args),
+            };
+            (cluster.name.clone(), converted?)
         }
     };
     for loss in export.losses() {
@@ -121,6 +137,18 @@ fn convert_cluster(
                 other => Err(unexpected_reply(&other).into()),
             }
         })
+    })
+}
+
+/// Answers the export's `CLUSTER IMAGE` requests with the saved data of a diverged replica.
+fn convert_saved(
+    mut file: SavedFile,
+    args: &ExportArgs,
+) -> Result<(Export, NamedTempFile), String> {
+    let partition = args.diverged.unwrap_or_default();
+    let images = vec![ImageHandle { partition, token: Vec::new(), keys: 0, now_ms: 0 }];
+    convert(Moment { images, functions: None }, args, |request| {
+        file.chunk_at(parse_int(request.argv().get(4)).unwrap_or(0) as u64)
     })
 }
 

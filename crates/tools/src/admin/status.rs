@@ -125,6 +125,7 @@ fn describe(cluster: &Cluster, health: &ClusterHealth, lists_all: bool) -> Strin
             .map(|(_, sentence)| format!("Latest decision: {sentence}")),
     );
     changes.extend(super::upgrade::summary(cluster));
+    changes.extend(super::divergence::summary(cluster));
     sections.extend((!changes.is_empty()).then(|| changes.join("\n")));
     let troubled = health.unavailable.iter().chain(&health.under_replicated).copied();
     let listed: Vec<u32> = match lists_all {

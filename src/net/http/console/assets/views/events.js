@@ -16,6 +16,7 @@ const KINDS = {
   users: "Users",
   memory_alarm: "Memory alarm",
   disk_stall: "Disk stall",
+  divergence: "Divergence",
 };
 
 const RECOVERIES = ["node_up", "node_started"];

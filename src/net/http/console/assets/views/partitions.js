@@ -8,6 +8,7 @@ import { card, choices, empty, meter, missingData, state, table } from "../widge
 const STATES = {
   healthy: ["good", "Healthy"],
   under_replicated: ["warn", "Under-replicated"],
+  diverged: ["bad", "Replicas differ"],
   unavailable: ["bad", "Unavailable"],
 };
 
