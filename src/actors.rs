@@ -71,6 +71,7 @@
 //! | [`console`] | The history and the collection of reports for the web console. |
 //! | [`governor`] | The node's memory, and the limits that follow from it. |
 //! | [`watchdog`] | Detection of stalled threads. |
+//! | [`presence`] | Detection of an absence, after which old requests must not start. |
 //! | [`failpoint`] | Crash points for tests. |
 
 pub mod archiver;
@@ -95,6 +96,7 @@ pub mod messages;
 pub mod metrics;
 pub mod node;
 pub mod peer;
+mod presence;
 pub mod recovery;
 pub mod replica_manager;
 pub mod router;

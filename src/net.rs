@@ -4,6 +4,7 @@ pub mod buffers;
 pub mod connection;
 pub mod credentials;
 pub mod frame;
+pub mod gate;
 pub mod http;
 pub mod listen;
 pub mod unix;

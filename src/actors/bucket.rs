@@ -57,6 +57,7 @@ use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
+use quorate_cluster::presence::Period;
 use quorate_commands::Redis;
 use quorate_commands::archive::READ_LOG;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
@@ -148,6 +149,15 @@ impl Requester {
         }
     }
 
+    /// Returns the period in which a client of this node sent the batch.
+    fn period(&self) -> Period {
+        match self {
+            Requester::SameThread(slot, _) => slot.period.get(),
+            Requester::Remote(answer) => answer.period(),
+            Requester::Partial(partly) => partly.requester.period(),
+        }
+    }
+
     fn reply(self, batch: Batch, replies: Replies) {
         match self {
             Requester::SameThread(slot, begun) => {
@@ -213,6 +223,13 @@ impl Bucket {
     fn is_past(&self, deadline: Option<Now>) -> bool {
         deadline.is_some_and(|deadline| (self.clock)().may_be_past(deadline))
             && enabled(Rule::ExpiredRequestsAreRejected)
+    }
+
+    /// Returns whether a batch may start now. If not, its client may have moved to another node, and
+    /// the batch must be returned unexecuted.
+    fn may_start(&self, requester: &Requester) -> bool {
+        !self.is_past(requester.deadline())
+            && self.worker.as_ref().is_none_or(|own| own.router.gate.admits(requester.period()))
     }
 
     /// Enables keyspace events in the core only while some client needs them.
@@ -394,7 +411,11 @@ impl Handler<Execute> for Bucket {
             return;
         }
         let Execute { batch, replies, answer } = execute;
-        let requester = Requester::Remote(answer);
+        let (period, requester) = (answer.period(), Requester::Remote(answer));
+        if period != Period::INTERNAL && !self.may_start(&requester) {
+            let replies = not_executed(&batch);
+            return requester.reply(batch, replies);
+        }
         if let Some((batch, replies, requester)) =
             self.start_quorum_reads(batch, replies, requester)
         {
@@ -429,6 +450,8 @@ impl Bucket {
         let Some(worker) = worker.cloned() else { return };
         let now = self.refresh_budget();
         worker.clock.set_now(self.setup.steady_at(self.epoch + now.mono));
+        let admitted =
+            worker.router.gate.first_admitted(Now { mono: self.epoch + now.mono, ..now });
         let mut submissions = worker.submissions.swap(std::mem::take(&mut self.submissions));
         // Longer batches prefetch their own keys.
         if submissions.len() > 1 {
@@ -439,6 +462,11 @@ impl Bucket {
         let first = Instant::now();
         let mut begun = first;
         for Submitted { batch, replies, slot } in submissions.drain(..) {
+            if slot.period.get() < admitted {
+                let replies = not_executed(&batch);
+                Requester::SameThread(slot, begun).reply(batch, replies);
+                continue;
+            }
             self.measure_if_outdated();
             if self.own.is_some() {
                 let requester = Requester::SameThread(slot, begun);
@@ -595,10 +623,9 @@ impl Handler<Granted> for Bucket {
         let now = self.refresh_budget();
         let Granted { partition, ticket } = granted;
         let parked = self.core.parking.batch_of(ticket);
-        let deadline =
-            parked.and_then(|one| self.parked.get(one.place as usize)?.as_ref()?.deadline());
-        // Another node may have abandoned its request during the wait for the lock.
-        match self.is_past(deadline) {
+        let requester = parked.and_then(|one| self.parked.get(one.place as usize)?.as_ref());
+        // The request may have been abandoned during the wait for the lock.
+        match requester.is_some_and(|requester| !self.may_start(requester)) {
             true => self.core.parking.withdraw(&mut self.core.partitions, ticket, &mut self.out),
             false if !enabled(Rule::GrantsResumeRequests) => {}
             false => self.core.granted(partition, ticket, now, &mut self.out),
@@ -614,6 +641,7 @@ impl Handler<Wire> for Bucket {
         self.own = replication::own(self.core.eventual.has_replicas(), ctx);
         let worker = WorkerState::new(wire.router, wire.index, self.setup.clone());
         actix_rt::spawn(worker.clone().enforce_timeouts());
+        actix_rt::spawn(worker.clone().close_after_absences());
         self.worker = Some(worker);
         self.log = wire.log;
         self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
@@ -749,6 +777,7 @@ impl Handler<Connect> for Bucket {
                     connect.encryption,
                     connect.kind,
                     connect.client,
+                    connect.period,
                     worker.clone(),
                 ));
             }

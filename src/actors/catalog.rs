@@ -27,6 +27,7 @@ use actix::{Actor, AsyncContext, Context};
 use futures::future::LocalBoxFuture;
 use quorate_base::error::Error;
 use quorate_batch::{OpResult, Replies};
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
 use std::pin::pin;
@@ -77,12 +78,19 @@ pub(super) struct CatalogClient {
     router: Arc<Router>,
     /// The time after which a failed request is no longer retried.
     until: Instant,
+    period: Period,
 }
 
 impl CatalogClient {
     /// Returns a client that retries its requests until a deadline.
     pub(super) fn until(router: &Arc<Router>, until: Instant) -> CatalogClient {
-        CatalogClient { router: router.clone(), until }
+        CatalogClient { router: router.clone(), until, period: Period::INTERNAL }
+    }
+
+    /// Makes the requests fail once this node has been absent since `period`, in which a client
+    /// asked for them.
+    pub(super) fn for_client(self, period: Period) -> CatalogClient {
+        CatalogClient { period, ..self }
     }
 
     /// Returns a client that sends each request once.
@@ -144,7 +152,7 @@ impl CatalogClient {
                 Err(refused @ CatalogError::Refused(_)) if !is_in_doubt => return Err(refused),
                 Err(error) => is_in_doubt |= error == CatalogError::InDoubt,
             }
-            if self.is_late() {
+            if self.is_late() || !self.router.gate.pass(self.period).await {
                 return Err(if is_in_doubt {
                     CatalogError::InDoubt
                 } else {
@@ -160,8 +168,8 @@ impl CatalogClient {
         let limit =
             if matches!(query, CatalogQuery::Put(..)) { Duration::MAX } else { READ_TIMEOUT };
         let (router, catalog) = (&self.router, self.router.map().catalog);
-        let outcome =
-            router.execute(router.route(catalog), query.batch(catalog), Replies::default());
+        let (destination, batch) = (router.route(catalog), query.batch(catalog));
+        let outcome = router.execute_for(self.period, destination, batch, Replies::default());
         let replies = match timeout(limit, outcome).await {
             Ok(Ok(Ok((_, replies)))) => replies,
             Ok(Ok(Err((_, Failure::Refused(_))))) => return Err(CatalogError::Unavailable),

@@ -17,13 +17,15 @@ use crate::actors::messages::coordinator::{
 use crate::actors::router::Router;
 use actix::{Actor, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Now;
+use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::Stage;
 use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::Barrier;
 use quorate_cluster::placement::Placement;
+use quorate_cluster::presence::Period;
 use quorate_config::{Class, Config, Durability};
 use quorate_txn::coordinator::{self, ClientId, DurabilityLevel, Persistence, Transactions};
-use quorate_txn::protocol::TxnResult;
+use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,9 +39,13 @@ pub struct Coordinator {
     transactions: Transactions<quorate_commands::Redis>,
 
     startup: Option<Startup>,
-    clients: BTreeMap<ClientId, oneshot::Sender<TxnResult>>,
+    clients: BTreeMap<ClientId, (oneshot::Sender<TxnResult>, Period)>,
     /// The clients of interactive transactions.
-    interactive: BTreeMap<ClientId, mpsc::UnboundedSender<TxnEvent>>,
+    interactive: BTreeMap<ClientId, (mpsc::UnboundedSender<TxnEvent>, Period)>,
+    /// A period that no client's request precedes.
+    earliest: Period,
+    /// Whether `effects` has prepares that wait at the gate.
+    is_holding: bool,
     next_client: u64,
     /// The transactions received since the last flush.
     arrivals: Vec<coordinator::ClientTxn>,
@@ -67,6 +73,8 @@ impl Coordinator {
             startup: None,
             clients: BTreeMap::new(),
             interactive: BTreeMap::new(),
+            earliest: Period::INTERNAL,
+            is_holding: false,
             next_client: 0,
             arrivals: Vec::new(),
             effects: Vec::new(),
@@ -75,6 +83,37 @@ impl Coordinator {
             router: None,
             failpoint,
         }
+    }
+
+    /// Records the recipient of a transaction's result, and returns the transaction.
+    fn register(&mut self, client: ClientId, Start { work, ended, period }: Start) -> TxnRequest {
+        self.clients.insert(client, (ended, period));
+        self.earliest = self.earliest.min(period);
+        work
+    }
+
+    /// Takes the pending prepares through the gate, and returns the number of effects that may be
+    /// dispatched. While the node awaits its peers' answers, the first prepare holds back the rest.
+    fn admit_effects(&mut self) -> usize {
+        let first = self.effects.iter().position(coordinator::TxnEffect::is_prepare);
+        let (Some(first), Some(router)) = (first, &self.router) else { return self.effects.len() };
+        let admitted = match enabled(Rule::OldPreparesAreWithdrawn) {
+            true => router.gate.first_admitted((self.clock)()),
+            false => Period::default(),
+        };
+        if admitted == Period::INTERNAL {
+            self.is_holding = true;
+            return first;
+        }
+        if std::mem::take(&mut self.is_holding) || self.earliest < admitted {
+            let plain = self.clients.iter().map(|(client, (_, period))| (*client, *period));
+            let others = self.interactive.iter().map(|(client, (_, period))| (*client, *period));
+            let periods: BTreeMap<ClientId, Period> = plain.chain(others).collect();
+            self.earliest = periods.values().copied().min().unwrap_or(Period::INTERNAL);
+            let is_refused = |client| periods.get(&client).is_some_and(|period| *period < admitted);
+            self.transactions.withdraw_prepares(is_refused, &mut self.effects);
+        }
+        self.effects.len()
     }
 
     /// Starts new transactions and dispatches all effects. Runs once each time the mailbox is
@@ -87,24 +126,25 @@ impl Coordinator {
         if self.effects.is_empty() {
             return;
         }
+        let count = self.admit_effects();
         let Some(router) = &self.router else { return };
-        self.failpoint.pass_all(&self.effects, Point::emitted_by_coordinator);
-        self.failpoint.mark(|| Point::replied(&self.effects));
-        for effect in self.effects.drain(..) {
+        self.failpoint.pass_all(&self.effects[..count], Point::emitted_by_coordinator);
+        self.failpoint.mark(|| Point::replied(&self.effects[..count]));
+        for effect in self.effects.drain(..count) {
             match effect {
                 coordinator::TxnEffect::Partition(to, message) => {
                     self.dispatch.to_partition(router, to, message)
                 }
                 coordinator::TxnEffect::Reply(client, ended) => {
-                    if let Some(waiting) = self.clients.remove(&client) {
+                    if let Some((waiting, _)) = self.clients.remove(&client) {
                         // If the Session has gone, the result is dropped.
                         let _ = waiting.send(ended);
-                    } else if let Some(waiting) = self.interactive.remove(&client) {
+                    } else if let Some((waiting, _)) = self.interactive.remove(&client) {
                         let _ = waiting.send(TxnEvent::Ended(ended));
                     }
                 }
                 coordinator::TxnEffect::KeysLocked(client, attempt, shown) => {
-                    if let Some(waiting) = self.interactive.get(&client) {
+                    if let Some((waiting, _)) = self.interactive.get(&client) {
                         let _ = waiting.send(TxnEvent::Locked(attempt, shown));
                     }
                 }
@@ -125,6 +165,7 @@ impl Actor for Coordinator {
         let has_work = |coordinator: &Coordinator| {
             !coordinator.transactions.is_idle()
                 || !coordinator.arrivals.is_empty()
+                || coordinator.is_holding
                 || coordinator.failpoint.is_reached()
         };
         run_interval_while(ctx, TICK, has_work, |coordinator, _| {
@@ -154,10 +195,10 @@ impl Handler<Begin> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Begin(starts): Begin, _: &mut Context<Self>) {
-        for Start { work, ended } in starts {
+        for start in starts {
             self.next_client += 1;
             let client = ClientId(self.next_client);
-            self.clients.insert(client, ended);
+            let work = self.register(client, start);
             self.arrivals.push((client, work));
         }
     }
@@ -166,14 +207,10 @@ impl Handler<Begin> for Coordinator {
 impl Handler<BeginWithin> for Coordinator {
     type Result = ();
 
-    fn handle(
-        &mut self,
-        BeginWithin(Start { work, ended }, limits): BeginWithin,
-        _: &mut Context<Self>,
-    ) {
+    fn handle(&mut self, BeginWithin(start, limits): BeginWithin, _: &mut Context<Self>) {
         self.next_client += 1;
         let (client, now) = (ClientId(self.next_client), (self.clock)());
-        self.clients.insert(client, ended);
+        let work = self.register(client, start);
         self.transactions.begin_within(client, work, limits, now, &mut self.effects);
     }
 }
@@ -185,10 +222,10 @@ impl Handler<BlockingAttempt> for Coordinator {
         // A connection has one attempt at a time. The top bit separates these ids from the
         // counter's.
         let client = ClientId(attempt.connection | 1 << 63);
-        let Some(Start { work, ended }) = attempt.start else {
+        let Some(start) = attempt.start else {
             return self.transactions.cancel(client, &mut self.effects);
         };
-        self.clients.insert(client, ended);
+        let work = self.register(client, start);
         let now = (self.clock)();
         self.transactions.begin_within(client, work, WaitLimits::BLOCKING, now, &mut self.effects);
     }

@@ -16,6 +16,7 @@
 //! down, report the outcome of node 1's transaction as unknown, and then still receive its commit
 //! ([`UndecidedIsLast`](quorate_base::rules::Rule::UndecidedIsLast)).
 
+mod absence;
 mod first_packet;
 mod handshake;
 mod inbound;
@@ -36,6 +37,7 @@ use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::router::Router;
 use crate::actors::wal_writer as disk;
 use crate::net::connection::{Closed, Connection, Established};
+use absence::Absences;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, SpawnHandle};
 use quorate_base::ids::{Elapsed, LastSeen, NodeId, Now};
 use quorate_cluster::link::{self, Link, LinkEffect, LinkMessage, StreamId};
@@ -97,6 +99,7 @@ pub struct PeerLink {
     /// nonce.
     early: BTreeMap<u16, (u64, Established)>,
     round_trips: RoundTrips,
+    absences: Absences,
     /// The waker of the actor's task. `None` while the connections are being served.
     waker: Option<Waker>,
     failpoint: Failpoint,
@@ -138,6 +141,7 @@ impl PeerLink {
             data_dials: JoinSet::new(),
             early: BTreeMap::new(),
             round_trips: RoundTrips::default(),
+            absences: Absences::default(),
             waker: None,
             failpoint,
         }
@@ -187,6 +191,7 @@ impl PeerLink {
             }
             LinkEffect::Trust(epoch) => {
                 log::info!(target: "peer", "node {other} is responding again");
+                self.end_absence(router);
                 self.peers().for_each(|peer| peer.do_send(LinkEvent::Trusted(epoch)));
                 notify::suspected(router, other, false);
             }
@@ -245,7 +250,9 @@ impl PeerLink {
 
     fn tick(&mut self, ctx: &mut Context<Self>) {
         let now = (self.clock)();
-        self.link.tick(self.elapsed.at(now), now.mono, &mut self.effects);
+        let now_ms = self.elapsed.at(now);
+        self.link.tick(now_ms, now.mono, &mut self.effects);
+        self.count_absence(now_ms);
         self.apply_effects(ctx);
         if self.link.is_suspected() {
             self.peers().for_each(|peer| drop(peer.try_send(LinkEvent::Suspected)));

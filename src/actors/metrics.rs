@@ -349,6 +349,7 @@ impl Metrics {
             errors_total: Some(counters.errors),
             tables: tables.collect(),
             cluster: self.cluster(details),
+            slots_served: self.slots_served(details),
             partitions: self.partitions(),
             classes: self.classes(),
             guarantees: std::array::from_fn(|table| guarantee(&self.config.tables()[table])),
@@ -372,6 +373,15 @@ impl Metrics {
             messages: details.messages,
             ..NodeStats::default()
         }
+    }
+
+    /// Returns the number of table 0's slots that can be served, by the same rule as `/health`. A
+    /// leader that is connected, or is this node, may still lack a quorum.
+    fn slots_served(&self, details: &NodeDetails) -> usize {
+        let (view, range) = (self.view(details), self.config.class_of_table(TableIndex::default()));
+        let partitions = self.config.schema().slots_of(range);
+        let served = partitions.iter().filter(|(id, _)| view.is_served(*id));
+        served.map(|(_, slots)| usize::from(slots.last - slots.first) + 1).sum()
     }
 
     /// Returns the nodes as Redis Cluster clients see them.

@@ -25,6 +25,7 @@ use crate::actors::messages::users::UserStoreAddress;
 use crate::actors::messages::{Accepts, bucket};
 use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::wal_writer::WalWriter;
+use crate::net::gate::Gate;
 use actix::{Addr, Recipient};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -36,6 +37,7 @@ use quorate_base::schema::{Schema, Stage, VirtualPartition};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::presence::{Period, PresenceEvent};
 use quorate_cluster::topology::Topology;
 use quorate_config::Config;
 use quorate_partition::snapshots::ToSnapshotStore;
@@ -47,7 +49,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// One worker thread's view of the node's actors, and its routes from partitions to them.
 #[derive(Clone, Debug)]
@@ -89,6 +91,10 @@ pub struct Router {
     pub replicas: ReplicaManagerAddress,
     /// The node's memory counters and alarms.
     pub memory: Arc<NodeMemory>,
+    /// The gate that refuses the requests from before an absence of this node.
+    pub gate: Arc<Gate>,
+    /// The queue of the task that operates the gate.
+    presence: mpsc::UnboundedSender<PresenceEvent>,
     /// The state of the archive, while this node writes it.
     pub archive: watch::Sender<ArchiveStatus>,
     /// Whether the watchdog has found the disk of this node's log stalled.
@@ -163,6 +169,8 @@ pub struct LocalActors {
     pub console: ConsoleAddress,
     /// The ReplicaManager.
     pub replicas: ReplicaManagerAddress,
+    /// The queue of the task that operates the gate.
+    pub presence: mpsc::UnboundedSender<PresenceEvent>,
 }
 
 /// Returns the index of the Bucket that holds a partition, if the node has a replica.
@@ -183,7 +191,18 @@ impl Router {
         topology: Arc<Topology>,
         (map, config): (Arc<ClusterMap>, Arc<Config>),
         memory: Arc<NodeMemory>,
-        LocalActors { buckets, workers, users, map_store, disk, sentinel, console, replicas }: LocalActors,
+        gate: Arc<Gate>,
+        LocalActors {
+            buckets,
+            workers,
+            users,
+            map_store,
+            disk,
+            sentinel,
+            console,
+            replicas,
+            presence,
+        }: LocalActors,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
         let shared = Arc::new(ArcSwap::from_pointee(SharedPartition::all(&map.schema, node)));
@@ -211,6 +230,8 @@ impl Router {
             console,
             replicas,
             memory,
+            gate,
+            presence,
             is_disk_stalled: Arc::default(),
             archive: watch::Sender::default(),
             leader_changes: Arc::default(),
@@ -360,17 +381,28 @@ impl Router {
         self.config().role(self.map().role)
     }
 
-    /// Sends a batch to a destination, with an empty buffer for its replies. The mailbox stays
-    /// bounded because each Session has at most one batch in flight per destination.
-    #[inline]
+    /// Sends one of the node's own batches to a destination, with an empty buffer for its replies.
     pub fn execute(
         &self,
         destination: usize,
         batch: Batch,
         replies: Replies,
     ) -> oneshot::Receiver<Outcome> {
+        self.execute_for(Period::INTERNAL, destination, batch, replies)
+    }
+
+    /// Like [`Router::execute`], for the requests that a client has sent in `period`. The mailbox
+    /// stays bounded because each Session has at most one batch in flight per destination.
+    #[inline]
+    pub fn execute_for(
+        &self,
+        period: Period,
+        destination: usize,
+        batch: Batch,
+        replies: Replies,
+    ) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
-        let answer = ReplyTo::Session(answer);
+        let answer = ReplyTo::Session(answer, period);
         let execute = Execute { batch, replies, answer };
         match destination.checked_sub(self.local.len()) {
             None => self.local[destination].do_send(execute),
@@ -409,6 +441,12 @@ impl Router {
         if let Some(sentinel) = &self.sentinel {
             sentinel.do_send(Observed(event));
         }
+    }
+
+    /// Sends an event to the task that operates the gate.
+    pub fn notify_presence(&self, event: PresenceEvent) {
+        // The task ends only with the process.
+        let _ = self.presence.send(event);
     }
 
     /// Notifies the Buckets and the Coordinators that a node is busy with long-running work, so

@@ -61,6 +61,7 @@ use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::buffers;
 use crate::net::listen::{SocketAddr, TcpStream};
 use quorate_base::size::ARGUMENT_BYTES;
+use quorate_cluster::presence::Period;
 use quorate_commands::acl::redacted;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
@@ -93,6 +94,7 @@ pub async fn serve(
     encryption: Encryption,
     kind: PortKind,
     id: u64,
+    period: Period,
     worker: Rc<WorkerState>,
 ) {
     worker.statistics.counters.borrow_mut().connections_opened += 1;
@@ -111,7 +113,7 @@ pub async fn serve(
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
     let _host = (!is_sentinel).then(|| worker.node.report_host(&client));
-    let place = worker.register(&client);
+    let place = worker.register(&client, period);
     place.entry.set_parked(true);
     worker.outputs.memory.charge(
         &place.entry,
@@ -225,7 +227,7 @@ impl Session {
     ) -> Session {
         Session {
             input: Input::new(stream, node_query::limits(&worker)),
-            executor: Executor::new(worker.clone(), Some(entry.clone())),
+            executor: Executor::new(worker.clone(), Some(entry.clone()), entry.connected_in),
             output: output.clone(),
             stalled: None,
             state: State {
@@ -261,11 +263,12 @@ impl Session {
     /// Serves rounds of requests until the connection closes.
     async fn run(&mut self) -> io::Result<()> {
         while self.fill().await? {
+            self.executor.renew_period();
             self.state.guard.has_waited = false;
             self.refresh_limits();
             loop {
-                if !self.is_login_current() {
-                    Box::pin(self.review_login()).await?;
+                if !self.may_gather() && !Box::pin(self.prepare_to_gather()).await? {
+                    return Box::pin(self.close_after_absence()).await;
                 }
                 if self.entry.signal.is_killed() {
                     return Ok(());
@@ -294,6 +297,12 @@ impl Session {
                 if self.worker.pubsub.is_backlogged() {
                     self.wait_for_window().await?;
                 }
+                // The round may have outlasted a stall.
+                if matches!(next, Next::Run(_) | Next::Block(..))
+                    && !Box::pin(self.executor.pass_gate()).await
+                {
+                    return Box::pin(self.close_after_absence()).await;
+                }
                 // Rare commands are boxed, to keep the future of every connection small.
                 match next {
                     Next::Flush => {
@@ -320,6 +329,10 @@ impl Session {
                     self.end_reads();
                 }
             }
+            // The input in the socket may be as old as the requests that have waited.
+            if self.worker.router.gate.refuses(self.executor.period()) {
+                return Box::pin(self.close_after_absence()).await;
+            }
             if self.state.redirects.must_close() && self.is_between_requests() {
                 break;
             }
@@ -328,6 +341,42 @@ impl Session {
                 Box::pin(self.input.admit(&self.state, &self.worker, &mut self.executor)).await;
             }
         }
+        self.finish().await
+    }
+
+    /// Returns whether the next round can start without [`Session::prepare_to_gather`]. One reading
+    /// of the clock serves both the lease of the users and the gate.
+    #[inline]
+    fn may_gather(&self) -> bool {
+        let WorkerState { router, setup, logins, .. } = &*self.worker;
+        if self.entry.login.has_changed.get() {
+            return false;
+        }
+        !router.has_peers() || {
+            let now = (setup.clock)();
+            logins.are_users_confirmed_at(now)
+                && self.executor.period() >= router.gate.first_admitted(now)
+        }
+    }
+
+    /// Reviews the login, and waits at the gate. Returns false if the input is from before an
+    /// absence of this node.
+    async fn prepare_to_gather(&mut self) -> io::Result<bool> {
+        if !self.executor.pass_gate().await {
+            return Ok(false);
+        }
+        if !self.is_login_current() {
+            self.review_login().await?;
+        }
+        // The review may have waited.
+        Ok(self.executor.pass_gate().await)
+    }
+
+    /// Sends the replies of the requests that have started, and ends the Session. The raised signal
+    /// makes it linger, so that its unread input causes no reset.
+    async fn close_after_absence(&mut self) -> io::Result<()> {
+        self.entry.signal.raise();
+        self.write_collected().await?;
         self.finish().await
     }
 

@@ -11,7 +11,8 @@
 //! nodes are sent as [`Execute`](crate::actors::messages::execute::Execute).
 
 use quorate_batch::{Batch, Replies};
-use std::cell::{OnceCell, RefCell};
+use quorate_cluster::presence::Period;
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -51,6 +52,8 @@ pub struct Served {
 /// A Session's slot for the result of its batch. A Session has at most one batch in the queue.
 #[derive(Debug, Default)]
 pub struct Slot {
+    /// The period in which the client sent its current requests.
+    pub period: Cell<Period>,
     served: RefCell<Option<Served>>,
     waker: RefCell<Option<Waker>>,
 }

@@ -10,6 +10,7 @@ use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
 use crate::metrics::LogCounts;
+use quorate_cluster::presence::PresenceEvent;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -102,6 +103,8 @@ pub async fn run(
         }
         watchdog.large_write(log_counts.large_write.swap(0, Ordering::Relaxed));
         let cause = watchdog.sample(&samples, log.sample(period_ms));
+        let (is_hung, peers) = (watchdog.has_hung_worker(), router.other_nodes().collect());
+        router.notify_presence(PresenceEvent::Sampled { is_hung, peers });
         if let Some(number) = watchdog.dead_worker() {
             let stalled_ms = workers[number].stalled_ms;
             return stop(&format!(

@@ -68,6 +68,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::tables::TablePhase;
+use quorate_cluster::presence::Period;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
@@ -243,9 +244,25 @@ impl WorkerState {
         self.logged.borrow().get(id).copied().unwrap_or(true)
     }
 
-    /// Registers a new Session.
-    pub fn register(self: &Rc<WorkerState>, client: &Client) -> ClientRegistration {
-        let entry = self.clients.add(client);
+    /// Closes the connections from before each absence of this node, once they have sent the
+    /// replies of the requests that they have started. Runs until the process exits.
+    pub async fn close_after_absences(self: Rc<WorkerState>) {
+        let mut periods = self.router.gate.watch();
+        while periods.changed().await.is_ok() {
+            self.clients.for_each(|entry| self.close_if_outdated(entry));
+        }
+    }
+
+    fn close_if_outdated(&self, entry: &ClientEntry) {
+        if self.router.gate.closes(entry.connected_in) {
+            entry.signal.raise();
+        }
+    }
+
+    /// Registers a new Session, whose client may have connected as early as in `period`.
+    pub fn register(self: &Rc<WorkerState>, client: &Client, period: Period) -> ClientRegistration {
+        let entry = self.clients.add(client, period);
+        self.close_if_outdated(&entry);
         ClientRegistration { worker: self.clone(), client: client.id, entry }
     }
 

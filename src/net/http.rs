@@ -28,6 +28,7 @@ use self::budget::BodyBudget;
 use self::console::SessionPermits;
 use self::stream::WriteTimeoutStream;
 use super::buffers;
+use super::gate::Gate;
 use crate::metrics::{Sample, csv};
 use crate::net::credentials::LatestCredentials;
 use crate::net::listen::{Acceptor, TcpListener, TcpStream, reject};
@@ -43,6 +44,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use quorate_cluster::node_health::NodeHealth;
+use quorate_cluster::presence::Period;
 use quorate_console::status_page::StatusPage;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::{TlsServer, begins_handshake};
@@ -146,13 +148,15 @@ pub async fn serve(
     let held = BodyBudget::new(catalog.held_bytes_max);
     let sessions = SessionPermits::new();
     let key_requests = Arc::new(Semaphore::new(connections_max - connections_max / 4));
+    let gate = catalog.gate.clone();
     let site =
         HttpState { node_requests, held, sessions, key_requests, catalog: Arc::new(catalog) };
     let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router
         .layer(axum::middleware::from_fn_with_state(site.clone(), admission::admit))
         .with_state(site);
-    serve_with_limits(listener, credentials, router, HEADER_TIMEOUT, connections_max, stop).await;
+    serve_with_limits(listener, credentials, router, gate, HEADER_TIMEOUT, connections_max, stop)
+        .await;
     Ok(())
 }
 
@@ -198,6 +202,7 @@ async fn serve_with_limits(
     listener: TcpListener,
     credentials: LatestCredentials,
     router: Router,
+    gate: Arc<Gate>,
     header_timeout: Duration,
     connections_max: usize,
     stop: impl Future<Output = ()>,
@@ -211,9 +216,9 @@ async fn serve_with_limits(
             biased;
             () = &mut stop => return,
             Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept_client(&gate) => accepted,
         };
-        let (stream, address) = match accepted {
+        let (stream, address, period) = match accepted {
             Ok(Some(accepted)) => accepted,
             Ok(None) => continue,
             Err(error) => {
@@ -243,7 +248,15 @@ async fn serve_with_limits(
         let [is_busy, is_write_blocked] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let (tls, flags) =
             (credentials.borrow().http.clone(), [is_busy.clone(), is_write_blocked.clone()]);
-        let connection = handle_connection(stream, tls, router.clone(), header_timeout, flags);
+        let connection = handle_connection(
+            stream,
+            tls,
+            router.clone(),
+            gate.clone(),
+            period,
+            header_timeout,
+            flags,
+        );
         let task = connections.spawn(async move {
             if let Err(error) = connection.await {
                 log::debug!(target: "http", "connection from {address} closed: {error}");
@@ -258,6 +271,8 @@ async fn handle_connection(
     socket: TcpStream,
     tls: Option<TlsServer>,
     router: Router,
+    gate: Arc<Gate>,
+    period: Period,
     header_timeout: Duration,
     [busy, is_behind]: [Arc<AtomicBool>; 2],
 ) -> io::Result<()> {
@@ -268,17 +283,19 @@ async fn handle_connection(
         common_name: stream.common_name(),
         is_busy: busy.clone(),
         is_admitted: Arc::default(),
+        period,
     };
     let router = TowerToHyperService::new(router);
     let requests = AtomicUsize::new(1);
     let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(remote.clone());
+        let (period, gate) = (gate.renew(period), gate.clone());
+        request.extensions_mut().insert(Remote { period, ..remote.clone() });
         let (response, busy) = (router.call(request), busy.clone());
         let is_known = remote.is_admitted.clone();
         let is_last = requests.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_REQUESTS_MAX;
         async move {
             let mut response = response.await?;
-            if is_last && !is_known.load(Ordering::Relaxed) {
+            if is_last && !is_known.load(Ordering::Relaxed) || gate.refuses(period) {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -418,9 +435,10 @@ mod tests {
             let answering = async {
                 while let Some(request) = receiver.recv().await {
                     match request {
-                        NodeRequest::Admit(Admit { address, reply, .. }) => {
+                        NodeRequest::Admit(Admit { address, period, reply, .. }) => {
                             drop(reply.send(Ok(Caller {
                                 ticket: None,
+                                period,
                                 address,
                                 user: None,
                                 acl: Arc::default(),
@@ -540,6 +558,7 @@ mod tests {
                 listener,
                 open(),
                 router,
+                Arc::default(),
                 header_timeout,
                 CONNECTIONS_MAX,
                 std::future::pending(),

@@ -1,10 +1,17 @@
 //! TCP listeners and connections. The rest of the crate imports its socket types from this module.
 
+use super::gate::Gate;
 use super::unix::SocketFile;
 use futures::FutureExt;
+use quorate_base::rules::{Rule, enabled};
+use quorate_cluster::presence::Period;
+use quorate_sys::process::has_backlog;
+use quorate_transport::socket::BACKLOG;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown};
+use std::os::fd::AsRawFd;
 use tokio::net::TcpSocket;
+use tokio::task::coop::unconstrained;
 
 pub use quorate_transport::socket::{LooseStream, TcpListener, TcpStream, listen};
 pub use std::net::SocketAddr;
@@ -25,6 +32,13 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
+    fn has_backlog(&self) -> bool {
+        has_backlog(match self {
+            Listener::Tcp(listener) => listener.as_raw_fd(),
+            Listener::Unix(file) => file.as_raw_fd(),
+        })
+    }
+
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
             Listener::Tcp(listener) => listener.accept().await,
@@ -44,12 +58,53 @@ pub struct Acceptor {
     spare: Option<TcpSocket>,
     /// The message sent to rejected connections.
     full: &'static [u8],
+    /// The last period in which the backlog was empty, and the connections accepted since it ended.
+    period: Period,
+    accepted_since: u32,
 }
 
 impl Acceptor {
     /// Wraps `listener`. Connections rejected for lack of a descriptor receive the message `full`.
     pub fn new(listener: impl Into<Listener>, full: &'static [u8]) -> Acceptor {
-        Acceptor { listener: listener.into(), spare: spare(), full }
+        let (listener, period) = (listener.into(), Period::default());
+        Acceptor { listener, spare: spare(), full, period, accepted_since: 0 }
+    }
+
+    /// Like [`Acceptor::accept`], but also returns the earliest period in which the client may have
+    /// connected. The kernel completes connections while the process is stopped, so a new period
+    /// applies only once the backlog has been emptied.
+    ///
+    /// # Errors
+    /// Returns the operating system's error.
+    pub async fn accept_client(
+        &mut self,
+        gate: &Gate,
+    ) -> io::Result<Option<(TcpStream, SocketAddr, Period)>> {
+        let mut periods = gate.watch();
+        let accepted = loop {
+            let (current, _) = *periods.borrow_and_update();
+            // Under a flood of connections, the backlog is never empty. But it is a queue.
+            if self.accepted_since > BACKLOG || !enabled(Rule::BacklogsKeepTheirPeriod) {
+                (self.period, self.accepted_since) = (current, 0);
+            }
+            if self.period < current {
+                if let Some(accepted) = unconstrained(self.accept()).now_or_never() {
+                    self.accepted_since += 1;
+                    break accepted;
+                } else if self.listener.has_backlog() {
+                    // The event loop has not reported the connection yet.
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+                (self.period, self.accepted_since) = (current, 0);
+            }
+            tokio::select! {
+                biased;
+                _ = periods.changed() => {}
+                accepted = self.accept() => break accepted,
+            }
+        };
+        Ok(accepted?.map(|(stream, address)| (stream, address, self.period)))
     }
 
     /// Accepts the next connection. Returns `None` if the connection was rejected for lack of a

@@ -7,7 +7,7 @@
 use quorate_transport::socket::{BACKLOG, TcpStream};
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
@@ -41,6 +41,12 @@ impl SocketFile {
     pub(super) async fn accept(&self) -> io::Result<TcpStream> {
         let (stream, _) = self.listener.accept().await?;
         TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())
+    }
+}
+
+impl AsRawFd for SocketFile {
+    fn as_raw_fd(&self) -> RawFd {
+        self.listener.as_raw_fd()
     }
 }
 

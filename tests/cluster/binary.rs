@@ -33,7 +33,9 @@ fn first_log_lines_identify_the_node() {
 /// reply.
 #[test]
 fn bench_role_continues_after_sigstop() {
-    let mut cluster = Cluster::start();
+    // A node with peers would close the connection after a long pause.
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
     cluster.pause(1);
     let (port, log) = (cluster.ports(1).client.to_string(), cluster.write("bench.log", ""));
     let args = ["--role", "bench", "--port", &port, "--requests", "1000", "--keys", "100"];

@@ -42,6 +42,11 @@ impl Connection {
         poll_fn(|context| self.poll_flush(context)).await
     }
 
+    /// Ends the requests with a FIN. Replies can still be read.
+    pub fn half_close(&self) {
+        quorate_transport::socket::shut_down(&self.stream);
+    }
+
     /// Sends a command whose arguments are separated by spaces, and returns its reply.
     pub async fn call(&mut self, line: &str) -> io::Result<Value> {
         self.queue(&line.split_whitespace().collect::<Vec<_>>());

@@ -60,6 +60,8 @@ pub enum Condition {
     Offline,
     /// The monotonic clock stands still, as in a paused virtual machine.
     Frozen,
+    /// The worker threads are blocked, while the other threads run.
+    HungWorkers,
     SlowDisk,
     HungDisk,
     FullDisk,
@@ -563,7 +565,7 @@ impl Machine {
         let workers = if is_changed { self.rng.borrow_mut().usize(1..=4) } else { config.threads };
         trace!(format!("node {}", self.id), "the process has {workers} worker threads");
         let layout = ThreadLayout {
-            workers: (0..workers).map(|_| threads.spawn(false)).collect(),
+            workers: (0..workers).map(|_| threads.spawn_worker()).collect(),
             log: threads.spawn(true),
             files: threads.spawn(true),
             control: threads.spawn(false),

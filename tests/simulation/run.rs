@@ -8,9 +8,10 @@
 //! A run takes a whole process, because the seed must also determine the state of the libraries.
 
 use crate::client::{ANSWERED, SENT, status};
+use crate::connection::Connection;
 use crate::faults::{Fault, FaultKind};
 use crate::machine::{EPOCH_MS, Machine};
-use crate::plan::{Plan, Timing, host};
+use crate::plan::{CLIENT_PORT, Plan, Timing, host};
 use crate::{entropy, machine, membership, trace, workloads};
 use fastrand::Rng;
 use futures::FutureExt;
@@ -253,6 +254,7 @@ async fn direct(plan: Plan, machines: Rc<[Rc<Machine>]>, rng: Rng) -> Result<(),
         violation = supervise => Err(violation),
         violation = watch_usage(&context.machines) => Err(violation),
         Err(violation) = check_failovers(&context) => Err(violation),
+        Err(violation) = check_absences(&context) => Err(violation),
     }
 }
 
@@ -289,6 +291,37 @@ async fn check_failovers(context: &Context) -> Result<(), Violation> {
         };
         let others = (1..=context.plan.shape.nodes).filter(|node| *node != fault.node);
         try_join_all(others.map(check)).await?;
+    }
+    Ok(())
+}
+
+/// Checks that a node does not execute a request that it was sent early in a pause of at least
+/// [`FAILOVER_MAX`], unless another fault keeps its peers from noticing the pause.
+async fn check_absences(context: &Context) -> Result<(), Violation> {
+    let Plan { faults, shape, membership, .. } = &*context.plan;
+    let is_long = |fault: &&Fault| fault.kind == FaultKind::Pause && fault.length >= FAILOVER_MAX;
+    for fault in faults.iter().filter(is_long).filter(|_| !membership.is_resized) {
+        let (calm_from, end) =
+            (fault.start.saturating_sub(FAILOVER_MAX), fault.start + fault.length);
+        let interferes = |other: &Fault| {
+            other.number != fault.number
+                && other.start < end + FAILOVER_MAX
+                && other.start + other.length > calm_from
+        };
+        if shape.nodes == 1 || calm_from.is_zero() || faults.iter().any(interferes) {
+            continue;
+        }
+        sleep_until(context.begun + fault.start - Duration::from_millis(10)).await;
+        if (1..=shape.nodes).any(|node| context.is_disturbed(node, context.begun + calm_from)) {
+            continue;
+        }
+        sleep(Duration::from_millis(20)).await;
+        let Ok(mut connection) = Connection::open(fault.node, CLIENT_PORT).await else { continue };
+        trace!("absence", "to node {}: PING", fault.node);
+        if let Ok(reply) = connection.call("PING").await {
+            let detail = format!("after {fault}, a request from its start returns {reply:?}");
+            return Err(Violation { property: "a resumed node starts no earlier input", detail });
+        }
     }
     Ok(())
 }

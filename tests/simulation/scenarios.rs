@@ -1,6 +1,7 @@
 //! Handwritten tests of whole clusters in simulated time. [`crate::scripted`] describes how to
 //! write one.
 
+mod absences;
 mod archive;
 mod atomicity;
 mod audit;

@@ -36,6 +36,7 @@ struct SimulatedThread {
     tasks: LocalSet,
     signal: Arc<Signal>,
     uses_disk: bool,
+    is_worker: bool,
     /// The time at which the thread may run, if it has been woken.
     due: Option<Instant>,
 }
@@ -85,9 +86,17 @@ impl Threads {
             tasks,
             signal: Arc::new(signal),
             uses_disk,
+            is_worker: false,
             due: None,
         });
         Thread::new(JobQueue(sender))
+    }
+
+    /// Starts a worker thread.
+    pub fn spawn_worker(&mut self) -> Thread {
+        let thread = self.spawn(false);
+        self.threads.last_mut().unwrap().is_worker = true;
+        thread
     }
 
     /// Runs the threads until the process has to exit.
@@ -111,6 +120,7 @@ impl Threads {
         let (mut chosen, mut candidates, mut earliest) = (None, 0, None::<Instant>);
         for (index, thread) in self.threads.iter_mut().enumerate() {
             let is_blocked = machine.is(Condition::Paused)
+                || thread.is_worker && machine.is(Condition::HungWorkers)
                 || thread.uses_disk && machine.is(Condition::HungDisk);
             if is_blocked || !thread.signal.is_woken.load(Ordering::Relaxed) {
                 continue;

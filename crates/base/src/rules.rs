@@ -219,6 +219,18 @@ SealedPartitionsKeepOutcomes,
     LostLinksKeepLeases,
     /// A node sends its current subscriptions to a node that reconnects.
     SubscriptionsAreResent,
+    /// After a stall, a node starts no request until its peers have answered.
+    StalledNodesAwaitTheirPeers,
+    /// A hung worker thread counts as a stall of its node.
+    HungWorkersCountAsStalls,
+    /// A node that was given up during a stall starts no request of an earlier connection.
+    AbsencesCloseConnections,
+    /// A connection that has waited to be accepted counts as old as the listener's backlog.
+    BacklogsKeepTheirPeriod,
+    /// A node that was cut off and given up refuses the requests that have waited on it.
+    CutOffNodesRefuseWaitingRequests,
+    /// A transaction from before an absence sends no prepare after it.
+    OldPreparesAreWithdrawn,
     /// A node that has just started serving holds pub/sub commands until its peers' subscriptions
     /// arrive.
     NewNodesAwaitSubscriptions,
@@ -369,32 +381,30 @@ mod switches {
     use std::cell::{Cell, RefCell};
 
     thread_local! {
-        static BROKEN: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) };
+        static BROKEN: RefCell<Vec<Box<dyn Any>>> = const { RefCell::new(Vec::new()) };
         static HAS_SMALL_LIMITS: Cell<bool> = const { Cell::new(false) };
         static SKIPPED_WORD: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
     }
 
-    /// A guard that restores all rules on drop, so that a panicking test does not affect the next
+    /// A guard that restores a rule on drop, so that a panicking test does not affect the next
     /// test on the thread.
     struct RestoreRules;
 
     impl Drop for RestoreRules {
         fn drop(&mut self) {
-            BROKEN.set(None);
+            BROKEN.with_borrow_mut(Vec::pop);
         }
     }
 
     /// Returns whether the rule is enabled on this thread.
     pub fn enabled<R: PartialEq + 'static>(rule: R) -> bool {
-        BROKEN.with_borrow(|broken| {
-            let broken = broken.as_ref().and_then(|broken| broken.downcast_ref::<R>());
-            broken != Some(&rule)
-        })
+        BROKEN.with_borrow(|all| all.iter().all(|broken| broken.downcast_ref() != Some(&rule)))
     }
 
-    /// Runs `test` with the rule disabled on this thread.
+    /// Runs `test` with the rule disabled on this thread. Calls can nest, to test a rule whose
+    /// absence another rule would hide.
     pub fn broken<R: 'static, T>(rule: R, test: impl FnOnce() -> T) -> T {
-        BROKEN.set(Some(Box::new(rule)));
+        BROKEN.with_borrow_mut(|all| all.push(Box::new(rule)));
         let _restore = RestoreRules;
         test()
     }

@@ -55,6 +55,9 @@ pub enum Refusal {
     ReadOnly,
     /// A standby has no consistent state at the moment.
     Loading,
+    /// The request was not executed, because the other nodes have given its node up since it
+    /// arrived.
+    Absent,
 }
 
 impl From<Exhausted> for Refusal {

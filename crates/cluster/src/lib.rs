@@ -50,6 +50,7 @@
 //! | [`topology`] | Tracks the replicas and the leader of each partition. |
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
 //! | [`link`] | Connects to one peer: handshake, failure detection and request expiry. |
+//! | [`presence`] | Keeps a node that its peers had given up from starting old requests. |
 //! | [`node_health`] | Decides whether a node is ready for clients. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
 //! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |
@@ -70,6 +71,7 @@ pub mod link;
 pub mod map;
 pub mod node_health;
 pub mod placement;
+pub mod presence;
 pub mod slots;
 pub mod topology;
 pub mod unverified;

@@ -110,7 +110,7 @@ pub fn suspected_silence_ms(election_ms: u64) -> u64 {
     suspicion_timeout_ms(election_ms) - ping_interval_ms(election_ms)
 }
 
-fn suspicion_timeout_ms(election_ms: u64) -> u64 {
+pub(crate) fn suspicion_timeout_ms(election_ms: u64) -> u64 {
     election_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX)
 }
 
@@ -299,6 +299,8 @@ pub struct Link {
     /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
     /// they are final.
     lost_link_pong_ms: Option<u64>,
+    /// The run time in ms of the last pong before the link went down, or 0 before the first link.
+    silent_since_ms: u64,
 }
 
 impl Link {
@@ -322,6 +324,7 @@ impl Link {
             log_limiter: LogRateLimiter::default(),
             run_time: RunTime::new(ping_interval_ms(suspect_ms)),
             lost_link_pong_ms: None,
+            silent_since_ms: 0,
         }
     }
 
@@ -430,6 +433,15 @@ impl Link {
     #[inline]
     pub fn is_suspected(&self) -> bool {
         self.up.as_ref().is_some_and(|up| up.detector.is_suspected)
+    }
+
+    /// Returns whether the peer has not responded for a suspicion timeout, with or without a link.
+    /// A link that is reset and redialled at once does not count.
+    pub fn has_given_up(&self, now_ms: u64) -> bool {
+        match &self.up {
+            Some(up) => up.detector.is_suspected,
+            None => self.run_time.at(now_ms) >= self.silent_since_ms + self.suspect_ms,
+        }
     }
 
     /// Returns whether this stream belongs to the link or awaits verification.
@@ -973,6 +985,7 @@ impl Link {
         self.drop_accepted(effects);
         if let Some(up) = self.up.take() {
             self.lost_link_pong_ms = Some(up.detector.ponged_ms);
+            self.silent_since_ms = up.detector.ponged_ms;
             effects.push(LinkEffect::Down(reason.to_owned()));
         }
         self.retry(now_ms, effects);

@@ -114,6 +114,11 @@ impl Watchdog {
         self.disk_blocked_ms >= self.election_ms + DISK_HUNG_MS_MAX
     }
 
+    /// Returns whether a worker thread is hung, so that the peers no longer wait for this node.
+    pub fn has_hung_worker(&self) -> bool {
+        self.blocked_ms.iter().any(|blocked_ms| *blocked_ms >= self.election_ms)
+    }
+
     /// Returns the index of a worker thread that has been hung for 10 s, if any. The node must then
     /// exit.
     pub fn dead_worker(&self) -> Option<usize> {
@@ -134,7 +139,7 @@ impl Watchdog {
         }
         let is_overdue = log == ThreadSample::Blocked && self.disk_allowance_ms == 0;
         self.disk_blocked_ms = if is_overdue { self.disk_blocked_ms + period_ms } else { 0 };
-        if self.blocked_ms.iter().any(|blocked_ms| *blocked_ms >= self.election_ms) {
+        if self.has_hung_worker() {
             return None;
         }
         if log != ThreadSample::Responsive && self.disk_allowance_ms > 0 {

@@ -24,7 +24,7 @@ use super::reply::Reply;
 use super::stats::{NodeInfo, NodeStats};
 use super::{checkpoint, codes, fence, holds};
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
-use quorate_base::slots::slot_of;
+use quorate_base::slots::{SLOTS, slot_of};
 use quorate_store::number::parse_int;
 use quorate_store::table::TableCursor;
 use std::fmt::Write as _;
@@ -343,11 +343,11 @@ fn info(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
         node.slots.iter().map(|(first, last)| usize::from(last - first) + 1).sum()
     };
     let assigned: usize = stats.cluster.iter().map(slots).sum();
-    let served: usize = stats.cluster.iter().filter(|node| node.linked).map(slots).sum();
+    let served = stats.slots_served.min(assigned);
     let text = format!(
         "cluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{served}\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n",
-        if served == assigned { "ok" } else { "fail" },
+         cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n",
+        if served == usize::from(SLOTS) { "ok" } else { "fail" },
         assigned - served,
         stats.cluster.len(),
         stats.cluster.iter().filter(|node| !node.slots.is_empty()).count(),

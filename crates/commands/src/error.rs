@@ -186,6 +186,9 @@ Refusal::Loading => "LOADING the standby is loading from the archive".into(),
              effect: work on fewer or smaller values, or add memory"
             .into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
+        Refusal::Absent => {
+            "TRYAGAIN this node was out of contact: the command was not executed".into()
+        }
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
 }

@@ -91,6 +91,8 @@ pub struct NodeStats {
     pub settings: Settings,
     /// The cluster's nodes, ordered by id.
     pub cluster: Vec<NodeInfo>,
+    /// The number of table 0's slots whose partitions can serve commands.
+    pub slots_served: usize,
     /// All partitions, ordered by id.
     pub partitions: Vec<PartitionInfo>,
     /// The storage classes, starting with the class of table 0.

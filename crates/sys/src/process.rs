@@ -36,6 +36,14 @@ pub fn send_queue_bytes(socket: RawFd) -> Option<i32> {
     (unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) } == 0).then_some(bytes)
 }
 
+/// Returns whether a listening socket has a connection to accept. Unlike the readiness that an
+/// event loop has cached, the answer is current.
+pub fn has_backlog(listener: RawFd) -> bool {
+    let mut request = libc::pollfd { fd: listener, events: libc::POLLIN, revents: 0 };
+    // SAFETY: the kernel accesses only this structure, and ignores an invalid descriptor.
+    unsafe { libc::poll(&raw mut request, 1, 0) > 0 }
+}
+
 /// Returns the number of bytes that the kernel holds in both queues of a socket.
 pub fn queued_bytes(socket: RawFd) -> usize {
     let mut unread: libc::c_int = 0;

@@ -34,6 +34,7 @@ mod routes;
 mod steps;
 mod timestamp;
 mod voting;
+mod withdrawal;
 
 pub use self::group_commit::ClientTxn;
 pub use self::steps::{LockedRead, NextStep};

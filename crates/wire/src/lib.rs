@@ -36,6 +36,7 @@ use quorate_cluster::barrier::Hello;
 use quorate_cluster::comparison::DigestReport;
 use quorate_cluster::link::Epoch;
 use quorate_cluster::map::MapMessage;
+use quorate_cluster::presence::AbsenceReport;
 use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
@@ -198,6 +199,11 @@ pub enum Packet {
     },
     /// A follower's progress in the comparison of a partition's replicas.
     Digest(PartitionId, DigestReport),
+    /// Requests an `Absences`, because the sender has stalled or was cut off. The number identifies
+    /// the inquiry. See [`quorate_cluster::presence`].
+    Inquiry(u64),
+    /// Whether the sender has given the receiver up.
+    Absences(AbsenceReport),
 }
 
 /// A node's request to be listed in the cluster map.
@@ -507,6 +513,8 @@ impl Packet {
             | Packet::Join(_)
             | Packet::Joined(_)
             | Packet::Removed(_)
+            | Packet::Inquiry(_)
+            | Packet::Absences(_)
             | Packet::Busy => Ok(()),
         }
     }

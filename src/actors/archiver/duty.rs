@@ -36,6 +36,7 @@ use quorate_batch::retry::WaitLimits;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::presence::Period;
 use quorate_commands::archive::{READ_LOG, cut};
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord};
 use quorate_config::ArchiveConfig;
@@ -301,9 +302,10 @@ impl Duty<'_> {
 
     fn begin(&self, work: TxnRequest, wait: Duration) -> oneshot::Receiver<TxnResult> {
         let (ended, result) = oneshot::channel();
-        self.router
-            .coordinator
-            .do_send(BeginWithin(Start { work, ended }, WaitLimits { leader: wait, locks: wait }));
+        self.router.coordinator.do_send(BeginWithin(
+            Start { work, ended, period: Period::INTERNAL },
+            WaitLimits { leader: wait, locks: wait },
+        ));
         result
     }
 }
@@ -347,6 +349,7 @@ impl LocalCluster for Duty<'_> {
             parts,
             limits: WaitLimits { leader: BATCH_WAIT, locks: BATCH_WAIT },
             events,
+            period: Period::INTERNAL,
         });
         // The task releases the locks even if the duty ends meanwhile.
         let task = actix_rt::spawn(async move {
@@ -467,8 +470,11 @@ impl Source for Duty<'_> {
     ) -> LocalBoxFuture<'static, Option<Response>> {
         let (mut batch, (answer, outcome)) = (Batch::new(), oneshot::channel());
         batch.push(OpHead::without_keys(READ_LOG, id), [&source::encode(&request)[..]]);
-        let execute =
-            Execute { batch, replies: Replies::default(), answer: ReplyTo::Session(answer) };
+        let execute = Execute {
+            batch,
+            replies: Replies::default(),
+            answer: ReplyTo::Session(answer, Period::INTERNAL),
+        };
         if node == self.router.node {
             self.router.buckets[self.router.bucket_of(id)].do_send(execute);
         } else if let Some(peer) = self.router.peer(node) {

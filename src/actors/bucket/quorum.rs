@@ -374,8 +374,8 @@ impl Handler<QuorumResult> for Bucket {
         let Some((whole, replies, requester)) = self.quorum_reads.batches.remove(&number) else {
             return;
         };
-        // Another node may have abandoned its request during the quorum read.
-        if plan.refused.len() < whole.len() && self.is_past(requester.deadline()) {
+        // The request may have been abandoned during the quorum read.
+        if plan.refused.len() < whole.len() && !self.may_start(&requester) {
             let replies = not_executed(&whole);
             return requester.reply(whole, replies);
         }

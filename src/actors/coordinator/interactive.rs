@@ -12,12 +12,13 @@ impl Handler<BeginInteractive> for Coordinator {
 
     fn handle(
         &mut self,
-        BeginInteractive { parts, limits, events }: BeginInteractive,
+        BeginInteractive { parts, limits, events, period }: BeginInteractive,
         _: &mut Context<Self>,
     ) {
         self.next_client += 1;
         let (client, mode) = (ClientId(self.next_client), Mode::Interactive(ReadKind::Shared));
-        self.interactive.insert(client, events);
+        self.interactive.insert(client, (events, period));
+        self.earliest = self.earliest.min(period);
         let work = TxnRequest {
             mode,
             parts,

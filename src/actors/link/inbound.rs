@@ -10,6 +10,7 @@ use crate::net::connection::Closed;
 use actix::Context;
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::link::{LinkMessage, StreamId};
+use quorate_cluster::presence::PresenceEvent;
 use quorate_wire::Packet;
 use std::task;
 
@@ -109,6 +110,19 @@ impl PeerLink {
                 for bucket in &router.buckets {
                     // A stalled Bucket's mailbox must not grow, and the sender repeats the report.
                     let _ = bucket.try_send(bucket::RemoteMemory(self.other, report.clone()));
+                }
+            }
+            Packet::Inquiry(number) => {
+                self.report_absences(number);
+                self.apply_effects(ctx);
+            }
+            Packet::Absences(report) => {
+                if let Some(incarnation) = self.link.incarnation() {
+                    router.notify_presence(PresenceEvent::Reported(
+                        self.other,
+                        incarnation,
+                        report,
+                    ));
                 }
             }
             Packet::Ready => {

@@ -34,6 +34,7 @@ impl PeerLink {
         self.number += 1;
         (self.linked, self.dials) = (self.dialled.clone(), 0);
         self.renew_lease();
+        self.end_absence(router);
         let link = NewLink {
             number: self.number,
             connections: self.link.data_connections(),

@@ -20,6 +20,7 @@ use quorate_batch::retry::WaitLimits;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::pending_split::Repartition;
 use quorate_cluster::map::repartition::SealOrder;
+use quorate_cluster::presence::Period;
 use quorate_commands::seal;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,10 @@ impl MapStore {
             if let Some(work) = work {
                 failpoint.pass(|| Some(Point::Sealing));
                 let (ended, result) = oneshot::channel();
-                router.coordinator.do_send(BeginWithin(Start { work, ended }, WaitLimits::SEAL));
+                router.coordinator.do_send(BeginWithin(
+                    Start { work, ended, period: Period::INTERNAL },
+                    WaitLimits::SEAL,
+                ));
                 // Whatever the result, another controller's seal may have succeeded, or may still
                 // arrive.
                 result.await.ok()?;

@@ -17,6 +17,7 @@ use quorate_cluster::comparison::DigestReport;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::reports::PollReport;
 use quorate_cluster::placement::Placement;
+use quorate_cluster::presence::Period;
 use quorate_commands::Redis;
 use quorate_commands::audit::AuditedAction;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
@@ -245,6 +246,8 @@ pub struct Connect {
     pub kind: PortKind,
     /// The client id, unique on this node.
     pub client: u64,
+    /// The earliest period in which the client may have connected.
+    pub period: Period,
 }
 
 /// The kind of Redis server that a client port emulates.

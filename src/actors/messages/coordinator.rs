@@ -6,6 +6,7 @@ use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, Term, TxnId
 use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::cluster_id::DialProbe;
+use quorate_cluster::presence::Period;
 use quorate_txn::coordinator;
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{ToCoordinator, TxnPart, TxnRequest, TxnResult};
@@ -52,6 +53,8 @@ pub struct Start {
     pub work: TxnRequest,
     /// The channel that receives the result.
     pub ended: oneshot::Sender<TxnResult>,
+    /// The period in which the client sent the request.
+    pub period: Period,
 }
 
 /// A notification that the link to a node is up in both directions.
@@ -129,6 +132,8 @@ pub struct BeginInteractive {
     pub limits: WaitLimits,
     /// The channel for the transaction's events. There is one event per step and per attempt.
     pub events: mpsc::UnboundedSender<TxnEvent>,
+    /// The period in which the earliest of its clients sent its request.
+    pub period: Period,
 }
 
 /// The caller's response to `TxnEvent::Locked`: the next step of an interactive transaction's

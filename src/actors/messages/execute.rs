@@ -5,6 +5,7 @@ use actix::Message;
 use quorate_base::ids::{NodeId, Now};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
+use quorate_cluster::presence::Period;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
@@ -37,8 +38,8 @@ pub enum Failure {
 /// The recipient of a batch's outcome.
 #[derive(Debug)]
 pub enum ReplyTo {
-    /// A task on this node.
-    Session(oneshot::Sender<Outcome>),
+    /// A task on this node, and the period in which its client sent the requests.
+    Session(oneshot::Sender<Outcome>, Period),
     /// Another node, reached through its Peer.
     Peer {
         /// The Peer actor that sends the reply to that node.
@@ -78,7 +79,7 @@ impl ReplyTo {
     /// Returns the lease of a request that came from another node.
     pub fn lease(&self) -> Option<&ServingLease> {
         match self {
-            ReplyTo::Session(_) => None,
+            ReplyTo::Session(..) => None,
             ReplyTo::Peer { lease, .. } | ReplyTo::Split(_, lease) => Some(lease),
         }
     }
@@ -88,11 +89,19 @@ impl ReplyTo {
         self.lease().map(|lease| *lease.borrow())
     }
 
+    /// Returns the period of a request from this node. Another node has checked its own requests.
+    pub fn period(&self) -> Period {
+        match self {
+            ReplyTo::Session(_, period) => *period,
+            ReplyTo::Peer { .. } | ReplyTo::Split(..) => Period::INTERNAL,
+        }
+    }
+
     /// Sends the replies to their recipient.
     pub fn send(self, batch: Batch, replies: Replies) {
         match self {
             // If the Session has gone, the reply is dropped.
-            ReplyTo::Session(task) | ReplyTo::Split(task, _) => {
+            ReplyTo::Session(task, _) | ReplyTo::Split(task, _) => {
                 drop(task.send(Ok((batch, replies))))
             }
             ReplyTo::Peer { peer, stream, id, .. } => {

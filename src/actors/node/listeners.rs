@@ -119,8 +119,8 @@ async fn accept_at(
     let is_tcp = matches!(listener, Listener::Tcp(_));
     let mut listener = Acceptor::new(listener, TOO_MANY_CLIENTS);
     loop {
-        let stream = match listener.accept().await {
-            Ok(Some((stream, _))) => stream,
+        let (stream, period) = match listener.accept_client(&router.gate).await {
+            Ok(Some((stream, _, period))) => (stream, period),
             Ok(None) => {
                 limiter.refused.clients.fetch_add(1, Ordering::Relaxed);
                 continue;
@@ -145,7 +145,7 @@ async fn accept_at(
                 let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
                 last.set(last.get() + 1);
                 let client = client_id(router.node, last.get());
-                bucket.do_send(bucket::Connect { stream, encryption, kind, client });
+                bucket.do_send(bucket::Connect { stream, encryption, kind, client, period });
             }
             Err(error) => {
                 limiter.connected.fetch_sub(1, Ordering::Relaxed);
@@ -177,6 +177,7 @@ pub(super) async fn serve_web(
         node: own.id.0,
         client_address: own.address(Service::Client),
         host: own.host,
+        gate: router.gate.clone(),
         tables: Some(Arc::new(move || router.config().tables().iter().map(table).collect())),
         default_table: config.http_table,
         value_bytes_max: limits.value,

@@ -26,9 +26,10 @@ use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::actors::worker::WorkerSetup;
-use crate::actors::{link, maps, watchdog};
+use crate::actors::{link, maps, presence, watchdog};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
+use crate::net::gate::Gate;
 use actix::{Actor, Addr, AsyncContext, Context};
 use quorate_base::error::{Error, Result};
 use quorate_base::governor::Memory;
@@ -37,6 +38,7 @@ use quorate_base::slots::SlotRanges;
 use quorate_batch::admission::BufferBudgets;
 use quorate_cluster::barrier::{Barrier, Hello};
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::presence::Presence;
 use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_cluster::version;
@@ -140,8 +142,9 @@ pub async fn start(
         )));
     };
     let key = archiver::check(&config)?;
+    let opened_at = (env.clock)().mono;
     let (ports, mut persisted) = open_ports_and_disk(&config, &own, env, &credentials).await?;
-    let map = persisted.map.clone();
+    let (map, is_restart) = (persisted.map.clone(), persisted.is_formed());
     let (file, config) = (config.clone(), Arc::new(maps::configure(&config, id, &map)));
     log_overrides(&file, &map);
     let users = UserStore::open(config.clone(), id, declared, env, layout.files.clone())?;
@@ -196,6 +199,15 @@ pub async fn start(
     let sentinel = Sentinel::new(&plan.config, &map, id, connected, clients_max);
     let console = Console::new(&plan.config, id, &map, env.clock);
     let (users, console) = (users.start(), console.start());
+    let (now, gate) = ((env.clock)(), Arc::new(Gate::new(env.clock)));
+    let presence = Presence::new(
+        plan.config.replication.election_timeout.as_millis() as u64,
+        map.members.keys().copied().filter(|node| *node != id).collect(),
+        if is_restart { now.mono.saturating_sub(opened_at) } else { 0 },
+        now,
+    );
+    gate.update(presence.standing());
+    let (presence_sender, presence_events) = mpsc::unbounded_channel();
     let local = LocalActors {
         buckets: actors.buckets.iter().cloned().map(BucketAddress::from).collect(),
         workers: actors.workers.iter().map(Worker::addresses).collect(),
@@ -205,9 +217,20 @@ pub async fn start(
         sentinel: sentinel.map(Actor::start),
         console: console.clone().into(),
         replicas: replica_manager.address().into(),
+        presence: presence_sender,
     };
-    let router =
-        Router::new(id, topology, (map, plan.config.clone()), plan.setup.memory.clone(), local);
+    let router = Router::new(
+        id,
+        topology,
+        (map, plan.config.clone()),
+        plan.setup.memory.clone(),
+        gate,
+        local,
+    );
+    let own_router = router.clone();
+    plan.layout
+        .control
+        .spawn(move || presence::run(presence, presence_events, own_router, env.clock));
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(RejectedConnections::default());

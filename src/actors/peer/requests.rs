@@ -9,10 +9,12 @@
 //! client could send `SET a 2` to node 2, and the delayed first write could overwrite the second.
 
 use super::{OWN, Peer};
-use crate::actors::messages::execute::{Execute, Failure, ReplyTo, RequestCompleted, ServingLease};
+use crate::actors::messages::execute::{
+    Execute, Failure, ReplyTo, RequestCompleted, ServingLease, not_executed,
+};
 use crate::actors::router::Router;
 use actix::{AsyncContext, Context, Handler};
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -120,6 +122,14 @@ impl Handler<Execute> for Peer {
 
     fn handle(&mut self, execute: Execute, _: &mut Context<Self>) {
         let Execute { batch, replies: Replies { allowance, .. }, answer } = execute;
+        // No clock is read: after a stall that the gate has yet to learn of, the other node's
+        // serving lease has expired too.
+        let is_stopped =
+            |router: &Arc<Router>| answer.period() < router.gate.first_admitted(Now::default());
+        if self.router.as_ref().is_some_and(is_stopped) {
+            let replies = not_executed(&batch);
+            return answer.send(batch, replies);
+        }
         let replicated =
             |router: &Arc<Router>| batch.heads().all(|head| router.is_replicated(head.partition));
         if !self.is_up() || self.is_suspected && self.router.as_ref().is_some_and(replicated) {
@@ -207,7 +217,7 @@ async fn split(
 }
 
 pub(super) fn fail(answer: ReplyTo, batch: Batch, failure: Failure) {
-    if let ReplyTo::Session(session) = answer {
+    if let ReplyTo::Session(session, _) = answer {
         drop(session.send(Err((batch, failure))));
     }
 }

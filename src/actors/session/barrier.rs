@@ -152,6 +152,7 @@ impl Session {
                     command,
                     argv,
                     (self.state.client.user_name(), is_repeatable),
+                    self.executor.period(),
                     &mut reply,
                 ))
                 .await;
@@ -196,6 +197,7 @@ impl Session {
                     command,
                     argv,
                     (self.state.client.user_name(), false),
+                    self.executor.period(),
                     &mut reply,
                 ))
                 .await;

@@ -19,6 +19,7 @@ use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
+use quorate_cluster::presence::Period;
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::is_replaced;
 use quorate_commands::reply::Reply;
@@ -189,7 +190,9 @@ impl Session {
             if wait.pause.is_none() && !wait.is_paused {
                 wait.join_queues(call, &self.worker);
             }
-            match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
+            let event = poll_fn(|context| self.poll_event(&mut wait, context)).await?;
+            self.executor.renew_period();
+            match event {
                 Event::Gone => return Err(io::Error::other("the client disconnected")),
                 Event::TimedOut if call.skips_queues() => {
                     call.stop_retrying();
@@ -311,8 +314,9 @@ impl Session {
                     allowance: if reads { executor.allowance.reply } else { 0 },
                     ..work
                 };
+                let (id, period) = (state.client.id, executor.period());
                 let begin =
-                    async |work| run_transaction(work, state.client.id, input, entry, worker).await;
+                    async |work| run_transaction(work, id, period, input, entry, worker).await;
                 let ended = executor.transact(work, begin).await?;
                 write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
             }
@@ -369,12 +373,13 @@ impl Session {
 async fn run_transaction(
     work: TxnRequest,
     connection: u64,
+    period: Period,
     input: &mut Input,
     entry: &ClientEntry,
     worker: &WorkerState,
 ) -> io::Result<TxnResult> {
     let (ended, mut result) = oneshot::channel();
-    let start = Some(Start { work, ended });
+    let start = Some(Start { work, ended, period });
     worker.router.coordinator.do_send(BlockingAttempt { connection, start });
     let is_gone = poll_fn(|context| match input.has_ended(worker, entry, context) {
         Ok(false) if !entry.signal.poll(context) => Poll::Pending,

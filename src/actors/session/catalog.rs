@@ -1,7 +1,7 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use super::retry::execute_on_leader;
+use super::retry::execute_for_client;
 use crate::actors::catalog::CatalogClient;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
@@ -9,6 +9,7 @@ use futures::future::join_all;
 use quorate_base::ids::Now;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::argv::Argv;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
@@ -50,11 +51,22 @@ async fn query_catalog(
     budget: &mut RetryBudget,
     query: CatalogQuery<'_>,
 ) -> Result<CatalogReply, Refused> {
+    query_for_client(worker, Period::INTERNAL, budget, query).await
+}
+
+/// Like [`query_catalog`], for a change that must not start after an absence since `period`.
+async fn query_for_client(
+    worker: &Rc<WorkerState>,
+    period: Period,
+    budget: &mut RetryBudget,
+    query: CatalogQuery<'_>,
+) -> Result<CatalogReply, Refused> {
     let (partition, mut error) =
         (worker.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
         let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
-        let sent = execute_on_leader(worker, partition, query.batch(partition), &mut *budget);
+        let sent =
+            execute_for_client(worker, period, partition, query.batch(partition), &mut *budget);
         let Ok((_, replies)) = sent.await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
@@ -238,12 +250,13 @@ pub(super) async fn serve(
     command: ScriptCommand,
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
+    period: Period,
     reply: &mut Reply<'_>,
 ) -> bool {
     if !command.check_options(argv, reply) {
         return true;
     }
-    let executed = execute(worker, command, argv, (user, is_repeatable), reply).await;
+    let executed = execute(worker, command, argv, (user, is_repeatable), period, reply).await;
     executed.inspect_err(|error| reply.error_bytes(error)).unwrap_or(true)
 }
 
@@ -252,6 +265,7 @@ async fn execute(
     command: ScriptCommand,
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
+    period: Period,
     reply: &mut Reply<'_>,
 ) -> Result<bool, Refused> {
     let budget = &mut RetryBudget::default();
@@ -287,7 +301,7 @@ async fn execute(
             known.into_iter().for_each(|is_there| reply.int(is_there.into()));
         }
         ScriptCommand::Flush => {
-            query_catalog(worker, budget, CatalogQuery::Flush).await?;
+            query_for_client(worker, period, budget, CatalogQuery::Flush).await?;
             end_leases(worker).await;
             reply.ok();
         }
@@ -304,7 +318,7 @@ async fn execute(
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
-            let is_new = swap(worker, budget, &change, &added).await? || added.is_empty();
+            let is_new = swap(worker, period, budget, &change, &added).await? || added.is_empty();
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {
                 Some(library) => reply.bulk(library.name()),
                 None => reply.ok(),
@@ -323,6 +337,7 @@ async fn execute(
 /// first. Returns whether they had to be written.
 async fn swap(
     worker: &Rc<WorkerState>,
+    period: Period,
     budget: &mut RetryBudget,
     change: &LibraryChange,
     added: &[Library],
@@ -351,7 +366,8 @@ async fn swap(
         let catalog = CatalogClient::until(
             &worker.router,
             Instant::now() + worker.node.limits().failover_wait,
-        );
+        )
+        .for_client(period);
         let swap = catalog.swap(
             CatalogRecord::Libraries,
             stamp.revision.saturating_add(1),
@@ -401,7 +417,7 @@ async fn ask_peers(worker: &WorkerState, code: OpCode, flags: &[u8], until: Inst
         peer.do_send(Execute {
             batch,
             replies: Replies::default(),
-            answer: ReplyTo::Session(answer),
+            answer: ReplyTo::Session(answer, Period::INTERNAL),
         });
         timeout_at(until, outcome)
     });

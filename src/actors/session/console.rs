@@ -33,7 +33,7 @@ async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::R
     };
     // The console works at `maxclients` too. The registration decrements the count when it ends.
     worker.setup.connected.fetch_add(1, Ordering::Relaxed);
-    let place = worker.register(&client);
+    let place = worker.register(&client, caller.period);
     let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.outputs.clone()));
     *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     output.set_resp3(true);

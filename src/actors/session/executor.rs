@@ -30,6 +30,7 @@ use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
+use quorate_cluster::presence::Period;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::ReplyLayout;
@@ -224,7 +225,13 @@ impl TxnReplyInfo {
 }
 
 impl Executor {
-    pub(super) fn new(worker: Rc<WorkerState>, client: Option<Rc<ClientEntry>>) -> Executor {
+    pub(super) fn new(
+        worker: Rc<WorkerState>,
+        client: Option<Rc<ClientEntry>>,
+        period: Period,
+    ) -> Executor {
+        let slot = Rc::new(Slot::default());
+        slot.period.set(period);
         Executor {
             round: InFlight::new(0, HELD_BYTES_MAX),
             batches: Vec::new(),
@@ -234,10 +241,28 @@ impl Executor {
             calls: None,
             pending: Vec::new(),
             running: Vec::new(),
-            slot: Rc::default(),
+            slot,
             share: None,
             is_partial: false,
         }
+    }
+
+    /// Returns the period in which the client sent its current requests.
+    #[inline]
+    pub(super) fn period(&self) -> Period {
+        self.slot.period.get()
+    }
+
+    /// Updates the period after a wait in which the Session has watched the client's socket. Such a
+    /// client has not moved to another node while this one was cut off.
+    #[inline]
+    pub(super) fn renew_period(&self) {
+        self.slot.period.set(self.worker.router.gate.renew(self.period()));
+    }
+
+    /// Waits until the client's requests may start. Returns false if they never may.
+    pub(super) async fn pass_gate(&self) -> bool {
+        self.worker.router.gate.pass(self.period()).await
     }
 
     /// Refreshes the cached routes, and adds a lane for each destination that is new.
@@ -358,6 +383,7 @@ impl Executor {
                     batch,
                     replies,
                     (allowance, self.is_partial),
+                    self.period(),
                     &self.worker,
                     budget,
                 )
@@ -494,7 +520,8 @@ impl Executor {
             self.worker.submissions.submit(Submitted { batch, replies, slot: self.slot.clone() });
             return BatchState::Here;
         }
-        BatchState::Sent(self.worker.router.execute(destination, batch, replies), Instant::now())
+        let outcome = self.worker.router.execute_for(self.period(), destination, batch, replies);
+        BatchState::Sent(outcome, Instant::now())
     }
 
     /// Begins transactions. `share` is the size in bytes of the reply share with which they are
@@ -512,7 +539,7 @@ impl Executor {
             };
             self.worker.hot_keys.sample_transaction(&work);
             let (sender, ended) = oneshot::channel();
-            starts.push(Start { work, ended: sender });
+            starts.push(Start { work, ended: sender, period: self.period() });
             self.running.push(RunningTxn { number, txn, at, is_resumed, ended });
         }
         self.worker.statistics.counters.borrow_mut().transactions += starts.len() as u64;
@@ -629,8 +656,10 @@ impl Executor {
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
         let limits = (self.round.allowance(destination), self.is_partial);
         let (worker, mut budget) = (self.worker.clone(), RetryBudget::default());
-        let redirected =
-            async move { retry_on_leader(batch, replies, limits, &worker, &mut budget).await };
+        let period = self.period();
+        let redirected = async move {
+            retry_on_leader(batch, replies, limits, period, &worker, &mut budget).await
+        };
         self.batches[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }

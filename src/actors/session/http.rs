@@ -17,11 +17,14 @@ use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
 use quorate_batch::admission::ShareSize;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::{self, Plan};
+use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec, WRITE};
 use std::future::poll_fn;
@@ -37,7 +40,10 @@ const UNKNOWN: &str = "UNKNOWN the node stopped during the write: it may have be
 
 /// Authenticates an HTTP request, and replies with the caller's identity or an error.
 pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
-    let Admit { address, proof, is_for_keys, wants_ticket, mut reply } = admit;
+    let Admit { address, period, proof, is_for_keys, wants_ticket, mut reply } = admit;
+    if is_for_keys && !worker.router.gate.pass(period).await {
+        return drop(reply.send(Err(refusal_text(&Refusal::Absent).into())));
+    }
     let client = Client::new(0, address.to_string(), String::new(), worker.setup.steady());
     let is_certified = matches!(proof, ClientCredentials::Certificate(_));
     // A ticket must not renew itself.
@@ -49,6 +55,7 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
     };
     let caller = |user: Option<Arc<User>>| Caller {
         address,
+        period,
         ticket: wants_ticket.then(|| issue(user.as_deref())).flatten(),
         is_authenticated: is_certified
             || user.as_ref().is_none_or(|user| !user.takes_any_password()),
@@ -168,7 +175,7 @@ pub async fn run(command: Command, worker: Rc<WorkerState>) {
 
 async fn execute(command: Command, worker: Rc<WorkerState>) {
     let Command { client, table, args, mut reply } = command;
-    let now = worker.setup.steady();
+    let (now, period) = (worker.setup.steady(), client.period);
     let mut client = Client {
         table,
         user: client.user,
@@ -199,7 +206,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
                 drop(args);
                 let begun = Instant::now();
                 let is_write = spec.flags & WRITE != 0;
-                match execute_within_budgets(&worker, partition, batch).await {
+                match execute_within_budgets(&worker, period, partition, batch).await {
                     Some(executed) => (out, share) = executed,
                     None if is_write => Reply::new(&mut out, false).error(UNKNOWN),
                     None => Reply::new(&mut out, false).error(STOPPING),
@@ -221,11 +228,12 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
 /// that covers that reply, or `None` if the node is stopping.
 async fn execute_within_budgets(
     worker: &Rc<WorkerState>,
+    period: Period,
     partition: PartitionId,
     batch: Batch,
 ) -> Option<(Vec<u8>, Option<Share>)> {
     let (mut executor, bytes) =
-        (Executor::new(worker.clone(), None), batch.op(0).args.bytes().len());
+        (Executor::new(worker.clone(), None, period), batch.op(0).args.bytes().len());
     let size = ShareSize { preferred: bytes, required: bytes };
     let _admitted = match bytes > executor.allowance.request {
         true => worker.setup.budgets.requests.acquire(size, &worker.setup.memory).await,

@@ -22,6 +22,7 @@ use futures::future::join_all;
 use quorate_batch::Batch;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
+use quorate_cluster::presence::Period;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
 use quorate_commands::dump::{RdbTarget, convert};
@@ -68,7 +69,7 @@ impl Session {
     /// Runs a `MIGRATE` and appends its reply.
     pub(super) async fn migrate(&self, migration: &Migration, out: &mut Vec<u8>) -> io::Result<()> {
         let client = Client { resp3: false, ..self.state.client.clone() };
-        let source = Source { worker: &self.worker, client };
+        let source = Source { worker: &self.worker, client, period: self.executor.period() };
         let is_killed = poll_fn(|context| match self.entry.signal.poll_kill(context) {
             true => Poll::Ready(()),
             false => Poll::Pending,
@@ -187,6 +188,7 @@ struct Copies {
 struct Source<'a> {
     worker: &'a Rc<WorkerState>,
     client: Client,
+    period: Period,
 }
 
 /// A key's `DUMP` payload, and its time to live in ms (0 for none).
@@ -272,7 +274,7 @@ impl Source<'_> {
         let result = match work.parts.is_empty() {
             // Planning has rejected the commands, for example because the key is too long.
             true => TxnResult::Done(Vec::new()),
-            false => match begin(self.worker, work).await.map_err(|_| STOPPING)? {
+            false => match begin(self.worker, work, self.period).await.map_err(|_| STOPPING)? {
                 TxnResult::Refused(Refusal::Replaced) if watched.watched().next().is_some() => {
                     TxnResult::Changed
                 }

@@ -18,6 +18,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_batch::round::Redirect;
 use quorate_batch::{Batch, Op, OpHead, Replies};
+use quorate_cluster::presence::Period;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::reply::Reply;
@@ -62,16 +63,28 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
     worker: &Rc<WorkerState>,
     partition: PartitionId,
     batch: Batch,
+    budget: B,
+) -> impl Future<Output = io::Result<(Batch, Replies)>> + use<B> {
+    execute_for_client(worker, Period::INTERNAL, partition, batch, budget)
+}
+
+/// Like [`execute_on_leader`], for a request that a client has sent in `period`.
+pub(super) fn execute_for_client<B: BorrowMut<RetryBudget>>(
+    worker: &Rc<WorkerState>,
+    period: Period,
+    partition: PartitionId,
+    batch: Batch,
     mut budget: B,
 ) -> impl Future<Output = io::Result<(Batch, Replies)>> + use<B> {
     let (router, worker) = (&worker.router, worker.clone());
-    let outcome = router.execute(router.route(partition), batch, Replies::default());
+    let outcome = router.execute_for(period, router.route(partition), batch, Replies::default());
     async move {
         let (batch, replies) = into_replies(outcome.await)?;
         match replies.not_leader.is_empty() {
             true => Ok((batch, replies)),
             false => {
-                retry_on_leader(batch, replies, (0, false), &worker, budget.borrow_mut()).await
+                retry_on_leader(batch, replies, (0, false), period, &worker, budget.borrow_mut())
+                    .await
             }
         }
     }
@@ -84,12 +97,15 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
 /// `is_partial` means that the operations are parts of a larger command. A split or merge then
 /// fails them with [`Refusal::Replaced`], so that the caller plans the whole command again.
 ///
+/// The operations are refused if the other nodes have given this node up since `period`.
+///
 /// # Errors
 /// When the node is stopping.
 pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
     (allowance, is_partial): (u32, bool),
+    period: Period,
     worker: &WorkerState,
     budget: &mut RetryBudget,
 ) -> io::Result<(Batch, Replies)> {
@@ -105,6 +121,10 @@ pub(super) async fn retry_on_leader(
         let begun = Instant::now();
         if !delay.is_zero() {
             sleep(delay).await;
+        }
+        if !worker.router.gate.pass(period).await {
+            redirect.give_up(&batch, |_, reply| Redis::refuse(&Refusal::Absent, reply));
+            break;
         }
         let mut pending = Vec::new();
         let route = |op: &Op<'_>| {
@@ -122,13 +142,15 @@ pub(super) async fn retry_on_leader(
             && let Some(index) = redirect.take_first()
         {
             let replies =
-                Box::pin(run_as_transaction(&batch.op(index as usize), is_partial, worker)).await?;
+                Box::pin(run_as_transaction(&batch.op(index as usize), is_partial, period, worker))
+                    .await?;
             redirect.take(&[index], &replies);
             (parts, *budget) =
                 (redirect.take_by_destination(&batch, route), RetryBudget::default());
         }
         for (destination, (indices, part)) in parts {
-            let outcome = worker.router.execute(destination, part, Replies::within(allowance));
+            let outcome =
+                worker.router.execute_for(period, destination, part, Replies::within(allowance));
             pending.push((indices, outcome));
         }
         let mut is_waiting = false;
@@ -174,6 +196,7 @@ fn plan_again(
 async fn run_as_transaction(
     op: &Op<'_>,
     is_partial: bool,
+    period: Period,
     worker: &WorkerState,
 ) -> io::Result<Replies> {
     let mut replies = Replies::default();
@@ -184,7 +207,7 @@ async fn run_as_transaction(
         let planned = plan_again(op, is_partial, worker)
             .filter(|(.., plan)| !matches!(plan, Plan::One(head) if is_replaced(*head, worker)));
         match planned.map(|(spec, args, plan)| plan.into_transaction(spec, args.argv())) {
-            Some(Ok((work, layout))) => match begin(worker, work).await? {
+            Some(Ok((work, layout))) => match begin(worker, work, period).await? {
                 TxnResult::Refused(Refusal::Replaced) if may_plan_again(begun, worker) => continue,
                 ended => write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply)),
             },
@@ -200,8 +223,12 @@ async fn run_as_transaction(
 ///
 /// # Errors
 /// When the node is stopping.
-pub(super) async fn begin(worker: &WorkerState, work: TxnRequest) -> io::Result<TxnResult> {
+pub(super) async fn begin(
+    worker: &WorkerState,
+    work: TxnRequest,
+    period: Period,
+) -> io::Result<TxnResult> {
     let (ended, result) = oneshot::channel();
-    worker.router.coordinator.do_send(Begin(vec![Start { work, ended }]));
+    worker.router.coordinator.do_send(Begin(vec![Start { work, ended, period }]));
     result.await.map_err(|_| stopping())
 }

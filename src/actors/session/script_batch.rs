@@ -12,6 +12,7 @@ use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
+use quorate_cluster::presence::Period;
 use quorate_commands::reply::Reply;
 use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
@@ -58,11 +59,12 @@ pub(super) async fn join(
     calls: CallList,
     budget: RetryBudget,
     turns: Rc<RunnerTurns>,
+    period: Period,
 ) -> ScriptTxnResult {
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
     let (sender, result) = oneshot::channel();
-    let client = ScriptClient { result: sender, budget, turns };
+    let client = ScriptClient { result: sender, budget, turns, period };
     let ready =
         worker.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
     if let Some(ready) = ready {
@@ -89,8 +91,11 @@ async fn serve(worker: &WorkerState, mut group: CallGroup<ScriptClient>) {
     let mut budget = group.clients.iter().map(|one| one.client.budget).max().unwrap_or_default();
     // A group that waits for a Runner is soon split, so any of its users can stand for it.
     let Some(first) = group.clients.first() else { return };
+    // A refused group is split, so that only the calls from before an absence fail.
+    let period = group.clients.iter().map(|one| one.client.period).min().unwrap_or_default();
     let result =
-        run(worker, calls, None, group.waits_together, &mut budget, &first.client.turns).await;
+        run(worker, calls, None, group.waits_together, &mut budget, &first.client.turns, period)
+            .await;
     group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
         Err(TxnResult::Refused(refusal)) => {
@@ -131,12 +136,16 @@ pub(super) async fn run(
     waits_together: bool,
     budget: &mut RetryBudget,
     turns: &RunnerTurns,
+    period: Period,
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
     let first_begun = Instant::now();
     loop {
+        if !worker.router.gate.pass(period).await {
+            return Err(TxnResult::Refused(Refusal::Absent));
+        }
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
         Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
@@ -150,6 +159,7 @@ pub(super) async fn run(
         let mut driver = BatchDriver {
             worker,
             turns,
+            period,
             job,
             limits,
             event_sender: Some(sender),
@@ -185,6 +195,7 @@ pub(super) async fn run(
 struct BatchDriver<'a> {
     worker: &'a WorkerState,
     turns: &'a RunnerTurns,
+    period: Period,
     job: Job,
     limits: WaitLimits,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
@@ -251,8 +262,8 @@ impl BatchDriver<'_> {
         let Some(events) = self.event_sender.take() else {
             return self.request_step(NextStep::Extend(parts)).await;
         };
-        let (parts, limits) = (parts.into_iter().collect(), self.limits);
-        self.worker.router.coordinator.do_send(BeginInteractive { parts, limits, events });
+        let (parts, limits, period) = (parts.into_iter().collect(), self.limits, self.period);
+        self.worker.router.coordinator.do_send(BeginInteractive { parts, limits, events, period });
         self.events.recv().await
     }
 

@@ -435,6 +435,7 @@ impl Session {
                         list,
                         calls.budget,
                         self.entry.login.runner_turns(),
+                        self.executor.period(),
                     )
                     .await
                 }
@@ -588,6 +589,7 @@ impl Session {
             true,
             budget,
             &self.entry.login.runner_turns(),
+            self.executor.period(),
         )
         .await)
     }
@@ -634,6 +636,7 @@ impl Session {
                         load,
                         argv,
                         (self.state.client.user_name(), false),
+                        self.executor.period(),
                         &mut reply,
                     )
                     .await;

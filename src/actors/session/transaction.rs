@@ -21,7 +21,8 @@ impl Session {
     pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
         self.worker.hot_keys.sample_transaction(&work);
         work.allowance = self.executor.allowance.reply_per_part(work.parts.len());
-        self.executor.transact(work, async |work| begin(&self.worker, work).await).await
+        let period = self.executor.period();
+        self.executor.transact(work, async |work| begin(&self.worker, work, period).await).await
     }
 
     /// Runs an `EXEC` and appends its reply.

@@ -12,6 +12,7 @@ use quorate_acl::lease::Rollout;
 use quorate_acl::users::Users;
 use quorate_base::error::Error;
 use quorate_base::ids::NodeId;
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::catalog::CatalogRecord;
 use quorate_config::Config;
@@ -33,8 +34,8 @@ const UNPROTECTED: &str = "ERR this change would allow administration without a 
 /// A node's pending changes. Each connection has at most one.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// The queued changes and their deadlines.
-    waiting: VecDeque<(Change, Instant)>,
+    /// The queued changes, with their deadlines and the periods in which they arrived.
+    waiting: VecDeque<(Change, Instant, Period)>,
     is_busy: bool,
     /// Whether a write with an unknown outcome may still reach the catalog without any node
     /// noticing. While this is set, every round rereads the catalog.
@@ -103,12 +104,14 @@ impl UserStore {
 
     fn begin_change(&mut self, ctx: &mut Context<Self>) {
         let Some(router) = self.router.clone().filter(|_| !self.changes.is_busy) else { return };
-        let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else { return };
+        let Some((Change(edit, client), until, period)) = self.changes.waiting.pop_front() else {
+            return;
+        };
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
         let config = self.config.clone();
         let attempt = Attempt {
-            catalog: CatalogClient::until(&router, until),
+            catalog: CatalogClient::until(&router, until).for_client(period),
             node: self.node,
             config,
             is_protected,
@@ -174,7 +177,8 @@ impl Handler<Change> for UserStore {
         if !self.is_formed {
             return drop(change.1.send(Err("LOADING the cluster is not formed yet".into())));
         }
-        self.changes.waiting.push_back((change, Instant::now() + CHANGE_TIMEOUT));
+        let period = self.router.as_ref().map_or(Period::INTERNAL, |router| router.gate.period());
+        self.changes.waiting.push_back((change, Instant::now() + CHANGE_TIMEOUT, period));
         self.begin_change(ctx);
     }
 }

@@ -9,6 +9,7 @@ use super::login::{Login, UserAccount};
 use super::waker::BlockedWaker;
 use quorate_acl::user::User;
 use quorate_base::ids::{Millis, TableSet};
+use quorate_cluster::presence::Period;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
@@ -45,6 +46,8 @@ pub struct Clients {
 pub struct ClientEntry {
     /// The data for `CLIENT LIST`.
     pub info: RefCell<ClientInfo>,
+    /// The earliest period in which the client may have connected.
+    pub connected_in: Period,
     /// The client's authentication state.
     pub login: Login,
     /// The client's subscriptions.
@@ -181,9 +184,10 @@ impl Clients {
     }
 
     /// Adds a client, and returns its entry.
-    pub(super) fn add(&self, client: &Client) -> Rc<ClientEntry> {
+    pub(super) fn add(&self, client: &Client, connected_in: Period) -> Rc<ClientEntry> {
         let entry = Rc::new(ClientEntry {
             info: RefCell::new(client.info()),
+            connected_in,
             login: Login::default(),
             topics: RefCell::default(),
             unread_since: Cell::new(None),

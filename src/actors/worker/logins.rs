@@ -192,8 +192,18 @@ impl Logins {
         !self.router.has_peers() || self.freshness() == Freshness::Confirmed
     }
 
+    /// Like [`Logins::are_users_confirmed`], for a node with peers that has just read its clock.
+    #[inline]
+    pub fn are_users_confirmed_at(&self, now: Now) -> bool {
+        self.freshness_at(now) == Freshness::Confirmed
+    }
+
     fn freshness(&self) -> Freshness {
-        let now = (self.clock)();
+        self.freshness_at((self.clock)())
+    }
+
+    #[inline]
+    fn freshness_at(&self, now: Now) -> Freshness {
         match self.term.get().at(now) {
             _ if !enabled(Rule::UnconfirmedUsersAreDistrusted) => Freshness::Confirmed,
             Freshness::CutOff if now.mono < self.grace_until.get() => Freshness::Unknown,

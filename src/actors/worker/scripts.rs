@@ -4,6 +4,7 @@ use super::setup::WorkerSetup;
 use crate::actors::runner::RunnerPool;
 use crate::actors::runner::RunnerTurns;
 use quorate_batch::retry::RetryBudget;
+use quorate_cluster::presence::Period;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::WorkerId;
 use quorate_scripting::Evaluator;
@@ -31,6 +32,8 @@ pub struct ScriptClient {
     pub budget: RetryBudget,
     /// The places of the client's user in the queues for a Runner.
     pub turns: Rc<RunnerTurns>,
+    /// The period in which the client sent the calls.
+    pub period: Period,
 }
 
 /// A worker thread's Lua evaluator and script caches.

@@ -22,6 +22,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::User;
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::spec;
@@ -47,6 +48,8 @@ pub(super) struct Remote {
     /// requires none. Never cleared. Without it, the connection is closed after
     /// `UNAUTHENTICATED_REQUESTS_MAX` responses.
     pub(super) is_admitted: Arc<AtomicBool>,
+    /// The period in which the current request may have arrived.
+    pub(super) period: Period,
 }
 
 /// The credentials presented with a request.
@@ -69,6 +72,8 @@ pub enum ClientCredentials {
 pub struct Admit {
     /// The client's address.
     pub address: SocketAddr,
+    /// The period in which the request may have arrived.
+    pub period: Period,
     /// The credentials that the client presented.
     pub proof: ClientCredentials,
     /// Whether the request accesses keys or the console, as opposed to node status or metrics.
@@ -85,6 +90,8 @@ pub struct Admit {
 pub struct Caller {
     /// The client's address.
     pub address: SocketAddr,
+    /// The period in which the request may have arrived.
+    pub period: Period,
     /// The user whose ACL rules apply. `None` if no rules apply: for the bearer token, which grants
     /// access to the whole HTTP API, or for a client certificate on a request that accesses no
     /// keys.
@@ -120,7 +127,7 @@ impl Caller {
 
 pub(super) async fn admit(
     State(site): State<HttpState>,
-    Extension(Remote { address, common_name, is_busy, is_admitted }): Extension<Remote>,
+    Extension(Remote { address, common_name, is_busy, is_admitted, period }): Extension<Remote>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
@@ -148,7 +155,14 @@ pub(super) async fn admit(
     let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
     let (reply, replied) = oneshot::channel();
     site.node_requests
-        .send(NodeRequest::Admit(Admit { address, proof, is_for_keys, wants_ticket, reply }))
+        .send(NodeRequest::Admit(Admit {
+            address,
+            period,
+            proof,
+            is_for_keys,
+            wants_ticket,
+            reply,
+        }))
         .await
         .map_err(|_| silent())?;
     let caller = replied.await.map_err(|_| silent())?.map_err(HttpError::from_command_error)?;

@@ -10,6 +10,7 @@ use super::error::HttpError;
 use super::percent::{decode, parameters};
 use super::response::CONTEXT;
 use super::{Caller, HttpState, NodeRequest, response};
+use crate::net::gate::Gate;
 use axum::Extension;
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -71,6 +72,8 @@ pub struct Catalog {
     /// The maximum total size of buffered request and response bodies across all HTTP connections,
     /// in bytes. A request that would exceed it gets a 503, unless it is the only one.
     pub held_bytes_max: usize,
+    /// The gate that refuses the requests from before an absence of this node.
+    pub gate: std::sync::Arc<Gate>,
 }
 
 /// For each table index, the table's optional name and its kind.

@@ -71,6 +71,33 @@ fn cluster_port_reports_where_keys_are() {
     });
 }
 
+/// Node 1 still counts as the leader of its partitions, but they have lost their quorum.
+#[test]
+fn cluster_state_fails_without_a_quorum() {
+    for partitions in [1, 3] {
+        Setup::new().with(&format!("partitions: {partitions}")).run(|cluster| {
+            let survivor = cluster.leader_of("key", 1).unwrap();
+            let others: Vec<u16> = (1..=3).filter(|id| *id != survivor).collect();
+            let mut client = cluster_client(cluster, survivor);
+            let mut expect = |fields: [&str; 3]| {
+                cluster.wait_for(fields[0], seconds(3), || {
+                    let info = client.call("CLUSTER INFO");
+                    fields.iter().all(|field| info.contains(field)).then_some(())
+                })
+            };
+            let ok = ["cluster_state:ok", "slots_ok:16384", "slots_fail:0"];
+            expect(ok);
+            cluster.kill_all(&others);
+            expect(["cluster_state:fail", "slots_ok:0", "slots_fail:16384"]);
+            cluster.start(others[0]);
+            expect(ok);
+            // A stopped node stays connected.
+            cluster.pause(others[0]);
+            expect(["cluster_state:fail", "slots_ok:0", "slots_fail:16384"]);
+        });
+    }
+}
+
 #[test]
 #[ignore = "slow: run .ci/extended exhaustive"]
 fn no_command_overtakes_a_redirected_one() {

@@ -139,6 +139,11 @@ impl Client {
         let _ = block_on(self.connection().write(&[]));
     }
 
+    /// Ends the requests with a FIN. Replies can still be read.
+    pub fn half_close(&mut self) {
+        block_on(async { self.connection().half_close() });
+    }
+
     /// Waits for the next reply or push.
     pub fn reply(&mut self) -> String {
         let reply = block_on(self.connection().reply());

@@ -59,6 +59,12 @@ impl TcpListener {
     }
 }
 
+impl AsRawFd for TcpListener {
+    fn as_raw_fd(&self) -> RawFd {
+        -1
+    }
+}
+
 impl Drop for TcpListener {
     fn drop(&mut self) {
         self.kernel.abort();
