@@ -35,11 +35,11 @@ use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::send_effects;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{
-    AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, Connect, CutOff, DeliverMessages,
-    DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions, Granted, HandOver,
-    Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, PubSubAck, Raft,
-    RecordHostAction, ResolveReplicas, RunHttpCommand, SetMetrics, SetReadiness, SetSettings,
-    SetStats, SnapshotEvent, Wake,
+    AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, CallRoll, Connect, CutOff,
+    DeliverMessages, DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions,
+    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned,
+    PubSubAck, Raft, RecordHostAction, ResolveReplicas, RollReply, RunHttpCommand, SetMetrics,
+    SetReadiness, SetSettings, SetStats, SnapshotEvent, Wake,
 };
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
 use crate::actors::messages::link::Seen;
@@ -66,6 +66,7 @@ use quorate_consensus::Arena;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
 use quorate_pubsub::updates::UpdateRecipient;
+use quorate_store::waiters::RollCall;
 use quorate_wire::{Packet, RaftMessage, RaftMessages};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -323,6 +324,9 @@ impl Bucket {
         }
         self.failpoint.pass_all(&out.effects, Point::emitted_by_partition);
         send_effects(&router, &mut out.effects);
+        while let Some((node, call)) = out.roll_calls.pop() {
+            send_roll_call(worker, node, call);
+        }
         self.reply_to_completed();
         self.replicate_writes(&router);
     }
@@ -341,6 +345,17 @@ impl Bucket {
             }
         }
         self.out.completed = completed;
+    }
+}
+
+/// Sends a roll call on the path of this thread's wake-ups, so that it cannot overtake them.
+#[cold]
+fn send_roll_call(worker: &WorkerState, node: NodeId, call: RollCall) {
+    if node == worker.router.node {
+        let (pending, bucket) = (worker.router.call_roll(node, call), worker.bucket.clone());
+        actix_rt::spawn(async move { bucket.do_send(RollReply(node, call, pending.await)) });
+    } else if let Some(peer) = worker.router.peer(node) {
+        peer.do_send(SendPacket(Packet::RollCall(call)));
     }
 }
 
@@ -854,6 +869,24 @@ impl Handler<Wake> for Bucket {
         if let Some(worker) = &self.worker {
             waiters.iter().for_each(|waiter| worker.blocked.wake(waiter));
         }
+    }
+}
+
+impl Handler<CallRoll> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, CallRoll { leader, call, reply }: CallRoll, _: &mut Context<Self>) {
+        if let Some(worker) = &self.worker {
+            let _ = reply.send(worker.blocked.pending_keys(leader, call, &worker.setup.slot_map));
+        }
+    }
+}
+
+impl Handler<RollReply> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, RollReply(node, call, pending): RollReply, _: &mut Context<Self>) {
+        self.core.on_roll_reply(node, call, &pending, self.now());
     }
 }
 

@@ -12,7 +12,7 @@ use self::remotes::Remotes;
 use super::messages::map_store::ChildElected;
 use crate::actors::governor::NodeMemory;
 use crate::actors::messages::bucket::{
-    ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy, SetMap,
+    ApplySubscriptions, BucketAddress, CallRoll, DeliverMessages, NodeBusy, SetMap,
 };
 use crate::actors::messages::console::ConsoleAddress;
 use crate::actors::messages::coordinator::{self, CoordinatorAddress};
@@ -43,6 +43,7 @@ use quorate_config::Config;
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_pubsub::worker_bit;
+use quorate_store::waiters::{PendingKeys, RollCall};
 use quorate_txn::protocol::ToLocks;
 use quorate_wire::{Packet, PacketBounds};
 use smallvec::SmallVec;
@@ -499,6 +500,30 @@ impl Router {
             |worker| Some(worker) != from,
             |applied| ApplySubscriptions { node, update: update.clone(), applied },
         ))
+    }
+
+    /// Passes a leader's roll call to all worker threads, and returns their combined reply.
+    pub fn call_roll(
+        &self,
+        leader: NodeId,
+        call: RollCall,
+    ) -> impl Future<Output = PendingKeys> + use<> {
+        // The call may overtake the leader's announcement, without which no client rejoins.
+        self.record_leader(call.partition, leader, call.term);
+        let mut replies = Vec::new();
+        for bucket in &self.buckets {
+            let (reply, keys) = oneshot::channel();
+            bucket.do_send(CallRoll { leader, call, reply });
+            replies.push(keys);
+        }
+        async move {
+            let mut pending = PendingKeys::NONE;
+            for keys in replies {
+                // A Bucket that has stopped has no clients.
+                pending.merge(keys.await.unwrap_or(PendingKeys::NONE));
+            }
+            pending
+        }
     }
 
     fn send_to_buckets<M>(

@@ -26,6 +26,7 @@ mod failover;
 mod failpoints;
 mod formation;
 mod forwarding;
+mod handovers;
 mod hidden_keys;
 mod holds;
 mod leases;

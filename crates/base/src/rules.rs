@@ -173,6 +173,10 @@ rules! {
     /// An operation that reads keys which it does not name, such as `SORT` with a pattern, is
     /// ordered like an operation on its whole partition.
     UnnamedKeysAreLocked,
+    /// The replica that proposed an entry sends its keyspace events, even if it no longer leads.
+    ProposersSendEvents,
+    /// The keyspace events of a transaction across partitions wait until its outcome is logged.
+    EventsWaitForTheMarker,
     /// A leader's snapshot leaves out its uncommitted writes.
     SnapshotsAreCommitted,
 /// A seal fails once its split or merge has been cancelled.
@@ -280,6 +284,13 @@ SealedPartitionsKeepOutcomes,
     WakeUpsCrossNodes,
     /// A blocked client joins the queue of its key's new leader.
     BlockedClientsFollowLeaders,
+    /// A new leader grants no turn on a key until every node has confirmed that its clients have
+    /// rejoined the key's queue.
+    NewLeadersCallTheRoll,
+    /// A blocked client loses its turn only after its node has confirmed that it does not use it.
+    TurnsOutlastDelays,
+    /// During a leadership transfer, which rejects all pops, no client leaves a queue.
+    TransfersFreezeQueues,
 
     // Elections.
 

@@ -135,6 +135,11 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns whether an operation adds a blocked client to a key's queue, or removes it.
+    fn changes_wait_queue(_: OpCode) -> bool {
+        false
+    }
+
     /// Returns whether an operation seals its partition for a split or merge.
     fn seals(_: OpCode) -> bool {
         false

@@ -48,12 +48,12 @@ use super::streams::read::XreadRequest;
 use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
 };
-use quorate_base::ids::{NodeId, PartitionId, Slot};
+use quorate_base::ids::{NodeId, PartitionId, Slot, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, slot_in};
-use quorate_store::waiters::Waiter;
+use quorate_store::waiters::{Place, Waiter};
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -72,8 +72,6 @@ pub struct BlockedCall {
     spec: &'static Spec,
     argv: ArgvBuf,
     waiter: Waiter,
-    /// The maximum number of elements that the command consumes.
-    elements: u32,
     keys: Vec<AwaitedKey>,
     kind: BlockingKind,
     /// Whether the client has, at some point, been queued on all its keys while all were empty.
@@ -147,7 +145,7 @@ struct AwaitedKey {
     arg_index: usize,
     want: Vec<u8>,
     /// The client's position in the key's queue, or 0 until the leader has assigned one.
-    place: u64,
+    place: Place,
     state: QueueState,
     /// Whether a leader may have a queue entry that must be removed when the call ends.
     is_queued: bool,
@@ -180,12 +178,24 @@ enum QueueState {
     HasTurn,
 }
 
+/// A key in whose queue a client has a place, as a roll call needs to know it.
+#[derive(Clone, Copy, Debug)]
+pub struct QueuedKey {
+    /// The key's table.
+    pub table: TableIndex,
+    /// The key's hash.
+    pub hash: u64,
+    /// The partition whose leader has confirmed the place, or `None` if the client must rejoin.
+    pub joined: Option<PartitionId>,
+    /// Whether the running or next attempt may consume from the key.
+    pub is_due: bool,
+}
+
 /// The plan for executing one attempt.
 #[derive(Debug)]
 pub enum Pop {
-    /// A batch for a single partition, and the index of the operation that produces the client's
-    /// reply.
-    One(PartitionId, Batch, usize),
+    /// A batch for a single partition. Its first operation produces the client's reply.
+    One(PartitionId, Batch),
     /// A transaction, which may span several partitions.
     Transaction(TxnRequest, ReplyLayout),
     /// The command is rejected with this error.
@@ -203,7 +213,7 @@ impl BlockedCall {
         argv: Argv<'_>,
         place: &RoutingContext<'_>,
     ) -> Option<(BlockedCall, u64)> {
-        let BlockingArgs { mut keys, elements, ms } = parse_blocking_args(spec, argv)?;
+        let BlockingArgs { mut keys, ms } = parse_blocking_args(spec, argv)?;
         let is_too_long = |(arg_index, _): &(usize, WaitCondition)| {
             argv.get(*arg_index).len() > place.key_bytes_max
         };
@@ -246,7 +256,6 @@ impl BlockedCall {
             spec,
             argv,
             waiter,
-            elements,
             keys,
             kind,
             has_slept: false,
@@ -346,6 +355,21 @@ impl BlockedCall {
             Some(index) if self.kind == BlockingKind::Pop => 0..index + 1,
             Some(index) => index..index + 1,
         }
+    }
+
+    /// Returns the keys for which later clients must wait for this one. They exclude the queues that
+    /// it has left because another key is unavailable. `XREAD` consumes nothing, and has none.
+    pub fn queued_keys(&self) -> impl Iterator<Item = QueuedKey> {
+        let (usable, attempt) = (self.usable_keys(), self.next_attempt());
+        self.keys.iter().enumerate().filter_map(move |(index, key)| {
+            let has_place = key.place != 0 && (key.is_queued || usable.contains(&index));
+            (has_place && self.kind != BlockingKind::Read).then_some(QueuedKey {
+                table: key.head.table,
+                hash: key.head.hash,
+                joined: (!key.is_unknown()).then_some(key.head.partition),
+                is_due: [Some(Attempt::Key(index)), Some(Attempt::AllKeys)].contains(&attempt),
+            })
+        })
     }
 
     /// Returns whether the call has more than one key. Only such a call needs a timer to detect a
@@ -631,28 +655,20 @@ impl BlockedCall {
         }
     }
 
-    /// Returns a batch that takes the turn, runs the command if the first `guarded` keys are empty,
-    /// and leaves the partition's queues. The leader can then pass the turn on before the command
-    /// is committed.
+    /// Returns a batch that runs the command if the first `guarded` keys are empty, and leaves the
+    /// partition's queues. The leader can then pass the turn on before the command is committed.
     fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>, guarded: usize) -> Pop {
-        let (mut batch, mut leaves) = (Batch::new(), Batch::new());
-        for (index, key) in self.keys.iter().enumerate() {
-            if key.head.partition != head.partition || !key.is_queued || key.is_joining() {
-                continue;
-            }
-            let is_used = [Attempt::Key(index), Attempt::AllKeys].contains(&self.attempt);
-            if is_used && key.state == QueueState::HasTurn {
-                self.push(&mut batch, index, QueueStep::Take(self.elements));
-            }
-            self.push(&mut leaves, index, QueueStep::Leave);
-        }
-        let at = batch.len();
+        let mut batch = Batch::new();
         match guarded {
             0 => batch.push(head, argv.from(1)),
             _ => push_guarded(&mut batch, &self.guards(guarded), head, argv),
         }
-        leaves.iter().for_each(|op| batch.push_op(&op));
-        Pop::One(head.partition, batch, at)
+        for (index, key) in self.keys.iter().enumerate() {
+            if key.head.partition == head.partition && key.is_queued && !key.is_joining() {
+                self.push(&mut batch, index, QueueStep::Leave);
+            }
+        }
+        Pop::One(head.partition, batch)
     }
 
     /// Returns guard operations that fail unless the first `count` keys are empty.
@@ -683,12 +699,11 @@ impl BlockedCall {
     }
 
     /// Parses the replies to a [`Pop::One`] batch of `count` operations. Returns the command's
-    /// reply, which is at index `at`, and whether the batch removed the client from the partition's
-    /// queues.
-    pub fn parse_replies(replies: &Replies, at: usize, count: usize) -> (Vec<u8>, bool) {
+    /// reply, and whether the batch removed the client from the partition's queues.
+    pub fn parse_replies(replies: &Replies, count: usize) -> (Vec<u8>, bool) {
         // An operation without a reply was never started.
         let has_left = replies.len() == count && replies.deferred.is_empty();
-        match (at < replies.len()).then(|| replies.result(at)) {
+        match (!replies.is_empty()).then(|| replies.result(0)) {
             Some(OpResult::Answered(reply)) => (reply.to_vec(), has_left),
             _ => (Vec::new(), has_left),
         }

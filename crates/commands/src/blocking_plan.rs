@@ -23,7 +23,7 @@ pub(super) fn check(spec: &Spec, argv: Argv<'_>) -> CommandResult {
     let arg = match spec.blocking {
         Some(BlockingForm::Streams) => return Ok(()),
         Some(BlockingForm::Move { has_ends: true }) if !has_valid_ends(argv) => return Ok(()),
-        Some(BlockingForm::MultiPop(popped)) if pop_count(popped, argv).is_none() => return Ok(()),
+        Some(BlockingForm::MultiPop(popped)) if !is_valid_multi_pop(popped, argv) => return Ok(()),
         Some(BlockingForm::MultiPop(_)) => argv.get(1),
         _ => argv.get(argv.len() - 1),
     };
@@ -44,8 +44,6 @@ fn arguments(argv: Argv<'_>) -> Batch {
 pub(super) struct BlockingArgs {
     /// The argument index of each key, and the data that the command needs from that key.
     pub keys: Vec<(usize, WaitCondition)>,
-    /// The maximum number of elements that the command consumes.
-    pub elements: u32,
     /// The timeout in milliseconds. 0 means no timeout.
     pub ms: u64,
 }
@@ -61,15 +59,13 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
         };
         arguments.map(|at| (at, want.clone())).collect()
     };
-    let (keys, elements, ms) = match spec.blocking? {
-        BlockingForm::Pop(popped) => (all(1..last, popped), 1, timeout(argv.get(last)).ok()?),
+    let (keys, ms) = match spec.blocking? {
+        BlockingForm::Pop(popped) => (all(1..last, popped), timeout(argv.get(last)).ok()?),
         BlockingForm::Move { has_ends: true } if !has_valid_ends(argv) => return None,
-        BlockingForm::Move { .. } => {
-            (all(1..2, PoppedType::List), 1, timeout(argv.get(last)).ok()?)
-        }
+        BlockingForm::Move { .. } => (all(1..2, PoppedType::List), timeout(argv.get(last)).ok()?),
+        BlockingForm::MultiPop(popped) if !is_valid_multi_pop(popped, argv) => return None,
         BlockingForm::MultiPop(popped) => {
-            let count = pop_count(popped, argv)?;
-            (all(3..3 + key_count(argv), popped), count, timeout(argv.get(1)).ok()?)
+            (all(3..3 + key_count(argv), popped), timeout(argv.get(1)).ok()?)
         }
         BlockingForm::Streams => {
             let request = XreadRequest::read(argv, spec.has(WRITE)).ok()?;
@@ -85,11 +81,10 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
                 (None, id) => parse_id(id, 0).ok().map(WaitCondition::After),
             };
             let keys = (first..first + request.keys).map(|at| Some((at, want(at)?)));
-            let count = u32::try_from(request.count).unwrap_or(u32::MAX);
-            (keys.collect::<Option<_>>()?, count, request.block.filter(|ms| *ms < MS_MAX)?)
+            (keys.collect::<Option<_>>()?, request.block.filter(|ms| *ms < MS_MAX)?)
         }
     };
-    Some(BlockingArgs { keys, elements, ms })
+    Some(BlockingArgs { keys, ms })
 }
 
 /// Returns the time in milliseconds for which a request may block, where 0 means no limit. Returns
@@ -125,12 +120,11 @@ fn key_count(argv: Argv<'_>) -> usize {
     parse_int(argv.get(2)).and_then(|keys| usize::try_from(keys).ok()).unwrap_or(0)
 }
 
-/// Returns the `COUNT` of `BLMPOP` or `BZMPOP`, or `None` if its keys or options are invalid.
-fn pop_count(popped: PoppedType, argv: Argv<'_>) -> Option<u32> {
+/// Returns whether the keys and options of `BLMPOP` or `BZMPOP` are valid.
+fn is_valid_multi_pop(popped: PoppedType, argv: Argv<'_>) -> bool {
     let arguments = arguments(argv);
-    let count = match popped {
-        PoppedType::List => MultiPop::parse(arguments.op(0).args, 1).ok()?.count,
-        PoppedType::SortedSet => PopOptions::read(arguments.op(0).args, 1).ok()?.count,
-    };
-    Some(u32::try_from(count).unwrap_or(u32::MAX))
+    match popped {
+        PoppedType::List => MultiPop::parse(arguments.op(0).args, 1).is_ok(),
+        PoppedType::SortedSet => PopOptions::read(arguments.op(0).args, 1).is_ok(),
+    }
 }

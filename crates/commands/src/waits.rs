@@ -2,8 +2,8 @@
 //!
 //! A blocked client waits on a key for a condition ([`WaitCondition`]), such as a list element or a
 //! stream entry after a given ID. The wait operation adds the client to the key's queue
-//! ([`quorate_store::waiters`]), removes it, or claims its turn to pop after a wake-up. The
-//! operation counts as a read, so followers never run it.
+//! ([`quorate_store::waiters`]), or removes it. The operation counts as a read, so followers never
+//! run it.
 //!
 //! A second operation, the *guard*, fails if a key has data for the client. It depends only on the
 //! key's value, so it can be part of a transaction. For example, `BLPOP a b` guards `a` when it
@@ -21,7 +21,7 @@ use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream, idle};
 use quorate_store::tables::{KeyRef, Tables};
-use quorate_store::waiters::{ALL, WaitTarget, Waiter};
+use quorate_store::waiters::{ALL, Place, WaitTarget, Waiter};
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
@@ -106,21 +106,18 @@ pub(super) fn decode_condition(bytes: &[u8]) -> Option<WaitCondition> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueueStep {
     /// Joins or rejoins the queue.
-    Wait,
-    /// Claims the turn after a wake-up. The command that follows in the same batch pops at most
-    /// this many elements.
-    Take(u32),
+    Wait = 0,
     /// Leaves the queue.
-    Leave,
+    Leave = 1,
     /// Leaves the queue because another key of the command is unavailable.
-    Yield,
+    Yield = 2,
 }
 
 /// The leader's reply to a client that joins a wait queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WaitReply {
     /// The client's position in the queue.
-    pub position: u64,
+    pub position: Place,
     /// The state of the key.
     pub status: KeyStatus,
     /// The milliseconds after which the client must rejoin, because time alone can then fulfil its
@@ -153,17 +150,10 @@ pub(crate) fn push(
     key: &[u8],
     step: QueueStep,
     waiter: &Waiter,
-    (place, want): (u64, &[u8]),
+    (place, want): (Place, &[u8]),
 ) {
-    let (step, elements) = match step {
-        QueueStep::Wait => (0, 0),
-        QueueStep::Take(elements) => (1, elements),
-        QueueStep::Leave => (2, 0),
-        QueueStep::Yield => (3, 0),
-    };
     let mut args = Vec::with_capacity(HEAD_BYTES + want.len());
-    args.push(step);
-    args.extend_from_slice(&elements.to_le_bytes());
+    args.push(step as u8);
     args.extend_from_slice(&place.to_le_bytes());
     args.extend_from_slice(&waiter.node.0.to_le_bytes());
     args.extend_from_slice(&waiter.worker.to_le_bytes());
@@ -175,7 +165,7 @@ pub(crate) fn push(
 }
 
 /// The length of the fixed-size fields that precede the wait condition.
-const HEAD_BYTES: usize = 1 + 4 + 8 + 2 + 2 + 8 + 4 + 2;
+const HEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 4 + 2;
 
 /// Removes and returns the first `N` bytes.
 pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
@@ -185,10 +175,9 @@ pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 /// Decodes the fixed-size fields written by [`push`], and leaves the wait condition in `bytes`.
-fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
+fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, Place)> {
     let [step] = take(bytes)?;
-    let elements = u32::from_le_bytes(take(bytes)?);
-    let place = u64::from_le_bytes(take(bytes)?);
+    let place = Place::from_le_bytes(take(bytes)?);
     let waiter = Waiter {
         node: NodeId(u16::from_le_bytes(take(bytes)?)),
         worker: u16::from_le_bytes(take(bytes)?),
@@ -198,9 +187,8 @@ fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
     };
     let step = match step {
         0 => QueueStep::Wait,
-        1 => QueueStep::Take(elements),
-        2 => QueueStep::Leave,
-        3 => QueueStep::Yield,
+        1 => QueueStep::Leave,
+        2 => QueueStep::Yield,
         _ => return None,
     };
     Some((step, waiter, place))
@@ -254,14 +242,10 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
                 KeyStatus::Empty
             };
             call.reply.array(4);
-            call.reply.int(place.cast_signed());
+            call.reply.simple(&place.to_string());
             call.reply.int(status as i64);
             call.reply.int(recheck_ms.cast_signed());
             call.reply.bulk(target.want);
-        }
-        QueueStep::Take(elements) => {
-            call.tables.observers.waiters.take(waiter, target, elements, now);
-            call.reply.ok();
         }
         QueueStep::Leave => {
             call.tables.observers.waiters.leave(waiter, target);
@@ -315,8 +299,8 @@ pub(super) fn is_hint(argument: &[u8], reply: &[u8]) -> bool {
 /// Parses the reply to [`QueueStep::Wait`]. Returns `None` for an error reply.
 pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
     let mut parts =
-        reply.strip_prefix(b"*4\r\n:")?.strip_suffix(b"\r\n")?.splitn(5, |byte| *byte == b'\n');
-    let position = parse_int(parts.next()?.strip_suffix(b"\r")?)?.cast_unsigned();
+        reply.strip_prefix(b"*4\r\n+")?.strip_suffix(b"\r\n")?.splitn(5, |byte| *byte == b'\n');
+    let position = str::from_utf8(parts.next()?.strip_suffix(b"\r")?).ok()?.parse().ok()?;
     let status_code = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
     let statuses = [KeyStatus::Empty, KeyStatus::Woken, KeyStatus::Behind, KeyStatus::Expired];
     let status = statuses.into_iter().find(|status| *status as i64 == status_code)?;
@@ -327,15 +311,11 @@ pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
     Some(WaitReply { position, status, recheck_ms, condition: parts.next()?.to_vec() })
 }
 
-/// Returns how many clients with this wait condition the key can serve, so that the leader knows
-/// how many to wake. The result is `ALL` if every waiter can be served, as for `XREAD`.
+/// Returns 0 if the key has nothing for a client with this wait condition, and otherwise a positive
+/// number. That is `ALL` if every waiter can be served, as for `XREAD`.
 pub(super) fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
     try_available(tables, target).unwrap_or(0)
 }
-
-/// The maximum number of undelivered entries counted for a consumer group. Each entry may wake one
-/// client.
-const ENTRIES_COUNTED_MAX: usize = 64;
 
 /// Like [`available`], but returns `None` if the condition can never be met, for example because
 /// the key has the wrong type.
@@ -360,7 +340,7 @@ fn try_available(tables: &mut Tables, target: WaitTarget<'_>) -> Option<usize> {
             let (log, first) = (stream.log(), group.state().last.next());
             let new = first.into_iter().flat_map(|first| log.range(first, EntryId::MAX));
             let idle = claim.into_iter().flat_map(|ms| claimable(log, group, ms, now));
-            Some(new.map(|entry| entry.id).chain(idle).take(ENTRIES_COUNTED_MAX).count())
+            Some(new.map(|entry| entry.id).chain(idle).take(1).count())
         }
     }
 }

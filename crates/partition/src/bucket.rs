@@ -74,6 +74,7 @@ use quorate_cluster::topology::Topology;
 use quorate_consensus::{Envelope, Fetch, Persist, ReplicaId};
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::KeyHasher;
+use quorate_store::waiters::{PendingKeys, RollCall};
 use quorate_txn::protocol::{Ticket, ToPartition};
 use std::sync::Arc;
 
@@ -125,6 +126,9 @@ pub struct Outbox {
     pub members: Vec<ReplicaId>,
     /// Keyspace events, in order within each partition.
     pub events: Vec<KeyEvent>,
+    /// Roll calls for the blocked clients of these nodes, which may include this one. Send them
+    /// after `effects`, and deliver the replies with [`Bucket::on_roll_reply`].
+    pub roll_calls: Vec<(NodeId, RollCall)>,
     /// The reason that the node must stop, if its log cannot be read.
     pub fatal: Option<String>,
 }
@@ -400,6 +404,17 @@ impl<M: StateMachine> Bucket<M> {
         self.partitions.for_each_dirty(|partition| partition.wake(now, &mut out.effects));
     }
 
+    /// Handles a node's reply to a roll call.
+    pub fn on_roll_reply(&mut self, node: NodeId, call: RollCall, pending: &PendingKeys, now: Now) {
+        let partition = self.partitions.get_mut(call.partition).filter(|one| one.is_led_here());
+        let Some(partition) = partition else { return };
+        let timestamp = partition.local.timestamp(now);
+        partition.local.replica.waiters_mut().on_roll_reply(node, call, pending, timestamp);
+        if partition.has_ready_waiters() {
+            self.partitions.mark_dirty(call.partition);
+        }
+    }
+
     /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
     /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {
@@ -421,6 +436,9 @@ impl<M: StateMachine> Bucket<M> {
                 return;
             }
             partition.wake(now, &mut out.effects);
+            if !turn.events.is_empty() {
+                out.events.append(&mut turn.events);
+            }
             partition.take_events(&mut out.events);
             if partition.replica().has_sealed_keys() {
                 self.succession.pass_on(partition, now, out);
@@ -428,14 +446,14 @@ impl<M: StateMachine> Bucket<M> {
             if partition.has_ready() {
                 self.partitions.mark_dirty(id);
             }
-            self.finish(id, &mut turn, out);
+            self.finish(id, &mut turn, now, out);
             self.ready_output = Some(turn);
         }
     }
 
     /// Moves the output of a ready cycle to the outbox, and delivers the results of completed
     /// operations.
-    fn finish(&mut self, id: PartitionId, turn: &mut ReadyOutput, out: &mut Outbox) {
+    fn finish(&mut self, id: PartitionId, turn: &mut ReadyOutput, now: Now, out: &mut Outbox) {
         turn.messages.retain(|message| self.liveness.announcements.is_current(id, message.to));
         turn.snapshot_requests.retain(|order| match order {
             ToSnapshotStore::Send(outgoing, _) => {
@@ -450,17 +468,21 @@ impl<M: StateMachine> Bucket<M> {
         self.parking.deliver(&mut self.partitions, id, turn, out);
         match turn.leadership_change.take() {
             Some(true) => {
-                if let Some(Partition { local, .. }) = self.partitions.touch(id) {
+                if let Some(partition) = self.partitions.touch(id) {
+                    let local = &mut partition.local;
+                    local.replica.waiters_mut().await_clients_of(local.node);
                     for (node, incarnation) in &self.liveness.incarnations {
                         local.record_incarnation(*node, *incarnation);
+                        local.replica.waiters_mut().await_clients_of(*node);
                     }
                     for node in &self.liveness.suspected {
                         local.replica.waiters_mut().suspect(*node, true);
                     }
+                    partition.call_roll(now, &self.liveness, &mut out.roll_calls);
                 }
             }
-            // This replica has dropped its unsent events, and may still acknowledge writes before
-            // the next leader reports the change.
+            // Tracking clients are not sent the keys of this replica's intents any more, and another
+            // node may acknowledge those before the next leader reports the change.
             Some(false) if self.maintenance.events_enabled => {
                 out.events.push(KeyEvent::table_change(TableIndex::default()));
             }
@@ -535,6 +557,10 @@ impl<M: StateMachine> Bucket<M> {
         self.memory.tick(now);
         for partition in self.partitions.active_mut() {
             partition.tick(now, &self.liveness, &mut out.effects);
+            if partition.is_led_here() && !partition.replica().tables().observers.waiters.is_empty()
+            {
+                partition.call_roll(now, &self.liveness, &mut out.roll_calls);
+            }
             partition.local.replica.tables_mut().accesses.track(self.memory.tracked());
             self.maintenance.visit(partition, self.memory.is_full(), now, out);
         }

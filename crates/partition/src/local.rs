@@ -136,6 +136,13 @@ impl<M: StateMachine> LocalReplica<M> {
         (allowance, budget): (usize, &MemoryBudget),
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
+        // A transfer rejects the pop that precedes a client's departure, so the turn must not pass on.
+        if M::changes_wait_queue(op.head.code)
+            && self.kind.pipeline().is_some_and(|log| log.group().is_transferring())
+            && enabled(Rule::TransfersFreezeQueues)
+        {
+            return ExecuteStatus::NotLeader;
+        }
         let reads = M::access(op.head.code) == Access::Read;
         let is_measured = !reads && (budget.is_tight || M::is_heavy(op)) && self.may_abort(op);
         let timestamp = self.timestamp(now);

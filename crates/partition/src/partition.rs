@@ -27,7 +27,7 @@ use quorate_cluster::comparison::ComparisonFindings;
 use quorate_consensus::{Group, SnapshotMeta};
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::KeyHasher;
-use quorate_store::waiters::Waiters;
+use quorate_store::waiters::{RollCall, Waiters};
 use quorate_txn::lock_requests::locks_for_ops;
 use quorate_txn::protocol::{LockRequest, Ticket, ToPartition};
 
@@ -385,8 +385,7 @@ impl<M: StateMachine> Partition<M> {
         };
         let timestamp = cx.local.timestamp(now);
         cx.local.replica.tables_mut().observers.watches.expire(timestamp);
-        let waiters = cx.local.replica.waiters_mut();
-        waiters.tick(timestamp, |table, key| leader.locks.is_locked(table, key));
+        cx.local.replica.waiters_mut().tick(timestamp);
         leader.tick(timestamp, liveness, &mut cx);
     }
 
@@ -401,7 +400,25 @@ impl<M: StateMachine> Partition<M> {
         self.local.replica.tables().observers.waiters.has_work()
     }
 
-    /// Sets whether any client subscribes to keyspace events. Only a leader records them.
+    /// Appends a leader's due roll calls to `calls`. A node that is unreachable cannot reply, so its
+    /// clients are dropped instead.
+    pub(crate) fn call_roll(
+        &mut self,
+        now: Now,
+        liveness: &Liveness,
+        calls: &mut Vec<(NodeId, RollCall)>,
+    ) {
+        let (id, timestamp) = (self.id(), self.local.timestamp(now));
+        let waiters = self.local.replica.waiters_mut();
+        for (node, call) in waiters.take_roll_calls(id, timestamp) {
+            match liveness.unreachable.contains(&node) {
+                true => waiters.forget_node(node),
+                false => calls.push((node, call)),
+            }
+        }
+    }
+
+    /// Sets whether any client subscribes to keyspace events. A leader records them.
     pub(crate) fn set_events_enabled(&mut self, enabled: bool) {
         self.events_enabled = enabled;
         self.local.replica.tables_mut().observers.record_events(enabled && self.leader.is_some());

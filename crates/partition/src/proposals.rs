@@ -12,7 +12,7 @@
 //!
 //! Transaction outcomes that the leader has already acted on are logged as *markers*. No client
 //! waits for markers, so they are prepended to the next entry. They get their own entry when the
-//! partition is idle, or before a leadership transfer.
+//! partition is idle, before a leadership transfer, and if keyspace events wait for them.
 
 use crate::op::{OpOutcome, OpWaiter, Parked};
 use crate::record::{EntryWriter, OutcomeMarker};
@@ -22,7 +22,7 @@ use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::{Op, Replies};
 use quorate_cluster::comparison::Comparison;
 use quorate_consensus::{Group, Output, Position, ReadIndexTicket, ReplicaId};
-use quorate_store::events::KeyEvent;
+use quorate_store::events::{KeyEvent, MISSED};
 use quorate_store::tables::{Savepoint, Tables};
 use quorate_txn::protocol::{Decide, Prepare};
 use std::collections::{BTreeMap, VecDeque};
@@ -168,6 +168,11 @@ pub struct ProposalPipeline {
     /// The number of raft ticks for which `markers` has been waiting.
     marker_ticks: u8,
     in_flight: VecDeque<ProposedEntry>,
+    /// The last entry that this replica has proposed, until it is committed or replaced. Unlike
+    /// `in_flight`, it has no timeout.
+    unresolved: Option<Position>,
+    /// The recipient of a leadership transfer that starts once the open entry is proposed.
+    transferee: Option<ReplicaId>,
     proposed: u64,
     resolved: u64,
     /// Whether this node is the leader and is ready to serve: it has applied all entries of earlier
@@ -211,6 +216,8 @@ impl ProposalPipeline {
             markers: Vec::new(),
             marker_ticks: 0,
             in_flight: VecDeque::new(),
+            unresolved: None,
+            transferee: None,
             proposed: 0,
             resolved: 0,
             leads: false,
@@ -277,6 +284,16 @@ impl ProposalPipeline {
     /// Returns whether no mutations, markers or entries are pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.writer.is_empty() && self.markers.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// Returns whether the next committed entry is one that this replica has proposed as leader.
+    pub(crate) fn has_proposed(&self, committed: Position) -> bool {
+        self.unresolved.is_some_and(|last| last.term == committed.term)
+    }
+
+    /// Returns whether this replica no longer leads, and has yet to learn the fate of its entries.
+    pub(crate) fn awaits_successor(&self) -> bool {
+        !self.leads && self.unresolved.is_some()
     }
 
     /// Requires the open entry to be synced, regardless of the durability level of the partition's
@@ -397,6 +414,11 @@ impl ProposalPipeline {
         self.markers.push(mark);
     }
 
+    /// Makes the next ready cycle propose the queued markers, even without a mutation.
+    pub(crate) fn hasten_markers(&mut self) {
+        self.marker_ticks = MARKER_TICKS_MAX;
+    }
+
     /// Counts one raft tick. Returns whether the queued markers have waited long enough to get
     /// their own entry.
     pub(crate) fn tick_markers(&mut self) -> bool {
@@ -418,6 +440,7 @@ impl ProposalPipeline {
         if let Some(position) = self.group.propose(entry) {
             let (completions, markers) = (Completions::new(), std::mem::take(&mut self.markers));
             self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
+            self.unresolved = Some(position);
         }
     }
 
@@ -447,7 +470,14 @@ impl ProposalPipeline {
 
     /// Starts a leadership transfer and returns whether it began. Queued markers are proposed
     /// first; otherwise the new leader would lock their keys again and have to query the outcomes.
+    ///
+    /// If an entry is open, the transfer begins once that is proposed. Raft would otherwise reject
+    /// the entry, and undo pops whose clients have passed on their turns.
     pub(crate) fn transfer(&mut self, transferee: ReplicaId) -> bool {
+        if self.leads && self.has_open_entry() && !self.group.is_transferring() {
+            self.transferee = Some(transferee);
+            return true;
+        }
         // No timestamp is needed: a commit runs at the timestamp of its prepare, and no client is
         // waiting.
         self.propose_markers(Millis(0), 0);
@@ -508,6 +538,7 @@ impl ProposalPipeline {
         let completions = std::mem::take(&mut self.completions);
         let events = std::mem::take(&mut self.events);
         self.batch = None;
+        let transferee = self.transferee.take();
         let Some(position) = self.leads.then(|| self.group.propose(entry)).flatten() else {
             self.markers.append(&mut markers);
             if enabled(Rule::RejectedEntriesAreUndone) {
@@ -519,18 +550,23 @@ impl ProposalPipeline {
         let executed = tables.eventual().is_none().then_some(self.savepoint);
         let entry = ProposedEntry::new(position, mono, completions, markers);
         self.in_flight.push_back(ProposedEntry { events, executed, ..entry });
+        self.unresolved = Some(position);
+        if let Some(transferee) = transferee {
+            self.group.transfer(transferee);
+        }
         Completions::new()
     }
 
     /// Undoes the writes of all uncommitted entries, because this replica no longer leads. If an
     /// entry commits after all, it is applied as on any follower, and its held replies are still
-    /// correct.
+    /// correct. That records its keyspace events again, except the misses of unlogged reads.
     pub(crate) fn undo(&mut self, tables: &mut Tables) {
         if enabled(Rule::DeposedLeadersUndo) {
             tables.roll_back(Savepoint::default());
-            self.in_flight
-                .iter_mut()
-                .for_each(|entry| (entry.executed, entry.events) = (None, Vec::new()));
+            for entry in &mut self.in_flight {
+                entry.executed = None;
+                entry.events.retain(|held| held.event == MISSED);
+            }
         }
     }
 
@@ -548,6 +584,7 @@ impl ProposalPipeline {
         committed: Position,
         outcomes: &mut Vec<(OpWaiter, OpOutcome)>,
     ) -> Option<ProposedEntry> {
+        self.unresolved.take_if(|last| last.index <= committed.index || last.term < committed.term);
         let mut own = None;
         while let Some(entry) =
             self.in_flight.pop_front_if(|entry| entry.position.index <= committed.index)
@@ -581,6 +618,7 @@ impl ProposalPipeline {
     /// Reports an unknown outcome for the entries up to `index`, which an installed snapshot may or
     /// may not include.
     pub(crate) fn skip_to(&mut self, index: u64, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
+        self.unresolved.take_if(|last| last.index <= index);
         while let Some(entry) = self.in_flight.pop_front_if(|entry| entry.position.index <= index) {
             self.resolved += entry.completions.len() as u64 + entry.rejected;
             entry.fail(OpOutcome::Unknown, outcomes);
@@ -623,7 +661,7 @@ impl ProposalPipeline {
 
     /// Discards the open entry after the loss of leadership, and returns its completions.
     pub(crate) fn step_down(&mut self) -> Completions {
-        self.leads = false;
+        (self.leads, self.transferee) = (false, None);
         self.writer = EntryWriter::new();
         self.markers.clear();
         self.events.clear();

@@ -1,7 +1,8 @@
 //! Key events, which drive Redis keyspace notifications and the invalidation of client-side caches.
 //!
 //! A partition records events only while some client in the cluster subscribes to notifications or
-//! uses `CLIENT TRACKING`, and only its leader publishes them.
+//! uses `CLIENT TRACKING`. The events of a log entry are published by the replica that proposed the
+//! entry, once it is committed. A change of leader therefore neither drops nor repeats them.
 
 use quorate_base::ids::{TableIndex, TxnId};
 use std::fmt::{self, Write};
@@ -339,6 +340,17 @@ impl KeyEventLog {
         if is_announced {
             self.conclude(txn, TxnStage::Committed);
         }
+    }
+
+    /// Takes the keyspace notifications from index `first` on, and leaves events that only
+    /// invalidate caches in their place. An invalidation may be repeated, but must not wait.
+    pub fn take_notifications(&mut self, first: usize) -> Vec<KeyEvent> {
+        let mut notifications = Vec::new();
+        for one in self.events.iter_mut().skip(first).filter(|one| one.event != CHANGED) {
+            notifications.push(KeyEvent { repeats: true, txn: None, ..one.clone() });
+            (one.repeats, one.event) = (!one.changes(), CHANGED);
+        }
+        notifications
     }
 
     /// Returns the number of pending events.

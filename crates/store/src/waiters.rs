@@ -4,23 +4,20 @@
 //! byte string that describes the awaited data and is opaque to this module. Clients with the same
 //! key and want share a queue.
 //!
-//! After a key changes ([`Waiters::touch`]), [`Waiters::serve`] checks how many elements are
-//! available and notifies the next client. That client claims its turn ([`Waiters::take`]) in the
-//! same request that pops. If more elements are available than have been claimed, the following
-//! client is notified immediately. Elements are thus normally handed out in queue order, without
-//! waking every client. If the same data satisfies everyone ([`ALL`], as for stream readers), all
-//! clients are notified.
+//! After a key changes ([`Waiters::touch`]), [`Waiters::serve`] notifies the first client of each
+//! queue whose data is available. That client has the *turn*. It pops and leaves the queue in one
+//! request, and the turn passes on. If the same data satisfies everyone ([`ALL`], as for stream
+//! readers), all clients are notified.
 //!
 //! ```text
-//!  wait ──▶ waiting ── serve ──▶ notified ── take ──▶ claiming ── leave ──▶
-//!              ▲                    │ 1 s timeout        │ 10 s timeout
-//!              └──── wait again ────┴────────────────────┴─▶ dropped
+//!  wait ──▶ waiting ── serve ──▶ notified ── leave ──▶
+//!              ▲                    │ 1 s has passed, and its node reports the turn as unused
+//!              └──── wait again ────┴─▶ dropped
 //! ```
 //!
-//! The leader assigns each client a *place*, which is its position in the queue order. A client
-//! keeps its place when it finds nothing and waits again, and when it registers with a new leader.
-//! A notified client that does not respond is dropped after a timeout, so it cannot stall the
-//! queue. If it is still alive, it registers again.
+//! The leader assigns each client a [`Place`] in the queue order. A client keeps its place when it
+//! finds nothing and waits again, and when it registers with a new leader. A [roll call](RollCall)
+//! shows the leader when all clients have done so, and whether a notified client has gone.
 //!
 //! A client that joins the queue of a non-empty key without getting the turn is *behind*
 //! ([`Waiters::note_behind`]). In `BLPOP a b`, it must not pop from `b` while `a` has elements, so
@@ -33,36 +30,43 @@
 //!
 //! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
 
-use quorate_base::ids::{Millis, NodeId, TableIndex};
+mod roll_call;
+
+pub use self::roll_call::{PendingKeys, RollCall};
+
+use self::roll_call::Roll;
+use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, Term};
+use quorate_base::rules::{Rule, enabled};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The time in milliseconds for a notified client to claim its turn. It is much longer than a round
-/// trip between nodes.
-pub(crate) const NOTIFY_TIMEOUT_MS: u64 = 1_000;
+/// The time in milliseconds after which the leader asks a notified client's node whether the client
+/// still needs its turn.
+const TURN_CHECK_MS: u64 = 1_000;
 
-/// The time in milliseconds for a client to finish its turn. It is longer, because the pop may wait
-/// for a lock.
-pub(crate) const CLAIM_TIMEOUT_MS: u64 = 10_000;
-const _: () = assert!(NOTIFY_TIMEOUT_MS < CLAIM_TIMEOUT_MS);
+/// The time in milliseconds without a yielded turn after which a series of yields has ended.
+const YIELDS_RESET_MS: u64 = 10_000;
 
 /// The maximum number of consecutive yielded turns for which a queue still notifies one client at a
 /// time. Each further yield adds one client to those notified at once.
 const ORDERED_YIELDS_MAX: usize = 2;
-
-/// The grace period in milliseconds during which a new leader sends no notifications, so that the
-/// previous leader's clients can re-register at their places. It is long compared with network
-/// latency and short compared with an election.
-pub(crate) const GRACE_PERIOD_MS: u64 = 200;
 
 /// The element count that `serve` treats as enough for every client in a queue, as for stream
 /// readers. All of them are then notified at once.
 pub const ALL: usize = usize::MAX;
 
 /// The estimated memory per waiter in bytes, including its share of the map's nodes.
-const WAITER_BYTES: usize = 64;
+const WAITER_BYTES: usize = 80;
+
+/// A client's position in the order of a queue. Lower places are served first, and 0 stands for
+/// none.
+///
+/// From the highest bits down, a place has the partition's id (32 bits), the leader's term (40) and
+/// a counter (56). A split or merge creates partitions with higher ids, so a new client is behind
+/// the clients of all earlier leaders, whatever their clocks showed.
+pub type Place = u128;
 
 /// The identity of a client that is blocked on a key, which the leader uses to address
 /// notifications.
@@ -107,9 +111,8 @@ pub struct WaitTarget<'a> {
     pub key: &'a [u8],
     /// The awaited data, in an encoding that the command layer defines.
     pub want: &'a [u8],
-    /// The client's position in the queue order, where lower places are served first. This or an
-    /// earlier leader assigned it. It is 0 if none has been assigned.
-    pub place: u64,
+    /// The client's place, which this or an earlier leader has assigned.
+    pub place: Place,
 }
 
 /// The blocked clients of one partition.
@@ -122,30 +125,29 @@ pub struct Waiters {
     /// The counter for new places in the queue order. Each call to `wait` raises it, so a new
     /// client is queued behind all earlier ones.
     last: u64,
+    /// The partition and the term in the places that this leader assigns.
+    first_place: Place,
     /// The keys that the next [`Waiters::serve`] must check.
     dirty: Vec<(TableIndex, u64)>,
     /// The notifications that have not been sent yet.
     notifications: Vec<Waiter>,
-    /// The deadlines for notified clients to claim their turn. The next field has the deadlines for
-    /// finishing a turn.
-    notify_deadlines: VecDeque<Deadline>,
-    claim_deadlines: VecDeque<Deadline>,
+    /// The times at which to check the turns of notified clients, in order.
+    deadlines: VecDeque<Deadline>,
+    /// The turns whose deadline has passed. The reply to the next roll call decides on them.
+    overdue: Vec<Deadline>,
     /// The nodes that are suspected to have failed. Their clients are skipped.
     suspected_nodes: BTreeSet<NodeId>,
-    /// The end of a new leader's grace period.
-    grace_until: Option<Millis>,
-    /// The keys that changed during the grace period and must be checked after it.
-    dirty_during_grace: Vec<(TableIndex, u64)>,
+    roll: Roll,
 }
 
-/// The timeout for a notified or claiming waiter, which is dropped from its queue when the timeout
-/// passes. It applies only if the waiter's state still has the same `until`.
+/// The time at which the leader checks a notified waiter. It applies only if the waiter's state
+/// still has the same `until`.
 #[derive(Clone, Debug)]
 struct Deadline {
     until: Millis,
     at: (TableIndex, u64),
     queue: Arc<[u8]>,
-    one: (u64, Waiter),
+    one: (Place, Waiter),
 }
 
 /// The queues for the keys with one hash, indexed by queue name. There can be 100,000 of them if
@@ -172,12 +174,9 @@ enum DirtyQueues {
 struct WaitQueue {
     /// The length of the key at the start of the queue's name. The want follows it.
     key: usize,
-    order: BTreeMap<(u64, Waiter), WaiterState>,
+    order: BTreeMap<(Place, Waiter), WaiterState>,
     /// The clients to notify if the key becomes empty before their turn.
-    behind: BTreeSet<(u64, Waiter)>,
-    /// The number of elements claimed by the clients that have the turn. No further client is
-    /// notified unless more are available.
-    taken: usize,
+    behind: BTreeSet<(Place, Waiter)>,
     /// The number of turns that clients have yielded in a row, and the time at which this count
     /// resets to zero.
     yields: (usize, Millis),
@@ -186,49 +185,25 @@ struct WaitQueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaiterState {
     Waiting,
-    /// The client has been notified, and must claim its turn by this deadline.
+    /// The client has the turn, which the leader checks at this time.
     Notified(Millis),
-    /// The client may pop at most this many elements, and must leave by this deadline.
-    Claiming(u32, Millis),
-}
-
-impl WaiterState {
-    fn ends(self, until: Millis) -> bool {
-        match self {
-            WaiterState::Waiting => false,
-            WaiterState::Notified(end) | WaiterState::Claiming(_, end) => end == until,
-        }
-    }
 }
 
 impl WaitQueue {
     /// Returns the number of turns that clients have yielded in a row, or 0 if the last yield was
-    /// at least `CLAIM_TIMEOUT_MS` ago.
+    /// at least `YIELDS_RESET_MS` ago.
     fn recent_yields(&self, now: Millis) -> usize {
         if now < self.yields.1 { self.yields.0 } else { 0 }
     }
 
-    /// Updates `taken` when a waiter's state changes from `was` to `is`.
-    fn recount(&mut self, was: Option<WaiterState>, is: Option<WaiterState>) {
-        if let Some(WaiterState::Claiming(elements, _)) = was {
-            self.taken -= elements as usize;
-        }
-        if let Some(WaiterState::Claiming(elements, _)) = is {
-            self.taken += elements as usize;
-        }
+    fn set(&mut self, at: (Place, Waiter), state: WaiterState) {
+        self.behind.remove(&at);
+        self.order.insert(at, state);
     }
 
-    fn set(&mut self, at: (u64, Waiter), state: WaiterState) {
+    fn remove(&mut self, at: (Place, Waiter)) -> bool {
         self.behind.remove(&at);
-        let was = self.order.insert(at, state);
-        self.recount(was, Some(state));
-    }
-
-    fn remove(&mut self, at: (u64, Waiter)) -> bool {
-        self.behind.remove(&at);
-        let was = self.order.remove(&at);
-        self.recount(was, None);
-        was.is_some()
+        self.order.remove(&at).is_some()
     }
 }
 
@@ -246,17 +221,18 @@ impl WaitTarget<'_> {
 }
 
 impl Waiters {
-    /// Creates the state for a new leader. It sends no notifications for [`GRACE_PERIOD_MS`],
-    /// because otherwise the first client to re-register would be served before clients that have
-    /// waited longer.
-    pub fn of_new_leader(now: Millis) -> Waiters {
-        let until = Millis(now.0.saturating_add(GRACE_PERIOD_MS));
-        Waiters { grace_until: Some(until), ..Waiters::default() }
+    /// Creates the state for the leader of a partition in `term`.
+    pub fn of_new_leader(partition: PartitionId, term: Term) -> Waiters {
+        let first_place = Place::from(partition.0) << 96 | Place::from(term.0) << 56;
+        Waiters { first_place, roll: Roll::new(term), ..Waiters::default() }
     }
 
-    /// Returns whether the grace period is still running. See [`Waiters::of_new_leader`].
-    fn in_grace_period(&self, now: Millis) -> bool {
-        self.grace_until.is_some_and(|until| now < until)
+    /// Makes a new leader wait until a node's clients have rejoined their queues. Otherwise the
+    /// first client to rejoin would be served before clients that have waited longer.
+    pub fn await_clients_of(&mut self, node: NodeId) {
+        if enabled(Rule::NewLeadersCallTheRoll) {
+            self.roll.call(node, PendingKeys::All);
+        }
     }
 
     /// Returns whether no client is waiting.
@@ -277,15 +253,16 @@ impl Waiters {
 
     /// Queues a client, at its existing place if it has one. Returns the place, or `None` if the
     /// node has no memory for it.
-    pub fn wait(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) -> Option<u64> {
+    pub fn wait(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) -> Option<Place> {
         if quorate_base::meter::is_critical() {
             return None;
         }
-        // New places must come after those of earlier leaders. A new leader's first timestamps may
-        // lag behind the previous leader's, so count from the end of the grace period.
-        let since = self.grace_until.map_or(now, |until| until.max(now));
-        self.last = self.last.saturating_add(1).max(since.0 << 20);
-        let place = if target.place == 0 { self.last } else { target.place };
+        // An in-memory partition has no new term after a restart, so only the time orders its places.
+        self.last = self.last.saturating_add(1).max(now.0 << 12);
+        let place = match target.place {
+            0 => self.first_place.saturating_add(self.last.into()),
+            place => place,
+        };
         let at = (target.table, target.hash);
         let awaited = self.keys.entry(at).or_default();
         let name = target.queue();
@@ -298,7 +275,6 @@ impl Waiters {
             key: target.key.len(),
             order: BTreeMap::new(),
             behind: BTreeSet::new(),
-            taken: 0,
             yields: (0, Millis(0)),
         });
         let before = queue.order.len();
@@ -315,23 +291,6 @@ impl Waiters {
         if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&target.queue()[..]))
         {
             queue.behind.insert((target.place, waiter));
-        }
-    }
-
-    /// Claims the turn for a notified client, which pops at most `elements` elements immediately
-    /// afterwards.
-    pub fn take(&mut self, waiter: Waiter, target: WaitTarget<'_>, elements: u32, now: Millis) {
-        let at = (target.table, target.hash);
-        let Some(awaited) = self.keys.get_mut(&at) else { return };
-        let Some(name) = awaited.name(&target) else { return };
-        let one = (target.place, waiter);
-        if let Some(queue) = awaited.queues.get_mut(&name)
-            && queue.order.contains_key(&one)
-        {
-            let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
-            queue.set(one, WaiterState::Claiming(elements, until));
-            self.claim_deadlines.push_back(Deadline { until, at, queue: name.clone(), one });
-            self.mark_queue_dirty(at, &name);
         }
     }
 
@@ -360,15 +319,14 @@ impl Waiters {
         let Some(queue) = self.queue_of_notified(waiter, target) else {
             return self.leave(waiter, target);
         };
-        let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
+        let until = Millis(now.0.saturating_add(YIELDS_RESET_MS));
         queue.yields = (queue.recent_yields(now) + 1, until);
         // A waiting client does not end the series of yields when it leaves.
         queue.set((target.place, waiter), WaiterState::Waiting);
         self.leave(waiter, target);
     }
 
-    /// Returns the queue for `target` if the client has been notified or has claimed its turn
-    /// there, and `None` otherwise.
+    /// Returns the queue for `target` if the client has the turn there.
     fn queue_of_notified(
         &mut self,
         waiter: Waiter,
@@ -380,7 +338,7 @@ impl Waiters {
     }
 
     /// Removes a waiter, and removes its queue if that becomes empty.
-    fn remove(&mut self, at: (TableIndex, u64), name: &Arc<[u8]>, one: (u64, Waiter)) {
+    fn remove(&mut self, at: (TableIndex, u64), name: &Arc<[u8]>, one: (Place, Waiter)) {
         let Some(awaited) = self.keys.get_mut(&at) else { return };
         let Some(queue) = awaited.queues.get_mut(name) else { return };
         if !queue.remove(one) {
@@ -441,11 +399,7 @@ impl Waiters {
     /// Checks the marked queues and queues notifications for the next clients. `available` returns
     /// the number of elements that satisfy a want, or [`ALL`].
     pub fn serve(&mut self, now: Millis, mut available: impl FnMut(WaitTarget<'_>) -> usize) {
-        if self.in_grace_period(now) {
-            self.dirty_during_grace.append(&mut self.dirty);
-            return;
-        }
-        let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+        let until = Millis(now.0.saturating_add(TURN_CHECK_MS));
         while let Some(at) = self.dirty.pop() {
             let Some(awaited) = self.keys.get_mut(&at) else { continue };
             let AwaitedKeys { queues, dirty } = awaited;
@@ -456,11 +410,12 @@ impl Waiters {
                 let available = available(WaitTarget { table, hash, key, want, place: 0 });
                 if available == 0 {
                     let drained =
-                        |(_, one): (u64, Waiter)| Waiter { key: one.key | DRAINED, ..one };
+                        |(_, one): (Place, Waiter)| Waiter { key: one.key | DRAINED, ..one };
                     self.notifications
                         .extend(std::mem::take(&mut queue.behind).into_iter().map(drained));
+                    return;
                 }
-                if available != ALL && queue.taken >= available {
+                if available != ALL && self.roll.holds(at, &self.suspected_nodes) {
                     return;
                 }
                 let mut turns = queue.recent_yields(now).saturating_sub(ORDERED_YIELDS_MAX) + 1;
@@ -472,12 +427,7 @@ impl Waiters {
                         *state = WaiterState::Notified(until);
                         queue.behind.remove(&one);
                         self.notifications.push(one.1);
-                        self.notify_deadlines.push_back(Deadline {
-                            until,
-                            at,
-                            queue: name.clone(),
-                            one,
-                        });
+                        self.deadlines.push_back(Deadline { until, at, queue: name.clone(), one });
                     }
                     if available != ALL && matches!(state, WaiterState::Notified(_)) {
                         turns -= 1;
@@ -514,43 +464,80 @@ impl Waiters {
         self.notifications.len() < before
     }
 
-    /// Ends the grace period when it is due, and drops the clients that missed their deadline. Call
-    /// this periodically.
-    ///
-    /// A notified client keeps its turn while `is_locked` is true for the key, because its own
-    /// transaction probably holds the lock. The next client's pop would wait behind that lock, and
-    /// would still run if that client disconnected meanwhile.
-    pub fn tick(&mut self, now: Millis, is_locked: impl Fn(TableIndex, &[u8]) -> bool) {
-        if !self.in_grace_period(now) {
-            self.grace_until = None;
-            self.dirty.append(&mut self.dirty_during_grace);
-        }
-        let is_due = |next: &mut Deadline| next.until <= now;
-        while let Some(Deadline { until, at, queue, one }) = self
-            .notify_deadlines
-            .pop_front_if(is_due)
-            .or_else(|| self.claim_deadlines.pop_front_if(is_due))
-        {
-            let known = self.keys.get_mut(&at).and_then(|awaited| awaited.queues.get_mut(&queue));
-            let Some(known) = known else { continue };
-            match known.order.get(&one).filter(|state| state.ends(until)) {
-                Some(WaiterState::Notified(_)) if is_locked(at.0, &queue[..known.key]) => {
-                    let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
-                    known.set(one, WaiterState::Notified(until));
-                    self.notify_deadlines.push_back(Deadline { until, at, queue, one });
-                }
-                Some(_) => self.remove(at, &queue, one),
-                None => {}
+    /// Schedules a roll call for the node of each client that has had its turn for a second. Call
+    /// this periodically, and then [`Waiters::take_roll_calls`].
+    pub fn tick(&mut self, now: Millis) {
+        while let Some(deadline) = self.deadlines.pop_front_if(|next| next.until <= now) {
+            let node = deadline.one.1.node;
+            if self.queue_with_turn(&deadline).is_none() {
+                continue;
+            }
+            if !enabled(Rule::TurnsOutlastDelays) {
+                self.remove(deadline.at, &deadline.queue, deadline.one);
+            } else if self.roll.awaits_reply(node) {
+                // That call may have preceded the notification, so its reply proves nothing.
+                self.extend_turn(deadline, now);
+            } else {
+                self.roll.call(node, PendingKeys::NONE);
+                self.overdue.push(deadline);
             }
         }
+    }
+
+    /// Returns the queue of a deadline's client, if the client still has that turn.
+    fn queue_with_turn(&mut self, deadline: &Deadline) -> Option<&mut WaitQueue> {
+        let queue = self.keys.get_mut(&deadline.at)?.queues.get_mut(&deadline.queue)?;
+        (*queue.order.get(&deadline.one)? == WaiterState::Notified(deadline.until)).then_some(queue)
+    }
+
+    fn extend_turn(&mut self, deadline: Deadline, now: Millis) {
+        let until = Millis(now.0.saturating_add(TURN_CHECK_MS));
+        if let Some(queue) = self.queue_with_turn(&deadline) {
+            queue.set(deadline.one, WaiterState::Notified(until));
+            self.deadlines.push_back(Deadline { until, ..deadline });
+        }
+    }
+
+    /// Returns the roll calls that are due, each with its recipient. They must not overtake the
+    /// notifications that were taken earlier.
+    pub fn take_roll_calls(&mut self, id: PartitionId, now: Millis) -> Vec<(NodeId, RollCall)> {
+        self.roll.take_calls(id, &self.suspected_nodes, now)
+    }
+
+    /// Handles a node's reply to a roll call. On the keys that are not `pending`, the queues no
+    /// longer wait for the node, and its overdue clients lose their turns.
+    pub fn on_roll_reply(
+        &mut self,
+        node: NodeId,
+        call: RollCall,
+        pending: &PendingKeys,
+        now: Millis,
+    ) {
+        if !self.roll.on_reply(node, call, pending) {
+            return;
+        }
+        let overdue: Vec<_> = self.overdue.extract_if(.., |turn| turn.one.1.node == node).collect();
+        for deadline in overdue {
+            if pending.contains(deadline.at) {
+                self.extend_turn(deadline, now);
+            } else if self.queue_with_turn(&deadline).is_some() {
+                self.remove(deadline.at, &deadline.queue, deadline.one);
+            }
+        }
+        self.mark_all_dirty();
+    }
+
+    fn mark_all_dirty(&mut self) {
+        let all: Vec<_> = self.keys.keys().copied().collect();
+        all.into_iter().for_each(|at| self.mark_dirty(at));
     }
 
     /// Drops the clients of an unreachable node. They register again when the node reconnects.
     pub fn forget_node(&mut self, node: NodeId) {
         self.suspected_nodes.remove(&node);
-        if self.count == 0 {
-            return;
-        }
+        self.roll.forget(node);
+        self.overdue.retain(|turn| turn.one.1.node != node);
+        self.mark_all_dirty();
         let mut gone = Vec::new();
         for (at, awaited) in &self.keys {
             for (name, queue) in &awaited.queues {
@@ -574,8 +561,7 @@ impl Waiters {
             });
             notified.for_each(|(_, state)| *state = WaiterState::Waiting);
         }
-        let all: Vec<_> = self.keys.keys().copied().collect();
-        all.into_iter().for_each(|at| self.mark_dirty(at));
+        self.mark_all_dirty();
     }
 }
 

@@ -41,7 +41,7 @@ use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::eviction::MemoryReport;
-use quorate_store::waiters::Waiter;
+use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use serde::{Deserialize, Serialize};
 
@@ -204,6 +204,11 @@ pub enum Packet {
     Inquiry(u64),
     /// Whether the sender has given the receiver up.
     Absences(AbsenceReport),
+    /// Requests the keys for which the sender, a leader, must wait for the receiver's blocked
+    /// clients.
+    RollCall(RollCall),
+    /// The reply to a `RollCall`, for all worker threads of the sender.
+    RollReply(RollCall, PendingKeys),
 }
 
 /// A node's request to be listed in the cluster map.
@@ -475,6 +480,10 @@ impl Packet {
             Packet::Transfer(transfer) => extent.partition(transfer.partition()),
             Packet::Replicas(replicas) => extent.partitions(replicas.iter().map(|one| &one.partition)),
             Packet::Digest(id, _) => extent.partition(*id),
+            Packet::RollCall(call) | Packet::RollReply(call, _) => {
+                extent.partition(call.partition)?;
+                PacketBounds::term(call.term)
+            }
             Packet::Verified(ids) => extent.partitions(ids),
             Packet::Wake(waiters) => waiters.iter().try_for_each(|waiter| extent.node(waiter.node)),
             Packet::Published { bytes, .. } => {

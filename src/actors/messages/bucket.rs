@@ -31,7 +31,7 @@ use quorate_partition::replica::{Inheritance, Replica};
 use quorate_partition::snapshots::FromSnapshotStore;
 use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
-use quorate_store::waiters::Waiter;
+use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use quorate_txn::protocol::{Ticket, ToPartition};
 use quorate_wal::{Records, Snapshot};
 use smallvec::SmallVec;
@@ -41,12 +41,12 @@ use tokio::sync::{mpsc, oneshot};
 address! {
     /// The address of a Bucket.
     BucketAddress:
-    AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
+    AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, CallRoll, Connect,
     ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RecordHostAction, RemoteMemory,
-    ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RunHttpCommand, SetMap, SetMetrics,
+    ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RollReply, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
 
@@ -305,6 +305,23 @@ pub struct BucketQuery(pub WorkerRequest);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wake(pub Vec<Waiter>);
+
+/// A leader's roll call of this thread's blocked clients.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct CallRoll {
+    /// The leader's node.
+    pub leader: NodeId,
+    /// The call.
+    pub call: RollCall,
+    /// The recipient of this thread's pending keys.
+    pub reply: oneshot::Sender<PendingKeys>,
+}
+
+/// A node's reply to a roll call of one of this Bucket's partitions.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct RollReply(pub NodeId, pub RollCall, pub PendingKeys);
 
 /// Flushes this thread's pending pub/sub messages and subscription updates.
 #[derive(Message)]

@@ -128,6 +128,16 @@ impl Peer {
                     self.dispatch.to_client(router, waiter);
                 }
             }
+            Packet::RollCall(call) => {
+                let (pending, peer) = (router.call_roll(self.other, call), ctx.address());
+                actix_rt::spawn(async move {
+                    peer.do_send(SendPacket(Packet::RollReply(call, pending.await)));
+                });
+            }
+            Packet::RollReply(call, pending) => {
+                let reply = bucket::RollReply(self.other, call, pending);
+                router.buckets[router.bucket_of(call.partition)].do_send(reply);
+            }
             Packet::Leads(partition, node, term) => {
                 router.record_reported_leader(partition, node, term)
             }

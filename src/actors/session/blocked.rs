@@ -15,12 +15,12 @@ use crate::actors::messages::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{ClientEntry, LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{PartitionId, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
 use quorate_cluster::presence::Period;
-use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
+use quorate_commands::blocked::{BlockedCall, Pop, QueuedKey, is_failure, is_nil};
 use quorate_commands::is_replaced;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::WRITE;
@@ -35,7 +35,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
-/// than the second for which a leader waits for an unresponsive client.
+/// than a leader needs to skip the clients of an unresponsive node.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
@@ -129,7 +129,7 @@ impl Session {
     }
 
     /// Removes the client from the leaders' queues, and returns the pending replies to the large
-    /// requests. If a request is lost, the leader drops the client after a timeout.
+    /// requests. If a request is lost, the leader drops the client after a roll call.
     fn leave_queues(&self, call: &mut BlockedCall) -> Vec<impl Future + use<>> {
         let sent = call
             .leave()
@@ -179,6 +179,7 @@ impl Session {
                 return Ok(self.timeout_reply());
             }
             if call.is_due() && !wait.is_paused && wait.pause.is_none() {
+                self.entry.waker.set_queued(wait.queued_keys(call));
                 match self.take_turn(call, &mut wait).await? {
                     Some(reply) => return Ok(reply),
                     None => continue,
@@ -190,6 +191,7 @@ impl Session {
             if wait.pause.is_none() && !wait.is_paused {
                 wait.join_queues(call, &self.worker);
             }
+            self.entry.waker.set_queued(wait.queued_keys(call));
             let event = poll_fn(|context| self.poll_event(&mut wait, context)).await?;
             self.executor.renew_period();
             match event {
@@ -300,13 +302,13 @@ impl Session {
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, state.client.resp3);
         match call.pop(&place(&state.client, worker)) {
-            Pop::One(partition, batch, at) => {
+            Pop::One(partition, batch) => {
                 let limit = if reads { ReplyLimit::Each } else { ReplyLimit::None };
                 let count = batch.len();
                 executor.is_partial = true;
-                let replies = executor.execute(partition, (batch, at), limit, budget).await?;
+                let replies = executor.execute(partition, batch, limit, budget).await?;
                 executor.is_partial = false;
-                let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
+                let (out, has_left) = BlockedCall::parse_replies(&replies, count);
                 return Ok((out, has_left.then_some(partition)));
             }
             Pop::Transaction(work, layout) => {
@@ -398,6 +400,10 @@ impl Wait {
     /// Joins the queues of the leaders that do not have the client yet.
     fn join_queues(&mut self, call: &mut BlockedCall, worker: &Rc<WorkerState>) {
         for (partition, batch) in call.join_requests() {
+            if !self.is_same_leader(partition, worker) {
+                // The new entry in `leaders` would hide that the partition's other keys must rejoin.
+                call.on_queues_lost(|other| other == partition);
+            }
             self.leaders.retain(|(known, _)| *known != partition);
             self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
             let joined = execute_on_leader(worker, partition, batch, RetryBudget::default());
@@ -406,6 +412,15 @@ impl Wait {
                 self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));
             }
         }
+    }
+
+    /// Returns the keys for which later clients must wait for this one, each with the term of the
+    /// leader that the client has joined. A paused client has none.
+    fn queued_keys(&self, call: &BlockedCall) -> impl Iterator<Item = (QueuedKey, Term)> {
+        call.queued_keys().filter(|_| !self.is_paused).map(|key| {
+            let joined = self.leaders.iter().find(|(id, _)| Some(*id) == key.joined);
+            (key, joined.map_or(Term(0), |(_, tenure)| tenure.term))
+        })
     }
 
     /// Returns whether the partition's leader is still the one whose queues the client joined.

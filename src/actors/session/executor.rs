@@ -365,11 +365,11 @@ impl Executor {
     }
 
     /// Executes a batch on a partition's leader, without recording statistics. Resends the batch
-    /// while the read at index `at` waits for room for its reply.
+    /// while its first operation, a read, waits for room for its reply.
     pub(super) async fn execute(
         &mut self,
         partition: PartitionId,
-        (mut batch, at): (Batch, usize),
+        mut batch: Batch,
         limit: ReplyLimit,
         budget: &mut RetryBudget,
     ) -> io::Result<Replies> {
@@ -391,7 +391,7 @@ impl Executor {
             }
             // A blocked client replans a longer batch that has stopped for a reason other than
             // size.
-            if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
+            if replies.result(0) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
                 return Ok(replies);
             }
             allowance = Box::pin(self.admit(replies.needed)).await?;

@@ -240,7 +240,7 @@ async fn execute_within_budgets(
         false => None,
     };
     let budget = &mut RetryBudget::default();
-    let replies = executor.execute(partition, (batch, 0), ReplyLimit::Each, budget).await.ok()?;
+    let replies = executor.execute(partition, batch, ReplyLimit::Each, budget).await.ok()?;
     Some((replies.bytes, executor.share))
 }
 

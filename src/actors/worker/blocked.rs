@@ -1,10 +1,13 @@
-//! Wake-ups for blocked clients, and detection of the leader changes that affect them.
+//! Wake-ups for blocked clients, detection of the leader changes that affect them, and replies to
+//! the leaders' [roll calls](RollCall).
 
 use super::clients::Clients;
 use super::waker::{BlockedWaker, WakeReason};
 use crate::actors::router::Router;
-use quorate_base::ids::{NodeId, PartitionId, Term};
-use quorate_store::waiters::Waiter;
+use quorate_base::ids::{NodeId, PartitionId, Slot, Term};
+use quorate_cluster::slots::SlotMap;
+use quorate_store::tables::slot_in;
+use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,7 +18,8 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderTenure {
     leader: NodeId,
-    term: Term,
+    /// The leader's term.
+    pub term: Term,
     link: u64,
 }
 
@@ -76,6 +80,28 @@ impl BlockedClients {
         if let Some(entry) = self.clients.get(waiter.client) {
             entry.waker.give_turn(waiter);
         }
+    }
+
+    /// Returns the keys for which a leader must wait for this thread's clients.
+    pub fn pending_keys(&self, leader: NodeId, call: RollCall, slot_map: &SlotMap) -> PendingKeys {
+        self.check_leaders();
+        let known = self.router.topology.leader_and_term(call.partition);
+        if known.is_some_and(|(node, term)| node != leader && term > call.term) {
+            // The clients join the caller's successor instead, so the caller must not serve any.
+            return PendingKeys::All;
+        }
+        // Until this node routes to the child of a split or merge, any key may belong to it.
+        let is_routed = !slot_map.is_replaced(call.partition);
+        let mut pending = PendingKeys::NONE;
+        self.clients.for_each(|entry| {
+            entry.waker.visit_pending(call, |key| {
+                let slot = Slot(slot_in(key.hash));
+                if !is_routed || slot_map.partition_of(key.table, slot) == call.partition {
+                    pending.insert((key.table, key.hash));
+                }
+            });
+        });
+        pending
     }
 
     /// Releases a blocked client. Returns whether the client was blocked.

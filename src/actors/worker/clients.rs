@@ -220,7 +220,7 @@ impl Clients {
     }
 
     /// Calls `visit` for each client, in order of id.
-    pub(super) fn for_each(&self, visit: impl Fn(&ClientEntry)) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&ClientEntry)) {
         self.entries.borrow().values().for_each(|entry| visit(entry));
     }
 

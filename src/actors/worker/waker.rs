@@ -1,6 +1,8 @@
 //! The wake-ups of one blocked client.
 
-use quorate_store::waiters::Waiter;
+use quorate_base::ids::Term;
+use quorate_commands::blocked::QueuedKey;
+use quorate_store::waiters::{RollCall, Waiter};
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Poll, Waker};
 
@@ -13,6 +15,8 @@ pub struct BlockedWaker {
     is_set: Cell<bool>,
     reasons: RefCell<Vec<WakeReason>>,
     waker: RefCell<Option<Waker>>,
+    /// The keys in whose queues the client has a place, each with the term in which it has joined.
+    queued: RefCell<Vec<(QueuedKey, Term)>>,
 }
 
 /// The reason why a blocked client is woken.
@@ -41,6 +45,29 @@ impl BlockedWaker {
     /// Disarms the waker when the command has finished.
     pub fn unset(&self) {
         self.is_set.set(false);
+        self.queued.take();
+    }
+
+    /// Records the client's places, so that its thread can answer a roll call while the Session
+    /// waits for a leader.
+    pub fn set_queued(&self, keys: impl Iterator<Item = (QueuedKey, Term)>) {
+        let mut queued = self.queued.borrow_mut();
+        queued.clear();
+        queued.extend(keys);
+    }
+
+    /// Calls `visit` with each key for which the client has yet to join the leader that has sent
+    /// `call`, or is about to use a turn.
+    pub(super) fn visit_pending(&self, call: RollCall, mut visit: impl FnMut(&QueuedKey)) {
+        let queued = self.queued.borrow();
+        // A Session that has not seen its wake-up yet uses it next, unless it is in an attempt.
+        let is_waking = self.reasons.borrow().iter().any(|one| matches!(one, WakeReason::Turn(_)))
+            && !queued.iter().any(|(key, _)| key.is_due);
+        for (key, term) in queued.iter() {
+            if key.joined != Some(call.partition) || *term < call.term || key.is_due || is_waking {
+                visit(key);
+            }
+        }
     }
 
     /// Returns whether a command is blocked.

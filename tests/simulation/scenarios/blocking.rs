@@ -65,8 +65,6 @@ fn client_blocks_on_lists_of_several_nodes() {
 fn timeout_returns_nil_only_for_an_empty_list() {
     Setup::new().run(|cluster| {
         let (keys, mut client) = (cluster.keys_everywhere("late"), cluster.connect(1));
-        // A new leader serves no blocking command for 200 ms.
-        cluster.advance(ms(200));
         for key in &keys {
             let sent = cluster.now();
             assert_eq!(client.call(&format!("BLPOP {key} 0.1")), "nil");
@@ -254,7 +252,6 @@ fn every_element_is_popped_once_by_many_workers() {
 #[test]
 fn waiting_for_the_last_entry_returns_only_that_entry() {
     Setup::new().run(|cluster| {
-        cluster.advance(ms(200));
         let mut reader = block(cluster, 2, "XREAD BLOCK 0 STREAMS jobs +");
         cluster.connect(1).exec(&["XADD jobs 1-1 f v", "XADD jobs 2-2 f v"]);
         assert_eq!(reader.reply(), r#"[["jobs" [["2-2" ["f" "v"]]]]]"#);
@@ -266,7 +263,6 @@ fn waiting_consumer_is_visible_and_claims_an_entry_once_it_is_idle() {
     Setup::new().run(|cluster| {
         let mut client = cluster.connect(1);
         assert_eq!(client.call("XGROUP CREATE jobs g $ MKSTREAM"), "OK");
-        cluster.advance(ms(200));
         let mut reader = block(cluster, 2, "XREAD BLOCK 0 STREAMS jobs +");
         let mut ann = block(cluster, 2, "XREADGROUP GROUP g ann BLOCK 0 STREAMS jobs >");
         // A consumer is recorded after it has waited for 100 ms.

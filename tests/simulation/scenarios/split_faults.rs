@@ -19,7 +19,7 @@ use quorate_wal::faulty::mounted::MountedDisk;
 pub(super) const POINTS: [Point; 3] = [Point::Sealing, Point::SealEnded, Point::Inheriting];
 
 /// Starts splitting the only partition of table 0, or merging all of them.
-fn begin(cluster: &Cluster) {
+pub(super) fn begin(cluster: &Cluster) {
     let edit = match &partitions(cluster)[..] {
         [only] => MapEdit::Split(*only, None),
         all => MapEdit::Merge(all.to_vec()),

@@ -1,16 +1,11 @@
 //! Blocked clients whose wake-ups cross nodes, arrive late or come from a new leader.
 
 use crate::scripted::{Rule, Setup, ms, seconds};
-use std::time::Duration;
-
-/// The time for which a new leader serves no blocking command, so that clients can rejoin in order.
-const REJOIN_TIME: Duration = ms(200);
 
 #[test]
 fn blocked_client_is_woken_by_a_remote_leader_and_by_its_successor() {
     let setup = Setup::new().detects(Rule::WakeUpsCrossNodes);
     setup.detects(Rule::BlockedClientsFollowLeaders).run(|cluster| {
-        cluster.advance(REJOIN_TIME);
         let key = cluster.key_on(1, "jobs");
         let mut worker = cluster.connect(2);
         for is_leader_killed in [false, true] {
@@ -30,7 +25,6 @@ fn blocked_client_is_woken_by_a_remote_leader_and_by_its_successor() {
 #[test]
 fn pop_does_not_skip_a_key_whose_wake_up_is_late() {
     Setup::new().detects(Rule::PopsCheckEarlierKeys).run(|cluster| {
-        cluster.advance(REJOIN_TIME);
         let (high, low) = (cluster.key_on(2, "high"), cluster.key_on(1, "low"));
         let mut worker = cluster.connect(1);
         worker.send(&format!("BLPOP {high} {low} 0"));
@@ -48,7 +42,6 @@ fn pop_does_not_skip_a_key_whose_wake_up_is_late() {
 #[test]
 fn pop_behind_a_slow_client_does_not_time_out_on_a_full_list() {
     Setup::new().detects(Rule::TimeoutsNeedEmptyKeys).run(|cluster| {
-        cluster.advance(REJOIN_TIME);
         let key = cluster.key_on(1, "jobs");
         let (mut slow, mut hasty) = (cluster.connect(3), cluster.connect(2));
         slow.send(&format!("BLPOP {key} 0"));

@@ -25,7 +25,7 @@ const CLIENTS: usize = 12;
 #[derive(Debug)]
 enum ClientRequest {
     Join(PartitionId, Batch),
-    Pop(PartitionId, Batch, usize),
+    Pop(PartitionId, Batch),
     Transaction(TxnRequest, ReplyLayout),
     Leave(Batch),
 }
@@ -34,7 +34,7 @@ enum ClientRequest {
 #[derive(Debug)]
 enum ClientEvent {
     Joined(PartitionId, Replies),
-    Popped(PartitionId, Replies, usize, usize),
+    Popped(PartitionId, Replies, usize),
     TxnFinished(Vec<u8>),
     Turn(Waiter),
 }
@@ -167,9 +167,9 @@ impl World {
         }
         if call.is_due() {
             match call.pop(&routing) {
-                Pop::One(partition, batch, at) => {
+                Pop::One(partition, batch) => {
                     one.awaited = 1;
-                    one.outbox.push_back(ClientRequest::Pop(partition, batch, at));
+                    one.outbox.push_back(ClientRequest::Pop(partition, batch));
                 }
                 Pop::Transaction(work, layout) => {
                     one.awaited = 1;
@@ -260,9 +260,9 @@ impl World {
             ClientRequest::Join(partition, batch) => {
                 ClientEvent::Joined(partition, self.execute(batch))
             }
-            ClientRequest::Pop(partition, batch, at) => {
+            ClientRequest::Pop(partition, batch) => {
                 let count = batch.len();
-                ClientEvent::Popped(partition, self.execute(batch), at, count)
+                ClientEvent::Popped(partition, self.execute(batch), count)
             }
             ClientRequest::Transaction(work, layout) => {
                 ClientEvent::TxnFinished(self.transact(&work, &layout))
@@ -286,8 +286,8 @@ impl World {
                     call.on_join_replies(partition, &replies).unwrap();
                 }
             }
-            (ClientEvent::Popped(partition, replies, at, count), Some(_)) => {
-                let (reply, has_left) = BlockedCall::parse_replies(&replies, at, count);
+            (ClientEvent::Popped(partition, replies, count), Some(_)) => {
+                let (reply, has_left) = BlockedCall::parse_replies(&replies, count);
                 return self.attempted(client, &reply, has_left.then_some(partition));
             }
             (ClientEvent::TxnFinished(reply), _) => return self.attempted(client, &reply, None),

@@ -117,6 +117,11 @@ impl StateMachine for Redis {
         op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
     }
 
+    #[inline]
+    fn changes_wait_queue(code: OpCode) -> bool {
+        code == codes::WAIT_IN_QUEUE
+    }
+
     fn seals(code: OpCode) -> bool {
         code == codes::SEAL
     }

@@ -361,7 +361,7 @@ impl<M: StateMachine> Bucket<M> {
         for &id in ids {
             let Some(partition) = self.partition_mut(id) else { continue };
             is_done &= partition.close_log(now, &mut out.effects, &mut turn);
-            self.finish(id, &mut turn, out);
+            self.finish(id, &mut turn, now, out);
         }
         self.ready_output = Some(turn);
         is_done

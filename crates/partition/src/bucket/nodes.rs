@@ -17,6 +17,7 @@ impl<M: StateMachine> Bucket<M> {
         let since = assignment.and_then(|one| one.since(partition.node())).unwrap_or(0);
         self.eventual.begin(&mut partition, self.incarnation, since);
         partition.local.set_kind(self.partitions.is_leader_only(id));
+        partition.set_events_enabled(self.maintenance.events_enabled);
         self.participation.add(&partition);
         self.tails.admit(&mut partition);
         self.partitions.insert(partition);
@@ -54,8 +55,14 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Starts transferring the partitions that are led here. See
     /// [`super::LeaderBalancer::hand_over`].
+    ///
+    /// The result also counts the partitions that have been transferred but may have keyspace events
+    /// left, which only this node can send.
     pub fn hand_over(&mut self) -> usize {
-        self.leaders.hand_over(&mut self.partitions, &self.liveness)
+        let pipelines = self.partitions().filter_map(Partition::pipeline);
+        let unsent =
+            pipelines.filter(|one| self.maintenance.events_enabled && one.awaits_successor());
+        unsent.count() + self.leaders.hand_over(&mut self.partitions, &self.liveness)
     }
 
     /// Makes `node` a partition's preferred leader. See [`super::LeaderBalancer::prefer`].

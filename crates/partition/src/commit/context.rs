@@ -94,6 +94,9 @@ impl<M: StateMachine> CommitContext<'_, M> {
         let confirm_to =
             committed.map(|intent| intent.query_targets(self.local.id)).unwrap_or_default();
         pipeline.queue_marker(OutcomeMarker { txn, decision, synced, confirm_to });
+        if committed.is_some_and(|intent| !intent.notifications.is_empty()) {
+            pipeline.hasten_markers();
+        }
     }
 
     /// Confirms to the partition `to` that a commit is logged here.

@@ -5,13 +5,13 @@ use super::nodes::Script;
 use super::{Failure, reply};
 use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 use quorate_base::slots::SlotRanges;
-use quorate_batch::Replies;
+use quorate_batch::{Batch, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::blocked::{BlockedCall, Pop};
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::spec;
-use quorate_store::waiters::Waiter;
+use quorate_store::waiters::{PendingKeys, Waiter};
 use quorate_testkit::golden::Args;
 
 /// The labels that identify the purpose of a client's batch.
@@ -68,22 +68,23 @@ impl Script {
                 batches
             }
             _ => {
-                let (batch, at) = match call.pop(&routing) {
-                    Pop::One(_, batch, at) => (batch, at),
+                let batch = match call.pop(&routing) {
+                    Pop::One(_, batch) => batch,
                     // Golden tests have no Coordinator, so a pop from a later key runs as one
-                    // batch. Its guards cannot stop it: use this only where the earlier keys are
+                    // batch. It has no guards: use this only where the earlier keys are
                     // empty.
                     Pop::Transaction(mut work, _) => {
-                        let mut batch = work.parts.pop().ok_or("no part")?.1.batch;
-                        let at = batch.len() - 1;
+                        let (part, mut batch) =
+                            (work.parts.pop().ok_or("no part")?.1.batch, Batch::new());
+                        batch.push_op(&part.op(part.len() - 1));
                         for (_, leaves) in call.leave() {
                             leaves.iter().for_each(|op| batch.push_op(&op));
                         }
-                        (batch, at)
+                        batch
                     }
                     Pop::Rejected(error) => return Err(error.into()),
                 };
-                return self.execute(on, format!("client {client} {POPS} {at}"), batch);
+                return self.execute(on, format!("client {client} {POPS} 0"), batch);
             }
         };
         let what = if step == "leave" { LEAVES } else { REQUESTS };
@@ -113,8 +114,7 @@ impl Script {
                 Err(error) => reply(&error),
             },
             POPS => {
-                let (answer, has_left) =
-                    BlockedCall::parse_replies(replies, number.parse()?, replies.len());
+                let (answer, has_left) = BlockedCall::parse_replies(replies, replies.len());
                 match call.on_attempt_reply(&answer, has_left.then_some(PartitionId(0))) {
                     true => {
                         let line = reply(&answer);
@@ -127,6 +127,17 @@ impl Script {
             _ => return Ok(()),
         };
         self.print(on, &format!("client {client}: {line}"))
+    }
+
+    /// Returns the reply to a roll call: the keys whose queues a client has yet to rejoin. Node 2
+    /// replies for the clients, because their own node has no link.
+    pub(super) fn pending_keys(&self, node: NodeId) -> PendingKeys {
+        let mut pending = PendingKeys::NONE;
+        let keys = self.clients.values().flat_map(BlockedCall::queued_keys);
+        for key in keys.filter(|key| key.joined.is_none() && node == NodeId(2)) {
+            pending.insert((key.table, key.hash));
+        }
+        pending
     }
 
     /// Delivers a leader's wake-up to a blocked client.

@@ -169,6 +169,11 @@ impl Script {
                 self.wake_client(&waiter);
             }
         }
+        for (to, call) in out.roll_calls {
+            let pending = self.pending_keys(to);
+            self.node(id)?.bucket.on_roll_reply(to, call, &pending, now);
+            progressed = true;
+        }
         for (of, envelope) in out.raft {
             let (to, message) = (envelope.to.node(), envelope.bytes);
             let cut_off = self.node(id)?.cut_off;

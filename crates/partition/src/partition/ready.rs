@@ -15,6 +15,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::OpResult;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{Committed, Envelope, Fetch, Output, Persist, Position, ReplicaId, Role};
+use quorate_store::events::{KeyEvent, MISSED};
 use quorate_store::waiters::Waiters;
 use quorate_txn::protocol::Decide;
 
@@ -45,6 +46,8 @@ pub(crate) struct ReadyOutput {
     pub snapshot_requests: Vec<ToSnapshotStore>,
     /// The replicas in the raft group, if the membership has changed.
     pub members: Vec<ReplicaId>,
+    /// The keyspace events of a replica that has stopped recording them during the cycle.
+    pub events: Vec<KeyEvent>,
     output: Output,
 }
 
@@ -206,11 +209,20 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), Damaged> {
-        let ReadyOutput { answers, replies, outcomes, .. } = turn;
+        let ReadyOutput { answers, replies, outcomes, events, .. } = turn;
         let position = Position { term: entry.term, index: entry.index };
-        let own = self.local.kind.logged().take_committed(position, outcomes);
+        let sends_events = self.events_enabled
+            && self.local.kind.logged().has_proposed(position)
+            && (self.is_led_here() || enabled(Rule::ProposersSendEvents));
+        let mut own = self.local.kind.logged().take_committed(position, outcomes);
         answers.waiting = replies.bytes.len();
+        let was_recording = self.record_events(sends_events, events);
+        let first_event = self.local.event_count();
         self.apply(entry, own.as_ref(), answers)?;
+        if let Some((own, first)) = own.as_mut().zip(first_event) {
+            self.release_events(own, first);
+        }
+        self.record_events(was_recording, events);
         let Some(own) = own else {
             if let Some(previous) = &answers.comparison {
                 self.comparer.on_logged(&mut self.local, previous, now.mono);
@@ -218,9 +230,6 @@ impl<M: StateMachine> Partition<M> {
             answers.clear();
             return Ok(());
         };
-        if let Some(events) = self.local.replica.tables_mut().observers.events_mut() {
-            events.release(own.events);
-        }
         let (mut leader, mut cx) = self.split(now, effects);
         for OutcomeMarker { txn, confirm_to, .. } in own.markers {
             confirm_to.into_iter().for_each(|to| cx.confirm_commit(txn, to));
@@ -261,6 +270,32 @@ impl<M: StateMachine> Partition<M> {
         answers.clear();
         self.local.kind.logged().resolve(resolved);
         Ok(())
+    }
+
+    /// Starts or stops recording keyspace events, and returns the previous setting. If recording
+    /// stops, the events so far go to `unsent`.
+    #[inline]
+    fn record_events(&mut self, records: bool, unsent: &mut Vec<KeyEvent>) -> bool {
+        let was_recording = self.replica().tables().observers.is_recording_events();
+        if records != was_recording {
+            self.take_events(unsent);
+            self.local.replica.tables_mut().observers.record_events(records);
+        }
+        was_recording
+    }
+
+    /// Releases the events that have waited for an entry. Applying the entry has recorded the events
+    /// from index `first` on.
+    fn release_events(&mut self, own: &mut ProposedEntry, first: usize) {
+        let Some(events) = self.local.replica.tables_mut().observers.events_mut() else { return };
+        let mut held = std::mem::take(&mut own.events);
+        if own.executed.is_none() && !held.is_empty() {
+            // The entry was undone. It has kept all its misses, including those of its writes.
+            let mut repeated = Vec::new();
+            events.hold(first, &mut repeated);
+            held.extend(repeated.into_iter().filter(|one| one.event != MISSED));
+        }
+        events.release(held);
     }
 
     /// Becomes leader or steps down to match the state of the raft group.
@@ -330,8 +365,7 @@ impl<M: StateMachine> Partition<M> {
         }
         // Watch versions from different terms must never be equal.
         local.replica.engine.reset_watches(Incarnation(term.0 << 12));
-        let timestamp = local.timestamp(now);
-        *local.replica.waiters_mut() = Waiters::of_new_leader(timestamp);
+        *local.replica.waiters_mut() = Waiters::of_new_leader(local.id, term);
         self.leader = Some(Leader::inherit(&mut self.split(now, effects).1));
     }
 
@@ -344,8 +378,8 @@ impl<M: StateMachine> Partition<M> {
         let unproposed = pipeline.step_down();
         turn.leadership_change = Some(false);
         leader.step_down(&mut self.split(now, effects).1);
+        self.record_events(false, &mut turn.events);
         let replica = &mut self.local.replica;
-        replica.tables_mut().observers.record_events(false);
         replica.abandon_backup();
         *replica.waiters_mut() = Waiters::default();
         self.confirmations.clear();

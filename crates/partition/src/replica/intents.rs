@@ -3,6 +3,7 @@
 use quorate_base::ids::{Age, Incarnation, Millis, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
+use quorate_store::events::KeyEvent;
 use quorate_store::key_state::KeyState;
 use quorate_txn::prepared_part::PackedLockRequests;
 use quorate_txn::protocol::{LockRequest, Participants, Prepared};
@@ -37,6 +38,10 @@ pub struct Intent {
     /// part of the replicated state.
     #[serde(skip)]
     pub(super) is_announced: bool,
+    /// The keyspace events of the writes, if this replica has applied them ahead of the log. They
+    /// wait for the logged outcome, because a new leader without it would apply the writes again.
+    #[serde(skip)]
+    pub(crate) notifications: Vec<KeyEvent>,
 }
 
 /// The writes that an intent applies when it commits.

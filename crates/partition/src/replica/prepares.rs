@@ -1,7 +1,7 @@
 //! Applies a logged prepare and its outcome, each of which involves both the transaction table and
 //! the engine.
 
-use super::engine::{PREFETCHED_OPS, is_keyed, too_large_replies};
+use super::engine::{Engine, PREFETCHED_OPS, is_keyed, too_large_replies};
 use super::intents::{Intent, Write, Writes};
 use super::{Applied, Outcome, Replica};
 use quorate_base::ids::{Millis, PartitionId, TxnId};
@@ -151,6 +151,7 @@ impl<M: StateMachine> Replica<M> {
             writes,
             is_direct: head.is_direct,
             is_announced: false,
+            notifications: Vec::new(),
         };
         self.txns.add_intent(txn, intent);
     }
@@ -194,6 +195,9 @@ impl<M: StateMachine> Replica<M> {
             txn,
             &Outcome { unconfirmed: intent.queried_by(self.id), since: self.timestamp },
         );
+        if let Some(events) = self.engine.tables.observers.events_mut() {
+            events.release(intent.notifications);
+        }
         self.engine.as_transaction(txn, intent.is_announced, |engine| {
             engine.write(intent.writes, intent.since);
         });
@@ -207,19 +211,32 @@ impl<M: StateMachine> Replica<M> {
 
     /// Applies the writes of an intent that is known to be committed, before its outcome is logged.
     pub fn apply_early(&mut self, txn: TxnId) {
-        if let Some((writes, since, is_announced)) = self.txns.take_writes(txn) {
-            self.engine.as_transaction(txn, is_announced, |engine| engine.write(writes, since));
-        }
+        self.apply_ahead(txn, Engine::write);
     }
 
     /// Applies a committed intent before its outcome is logged, and returns the replies for the
     /// waiting client.
     pub(crate) fn apply_and_reply(&mut self, txn: TxnId) -> Replies {
-        let Some((writes, since, is_announced)) = self.txns.take_writes(txn) else {
-            return Replies::default();
-        };
-        self.engine
-            .as_transaction(txn, is_announced, |engine| engine.write_and_reply(writes, since))
+        self.apply_ahead(txn, Engine::write_and_reply).unwrap_or_default()
+    }
+
+    /// Passes an intent's writes to `apply`, and holds their keyspace events.
+    #[inline]
+    fn apply_ahead<T>(
+        &mut self,
+        txn: TxnId,
+        apply: impl FnOnce(&mut Engine<M>, Writes, Millis) -> T,
+    ) -> Option<T> {
+        let (writes, since, is_announced) = self.txns.take_writes(txn)?;
+        let first = self.engine.tables.observers.events_mut().map(|events| events.len());
+        let result =
+            self.engine.as_transaction(txn, is_announced, |engine| apply(engine, writes, since));
+        if let Some(first) = first.filter(|_| enabled(Rule::EventsWaitForTheMarker))
+            && let Some(events) = self.engine.tables.observers.events_mut()
+        {
+            self.txns.hold_notifications(txn, events.take_notifications(first));
+        }
+        Some(result)
     }
 
     /// Prefetches the keys that these intents are about to write, so that their cache misses

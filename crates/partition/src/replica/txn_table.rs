@@ -24,6 +24,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{Scope, StateMachine, reads_unnamed_keys};
 use quorate_batch::{Layout, Op};
+use quorate_store::events::KeyEvent;
 use quorate_store::pages;
 use quorate_store::tables::Observers;
 use quorate_store::tables::{Access, KeyHasher};
@@ -213,6 +214,13 @@ impl TxnTable {
             _ => Writes::Applied,
         };
         Some((std::mem::replace(&mut intent.writes, left), intent.since, intent.is_announced))
+    }
+
+    /// Stores the keyspace events of an applied intent until its outcome is logged.
+    pub(super) fn hold_notifications(&mut self, txn: TxnId, mut events: Vec<KeyEvent>) {
+        if let Some(intent) = self.intents.get_mut(&txn) {
+            intent.notifications.append(&mut events);
+        }
     }
 
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no

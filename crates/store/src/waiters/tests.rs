@@ -15,12 +15,12 @@ fn waiter(node: u16, client: u64) -> Waiter {
     Waiter { node: NodeId(node), worker: 0, client, call: 1, key: 0 }
 }
 
-fn stand(want: &[u8], place: u64) -> WaitTarget<'_> {
+fn stand(want: &[u8], place: Place) -> WaitTarget<'_> {
     WaitTarget { table: TableIndex::default(), hash: 7, key: b"jobs", want, place }
 }
 
 impl Queue {
-    fn wait(&mut self, client: u64, place: u64) -> u64 {
+    fn wait(&mut self, client: u64, place: Place) -> Place {
         self.waiters.wait(waiter(1, client), stand(LIST, place), Millis(self.now)).unwrap()
     }
 
@@ -37,29 +37,44 @@ impl Queue {
         self.notified()
     }
 
-    /// Claims the turn, pops an element and leaves. Returns the clients notified after the claim
-    /// and after leaving.
-    fn pop(&mut self, client: u64, place: u64) -> (Vec<u64>, Vec<u64>) {
-        self.waiters.take(waiter(1, client), stand(LIST, place), 1, Millis(self.now));
-        let between = self.notified();
+    /// Pops an element and leaves. Returns the clients notified afterwards.
+    fn pop(&mut self, client: u64, place: Place) -> Vec<u64> {
         self.elements = self.elements.saturating_sub(1);
         self.waiters.touch(TableIndex::default(), 7);
         self.waiters.leave(waiter(1, client), stand(LIST, place));
-        (between, self.notified())
+        self.notified()
     }
+
+    /// Lets time pass, and returns the roll call that is then due.
+    fn tick(&mut self, ms: u64) -> Option<RollCall> {
+        self.now += ms;
+        self.waiters.tick(Millis(self.now));
+        self.waiters.take_roll_calls(PartitionId(0), Millis(self.now)).pop().map(|(_, call)| call)
+    }
+
+    /// Delivers node 1's reply to a roll call, and returns the notified clients.
+    fn reply(&mut self, call: RollCall, hashes: &[u64]) -> Vec<u64> {
+        let keys = hashes.iter().map(|hash| (TableIndex::default(), *hash)).collect();
+        self.waiters.on_roll_reply(NodeId(1), call, &PendingKeys::Some(keys), Millis(self.now));
+        self.notified()
+    }
+}
+
+fn new_leader(partition: u32, term: u64, now: u64) -> Queue {
+    Queue { waiters: Waiters::of_new_leader(PartitionId(partition), Term(term)), elements: 0, now }
 }
 
 #[test]
 fn one_element_notifies_only_the_oldest_client() {
     let mut queue = Queue::default();
-    let places: Vec<u64> = (0..1000).map(|client| queue.wait(client, 0)).collect();
+    let places: Vec<Place> = (0..1000).map(|client| queue.wait(client, 0)).collect();
     assert!(places.is_sorted() && queue.notified().is_empty());
     assert_eq!(queue.push(1), [0]);
-    assert_eq!(queue.pop(0, places[0]), (vec![], vec![]));
+    assert_eq!(queue.pop(0, places[0]), NONE);
     assert_eq!(queue.push(1), [1]);
     assert_eq!(queue.push(1), NONE, "the next waiter is woken after this one returns");
-    assert_eq!(queue.pop(1, places[1]), (vec![2], vec![]));
-    assert_eq!(queue.pop(2, places[2]), (vec![], vec![]));
+    assert_eq!(queue.pop(1, places[1]), [2]);
+    assert_eq!(queue.pop(2, places[2]), NONE);
     assert_eq!(queue.waiters.len(), 997);
 }
 
@@ -73,7 +88,7 @@ fn client_that_found_nothing_keeps_its_place() {
     queue.pop(1, first);
     assert_eq!(queue.wait(1, first), first);
     assert_eq!(queue.push(1), [1]);
-    assert_eq!(queue.pop(1, first), (vec![], vec![]));
+    assert_eq!(queue.pop(1, first), NONE);
     assert_eq!(queue.push(1), [2]);
     queue.pop(2, second);
     assert!(queue.waiters.is_empty() && queue.waiters.bytes() == 0);
@@ -93,16 +108,18 @@ fn leaving_client_passes_on_the_turn() {
 }
 
 #[test]
-fn unresponsive_notified_client_is_dropped() {
+fn notified_client_is_dropped_only_if_its_node_reports_the_turn_as_unused() {
     let mut queue = Queue::default();
     let first = queue.wait(1, 0);
     queue.wait(2, 0);
     assert_eq!(queue.push(1), [1]);
-    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS - 1), |_, _| false);
-    assert_eq!(queue.notified(), NONE);
-    queue.now = NOTIFY_TIMEOUT_MS;
-    queue.waiters.tick(Millis(queue.now), |_, _| false);
-    assert_eq!(queue.notified(), [2]);
+    assert_eq!(queue.tick(TURN_CHECK_MS - 1), None);
+    let call = queue.tick(1).unwrap();
+    assert_eq!(queue.tick(60_000), Some(call), "the call is repeated");
+    assert_eq!(queue.reply(call, &[7]), NONE);
+    let next = queue.tick(TURN_CHECK_MS).unwrap();
+    assert_eq!(queue.reply(call, &[]), NONE, "a duplicate of the first reply");
+    assert_eq!(queue.reply(next, &[8]), [2]);
     // The dropped client is still alive and registers again.
     queue.wait(1, first);
     assert_eq!(queue.notified(), [1], "it does not wait for a client later in the queue");
@@ -131,15 +148,14 @@ fn deadline_applies_only_to_its_own_turn() {
     let mut queue = Queue::default();
     let first = queue.wait(1, 0);
     assert_eq!(queue.push(1), [1]);
-    queue.now = NOTIFY_TIMEOUT_MS - 1;
+    let call = queue.tick(TURN_CHECK_MS).unwrap();
     queue.wait(1, first);
     assert_eq!(queue.notified(), [1], "it is woken again");
-    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS), |_, _| false);
-    assert_eq!(queue.waiters.len(), 1);
-    queue.waiters.take(waiter(1, 1), stand(LIST, first), 1, Millis(queue.now));
-    queue.waiters.tick(Millis(queue.now + NOTIFY_TIMEOUT_MS), |_, _| false);
-    assert_eq!(queue.waiters.len(), 1);
-    queue.waiters.tick(Millis(queue.now + CLAIM_TIMEOUT_MS), |_, _| false);
+    assert_eq!(queue.tick(TURN_CHECK_MS), Some(call));
+    queue.reply(call, &[]);
+    assert_eq!(queue.waiters.len(), 1, "the call has preceded the second turn");
+    let call = queue.tick(TURN_CHECK_MS).unwrap();
+    queue.reply(call, &[]);
     assert!(queue.waiters.is_empty());
 }
 
@@ -191,39 +207,43 @@ fn caller_can_take_its_own_notification() {
 }
 
 #[test]
-fn new_places_follow_those_of_earlier_leaders() {
-    let (mut before, mut after) = (Queue::default(), Queue { now: 5, ..Queue::default() });
-    let old = (before.wait(1, 0), before.wait(2, 0));
-    let new = after.wait(3, 0);
-    assert!(new > old.1);
-    after.wait(2, old.1);
-    after.wait(1, old.0);
-    assert_eq!(after.push(1), [1]);
-    assert_eq!(after.pop(1, old.0), (vec![], vec![]));
-    assert_eq!(after.push(1), [2]);
+fn new_places_follow_those_of_earlier_leaders_whose_clocks_were_ahead() {
+    let leaders = [(1, 1, 9_000), (1, 2, 8_000), (1, 900, 7_000), (2, 1, 6_000)];
+    let places = leaders.map(|(id, term, now)| new_leader(id, term, now).wait(1, 0));
+    assert!(places.is_sorted());
 }
 
 /// The previous leader's clients keep their priority, even over a new client that arrives
 /// immediately and finds an element.
 #[test]
 fn new_leader_waits_for_clients_to_register_again() {
-    let mut queue =
-        Queue { waiters: Waiters::of_new_leader(Millis(5_000)), elements: 1, now: 5_000 };
-    let old = 4_000 << 20;
+    let (mut before, mut queue) = (new_leader(0, 1, 0), new_leader(0, 2, 0));
+    let old = [1, 2].map(|client| before.wait(client, 0));
+    queue.waiters.await_clients_of(NodeId(1));
+    let call = queue.tick(0).unwrap();
     queue.wait(3, 0);
-    queue.wait(2, old + 2);
-    assert_eq!(queue.notified(), NONE);
-    queue.now += GRACE_PERIOD_MS - 1;
-    queue.wait(1, old + 1);
-    queue.waiters.tick(Millis(queue.now), |_, _| false);
-    assert_eq!(queue.notified(), NONE);
+    queue.wait(2, old[1]);
+    assert_eq!(queue.push(1), NONE);
+    queue.tick(60_000);
+    assert_eq!(queue.reply(RollCall { term: Term(1), ..call }, &[]), NONE);
+    assert_eq!(queue.reply(call, &[7, 8]), NONE);
     assert!(!queue.waiters.has_work(), "blocked waiters request no turn");
-    queue.now += 1;
-    queue.waiters.tick(Millis(queue.now), |_, _| false);
-    assert!(queue.waiters.has_work());
-    assert_eq!(queue.notified(), [1]);
-    assert_eq!(queue.pop(1, old + 1), (vec![], vec![]));
+    queue.wait(1, old[0]);
+    let call = queue.tick(100).unwrap();
+    assert_eq!(queue.reply(call, &[8]), [1], "another key does not matter");
+    assert_eq!(queue.pop(1, old[0]), NONE);
     assert_eq!(queue.push(1), [2]);
+}
+
+#[test]
+fn new_leader_does_not_wait_for_a_suspected_or_lost_node() {
+    let mut queue = new_leader(0, 2, 0);
+    [2, 3].into_iter().for_each(|node| queue.waiters.await_clients_of(NodeId(node)));
+    queue.wait(1, 0);
+    queue.waiters.suspect(NodeId(2), true);
+    assert_eq!(queue.push(1), NONE);
+    queue.waiters.forget_node(NodeId(3));
+    assert_eq!(queue.notified(), [1]);
 }
 
 /// A client may wait on one stream with 4,000 different ids. If the stream has not changed, only
@@ -242,7 +262,7 @@ fn waiter_change_checks_only_its_own_queue() {
         looked
     };
     let wants: Vec<[u8; 8]> = (0..MANY).map(u64::to_be_bytes).collect();
-    let places: Vec<u64> = wants
+    let places: Vec<Place> = wants
         .iter()
         .map(|want| {
             let place = waiters.wait(waiter(1, 1), stand(want, 0), Millis(0)).unwrap();
@@ -262,7 +282,7 @@ fn waiter_change_checks_only_its_own_queue() {
 #[test]
 fn yielding_clients_are_skipped_in_doubling_rounds() {
     let mut queue = Queue::default();
-    let places: Vec<u64> = (0..1000).map(|client| queue.wait(client, 0)).collect();
+    let places: Vec<Place> = (0..1000).map(|client| queue.wait(client, 0)).collect();
     let (mut round, mut sizes) = (queue.push(1), Vec::new());
     while !round.contains(&200) {
         sizes.push(round.len());
@@ -276,34 +296,18 @@ fn yielding_clients_are_skipped_in_doubling_rounds() {
     assert_eq!(sizes, [1, 1, 1, 2, 4, 8, 16, 32, 64]);
 
     // A long time without yields restores the order.
-    queue.now += CLAIM_TIMEOUT_MS;
-    queue.waiters.tick(Millis(queue.now), |_, _| false);
-    assert_eq!(queue.notified().len(), 1);
+    let call = queue.tick(YIELDS_RESET_MS).unwrap();
+    assert_eq!(queue.reply(call, &[]).len(), 1);
 }
 
 #[test]
 fn a_pop_ends_the_series_of_yields() {
     let mut queue = Queue::default();
-    let places: Vec<u64> = (0..20).map(|client| queue.wait(client, 0)).collect();
+    let places: Vec<Place> = (0..20).map(|client| queue.wait(client, 0)).collect();
     for stuck in (0..16).step_by(2) {
         assert_eq!(queue.push(1), [stuck]);
         queue.waiters.yield_turn(waiter(1, stuck), stand(LIST, places[stuck as usize]), Millis(0));
         assert_eq!(queue.notified(), [stuck + 1]);
         queue.pop(stuck + 1, places[stuck as usize + 1]);
     }
-}
-
-#[test]
-fn notified_client_keeps_its_turn_while_the_key_is_locked() {
-    let mut queue = Queue::default();
-    queue.wait(1, 0);
-    queue.wait(2, 0);
-    assert_eq!(queue.push(2), [1]);
-    let mut after_timeout = |is_locked: bool| {
-        queue.now += CLAIM_TIMEOUT_MS;
-        queue.waiters.tick(Millis(queue.now), |_, key| is_locked && key == b"jobs");
-        queue.push(1)
-    };
-    assert_eq!([true, true].map(&mut after_timeout), [NONE, NONE]);
-    assert_eq!(after_timeout(false), [2]);
 }
