@@ -12,6 +12,7 @@ mod leader_history;
 mod linger;
 mod membership;
 mod memory;
+mod pauses;
 mod quorum;
 mod raft_packets;
 mod replication;
@@ -37,7 +38,7 @@ use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{
     AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, CallRoll, Connect, CutOff,
     DeliverMessages, DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions,
-    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned,
+    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, Preferred,
     PubSubAck, Raft, RecordHostAction, ResolveReplicas, RollReply, RunHttpCommand, SetMetrics,
     SetReadiness, SetSettings, SetStats, SnapshotEvent, Wake,
 };
@@ -701,6 +702,7 @@ impl Handler<NodeUp> for Bucket {
         if let Some(worker) = &self.worker {
             worker.on_node_up(&hello);
         }
+        self.send_pause(hello.node);
         // The node may have been disconnected when these leaders were elected.
         let Some(router) = self.worker.as_ref().map(|worker| &worker.router) else { return };
         let Some(link) = router.link(hello.node) else { return };
@@ -772,6 +774,14 @@ impl Handler<NodeSuspected> for Bucket {
     }
 }
 
+impl Handler<Preferred> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, Preferred(partition, node): Preferred, _: &mut Context<Self>) {
+        self.core.leaders.set_override(&mut self.core.partitions, partition, node);
+    }
+}
+
 impl Handler<HandOver> for Bucket {
     type Result = usize;
 
@@ -834,6 +844,11 @@ impl Handler<BucketQuery> for Bucket {
                 self.core.maintenance.expires_actively = active
             }
             WorkerRequest::SetLeader(partition, node) => {
+                if let Some(worker) = self.worker.as_ref().filter(|one| one.routes.is_own(0))
+                    && enabled(Rule::LatestTransferWins)
+                {
+                    worker.router.broadcast(&Packet::Preferred(partition, node));
+                }
                 return MessageResult(WorkerResponse::Count(
                     self.core.prefer(partition, node).into(),
                 ));
@@ -856,9 +871,13 @@ impl Handler<BucketQuery> for Bucket {
             }
             _ => {}
         }
-        MessageResult(
-            self.worker.as_ref().map_or(WorkerResponse::Done, |worker| worker.query(query)),
-        )
+        let changes_pause = matches!(query, WorkerRequest::Pause { .. } | WorkerRequest::Unpause);
+        let response =
+            self.worker.as_ref().map_or(WorkerResponse::Done, |worker| worker.query(query));
+        if changes_pause {
+            self.on_pause_changed();
+        }
+        MessageResult(response)
     }
 }
 

@@ -126,6 +126,22 @@ fn random_requests(rng: &mut fastrand::Rng) -> Vec<String> {
 
 #[test]
 #[ignore = "needs Redis and Valkey: run .ci/run processes"]
+fn follower_warns_of_rounding_and_stops_at_a_result_that_redis_does_not_define() {
+    let (cluster, source) = (Cluster::start(), Source::start(REDIS_8));
+    let mut follower = Follower::start(&cluster, &source.url(), &[]);
+    follower.catch_up(&source);
+    let mut client = source.connect();
+    client.call("ZADD scores 0.1 a");
+    client.call("ZUNIONSTORE sums 3 scores scores scores");
+    follower.wait_log("warning: ZUNIONSTORE \"sums\" computes scores", 1);
+    client.call("RPUSH list a b c d e f g h i j");
+    client.call("SORT list BY w* ALPHA LIMIT 0 4 STORE top");
+    follower.fails_with("rejects SORT \"list\": ERR a hold forbids");
+    assert_eq!(cluster.connect(1).call("EXISTS list top"), "1");
+}
+
+#[test]
+#[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn writes_are_applied_once_despite_crashes_of_follower_connection_and_nodes() {
     let mut cluster = Cluster::start();
     let source = Source::start_with(REDIS_7, &["--repl-backlog-size", "64mb"]);

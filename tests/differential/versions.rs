@@ -67,3 +67,27 @@ fn additions_of_valkey_match_valkey() {
     compare_each(&mut sides, "2", requests.clone());
     compare_each(&mut sides, "3", requests);
 }
+
+/// The flag decides which commands fail with `-OOM`. Redis has changed it between versions, for
+/// example for `HEXPIRE`.
+#[test]
+fn every_command_has_the_denyoom_flag_of_redis() {
+    if !is_installed(REDIS) {
+        eprintln!("SKIPPED: {REDIS} is not installed");
+        return;
+    }
+    let (port, _server) = start_server(REDIS);
+    let mut client = Client::connect(port, Protocol::Resp2).expect("the client connects");
+    let mut names: Vec<String> =
+        redis::from_redis_value(client.query(&["COMMAND", "LIST"]).unwrap()).unwrap();
+    assert!(names.len() > 300);
+    names.retain(|name| {
+        let args: ArgvBuf = name.split('|').collect();
+        let Some(ours) = spec::find(args.argv()) else { return false };
+        let rows: Vec<Vec<redis::Value>> =
+            redis::from_redis_value(client.query(&["COMMAND", "INFO", name]).unwrap()).unwrap();
+        let flags: Vec<String> = redis::from_redis_value(rows[0][2].clone()).unwrap();
+        ours.has(spec::DENYOOM) != flags.iter().any(|flag| flag == "denyoom")
+    });
+    assert!(names.is_empty(), "the flag differs for {names:?}");
+}

@@ -273,6 +273,15 @@ SealedPartitionsKeepOutcomes,
     /// other workers.
     WatermarksArePerCoordinator,
 
+    // Compatibility with Redis.
+
+    /// A `CLIENT PAUSE` on any node stops the removal of keys by expiry and eviction.
+    PausesStopRemovals,
+    /// A memory limit in which no key fits rejects even the first write.
+    TinyLimitsRejectAllWrites,
+    /// A partition that mirrors another server rejects a write whose result Redis does not define.
+    MirrorsRejectUndefinedWrites,
+
     // Blocking commands.
 
     /// A blocking pop takes an element from a key only if all of its earlier keys are empty.
@@ -296,6 +305,17 @@ SealedPartitionsKeepOutcomes,
 
     /// Of two replicas whose pre-votes cross, one abandons its campaign.
     CrossedPreVotesHaveOneWinner,
+
+    /// A `CLUSTER TRANSFER` replaces the earlier ones for its partition on all nodes.
+    LatestTransferWins,
+    /// Each replica of a sealed partition measures the delay before the deletion, so that changes
+    /// of leader do not restart it.
+    DeletionsOutlastLeaders,
+
+    // Slow followers.
+
+    /// A heartbeat response from a follower with a full window triggers an append without entries.
+    HeartbeatsRepeatNoEntries,
 
     // Idle partitions.
 

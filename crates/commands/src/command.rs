@@ -655,10 +655,11 @@ impl Spec {
         Some(over)
     }
 
-    /// Returns whether the command adds data, so that a full table rejects it.
+    /// Returns whether the command adds data, so that a full table rejects it. A subscription does
+    /// not, because it counts towards the memory of the clients.
     #[inline]
     pub const fn adds_data(&self) -> bool {
-        self.flags & (DENYOOM | MOVES_ELEMENT) == DENYOOM
+        self.flags & (DENYOOM | MOVES_ELEMENT | PUBSUB) == DENYOOM
     }
 
     /// Returns whether the arity allows `len` arguments, including the command name.

@@ -72,7 +72,7 @@ const CLIENT: &[Spec] = &[
     Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_no_touch),
         doc: doc("7.2.0", "Accepts only OFF, because every client's reads count as accesses.", "ON | OFF"), ..PLAIN },
     Spec { name: "pause", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_pause),
-        doc: doc("3.0.0", "Delays client commands on this node for the given time.", "timeout [WRITE | ALL]"), ..PLAIN },
+        doc: doc("3.0.0", "Delays client commands on this node for the given time, and the removal of expired and evicted keys on all nodes.", "timeout [WRITE | ALL]"), ..PLAIN },
     Spec { name: "reply", arity: 3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_reply),
         doc: doc("3.2.0", "Turns replies on or off, or skips the next reply.", "ON | OFF | SKIP"), ..PLAIN },
     Spec { name: "setinfo", arity: 4, flags: CLIENT_FLAGS | SENTINEL | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_setinfo),

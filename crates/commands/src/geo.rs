@@ -12,6 +12,7 @@ use super::command::{
     WRITE, data, data_with_keys, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
+use super::holds::{needs_defined_result, undefined_result};
 use super::key_spec::{KEY, TWO_KEYS};
 use super::reply::Reply;
 use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
@@ -30,6 +31,9 @@ doc_of_group!(Geo);
 
 const SEARCHES: Flags = READONLY | RETURNS_VALUES;
 const MAY_STORE: Flags = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
+
+/// The difference in metres below which rounding may decide which of two members is nearer.
+const TIE_METRES: f64 = 1e-6;
 
 const EACH: &str = "O(N), where N is the number of members requested";
 const NEAR: &str =
@@ -351,8 +355,13 @@ impl<'a> GeoSearch<'a> {
     /// Returns the matching members, sorted and limited as requested.
     ///
     /// Members at equal distance stay in scan order. When `COUNT` truncates the result, Redis may
-    /// order or select such members differently.
-    fn find<'s>(&self, set: SortedSetRef<'s>) -> Vec<GeoMatch<'s>> {
+    /// order or select such members differently. With `rejects_ties`, a search fails if it would
+    /// have to select among them.
+    fn find<'s>(
+        &self,
+        set: SortedSetRef<'s>,
+        rejects_ties: bool,
+    ) -> CommandResult<Vec<GeoMatch<'s>>> {
         let enough = self.limit.filter(|_| self.any);
         let mut found = Vec::new();
         'search: for (min, max) in self.area.scores() {
@@ -376,12 +385,21 @@ impl<'a> GeoSearch<'a> {
             };
             // Discard the members beyond the limit before sorting.
             if limit < found.len() {
-                found.select_nth_unstable_by(limit - 1, compare);
+                let (_, last, discarded) = found.select_nth_unstable_by(limit - 1, compare);
+                let is_tied = |other: &GeoMatch<'_>| {
+                    (other.distance - last.distance).abs() * self.area.unit < TIE_METRES
+                };
+                if rejects_ties && discarded.iter().any(is_tied) {
+                    return Err(undefined_result(
+                        "COUNT selects among members at equal distance",
+                        "store the members with ZADD or omit COUNT",
+                    ));
+                }
                 found.truncate(limit);
             }
             found.sort_unstable_by(compare);
         }
-        found
+        Ok(found)
     }
 
     fn write_reply(&self, found: &[GeoMatch<'_>], reply: &mut Reply<'_>) {
@@ -410,9 +428,10 @@ impl<'a> GeoSearch<'a> {
 
 fn search(call: &mut Call<'_>, kind: SearchKind) -> CommandResult {
     let source = call.key_at(usize::from(kind == SearchKind::ToStore));
+    let is_mirror = needs_defined_result(call);
     let set = call.tables.sorted_set(source)?;
     let search = GeoSearch::read(call.args, kind, set)?;
-    let found = search.find(set);
+    let found = search.find(set, is_mirror && search.destination.is_some())?;
     let Some(name) = search.destination else {
         search.write_reply(&found, &mut call.reply);
         return Ok(());

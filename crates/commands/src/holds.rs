@@ -5,11 +5,31 @@
 //! Adding or removing a hold locks all partitions of the selected database, like `FLUSHDB`. A
 //! transaction therefore sees the hold in all of these partitions or in none. Other databases that
 //! share the partitions are held too.
+//!
+//! A held partition mirrors another server, by running that server's writes again. Redis leaves the
+//! result of a few writes to its sorting algorithm or its encodings, such as the order in which
+//! `SORT` stores elements of equal weight. A held partition rejects such a write, because it cannot
+//! know which result the other server has stored.
 
 use super::call::Call;
 use super::error::{CommandError, CommandResult, SYNTAX};
+use quorate_base::rules::{Rule, enabled};
 
 const NAME_BYTES_MAX: usize = 128;
+
+/// Returns whether a write must fail with [`undefined_result`] if Redis does not define its result.
+pub(crate) fn needs_defined_result(call: &Call<'_>) -> bool {
+    call.tables.expiry.is_held() && enabled(Rule::MirrorsRejectUndefinedWrites)
+}
+
+/// Returns the error for a write that a held partition cannot reproduce.
+pub(crate) fn undefined_result(cause: &str, remedy: &str) -> CommandError {
+    format!(
+        "ERR a hold forbids writes whose result Redis does not define, and {cause}: {remedy} at \
+         the source, and start again with `follow --force`"
+    )
+    .into()
+}
 
 const INVALID_NAME: CommandError = CommandError::new(
     &"ERR invalid hold name: use 1 to 128 printable ASCII characters, without spaces or commas",

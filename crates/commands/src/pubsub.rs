@@ -5,8 +5,8 @@
 
 use super::argv::Argv;
 use super::command::{
-    ENDS_STATE, FAST, Flags, LOADING, MANY_REPLIES, MAY_REPLICATE, NAMES_KEYS, NOSCRIPT, PLAIN,
-    PROBES, PUBSUB, Run, SENTINEL, STALE, Spec, doc_of_group, help,
+    DENYOOM, ENDS_STATE, FAST, Flags, LOADING, MANY_REPLIES, MAY_REPLICATE, NAMES_KEYS, NOSCRIPT,
+    PLAIN, PROBES, PUBSUB, Run, SENTINEL, STALE, Spec, doc_of_group, help,
 };
 pub use super::command::{PubSubCall, SubscriptionQuery};
 use super::error::wrong_subcommand;
@@ -22,7 +22,7 @@ const FLAGS: Flags = PUBSUB | LOADING | STALE;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
+    Spec { name: "psubscribe", arity: -2, flags: FLAGS | DENYOOM | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
         doc: doc("2.0.0", "O(N), where N is the number of patterns to subscribe to", "Subscribes to channels by pattern.", "pattern [pattern ...]"), ..PLAIN },
     Spec { name: "publish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Publish(Channel)),
         doc: doc("2.0.0", "O(N+M), where N is the number of subscribers to the channel and M the number of patterns in the cluster that share its prefix", "Sends a message to a channel's subscribers on all nodes.", "channel message"), ..PLAIN },
@@ -32,9 +32,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.0.0", "O(N), where N is the number of patterns to unsubscribe", "Unsubscribes from channel patterns.", "[pattern [pattern ...]]"), ..PLAIN },
     Spec { name: "spublish", arity: 3, flags: FLAGS | FAST | MAY_REPLICATE, keys: KEY, run: Run::PubSub(PubSubCall::Publish(Shard)),
         doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to a shard channel's subscribers on all nodes.", "shardchannel message"), ..PLAIN },
-    Spec { name: "ssubscribe", arity: -2, flags: FLAGS | NOSCRIPT | MANY_REPLIES, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
+    Spec { name: "ssubscribe", arity: -2, flags: FLAGS | DENYOOM | NOSCRIPT | MANY_REPLIES, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
         doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Subscribes to shard channels.", "shardchannel [shardchannel ...]"), ..PLAIN },
-    Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
+    Spec { name: "subscribe", arity: -2, flags: FLAGS | DENYOOM | NOSCRIPT | SENTINEL | MANY_REPLIES, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
         doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Subscribes to channels.", "channel [channel ...]"), ..PLAIN },
     Spec { name: "sunsubscribe", arity: -1, flags: FLAGS | NOSCRIPT | MANY_REPLIES, keys: KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Shard)),
         doc: doc("7.0.0", "O(N), where N is the number of shard channels to unsubscribe", "Unsubscribes from shard channels.", "[shardchannel [shardchannel ...]]"), ..PLAIN },

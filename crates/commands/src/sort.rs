@@ -16,6 +16,7 @@ use super::command::{
     SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
 use super::error::{CommandResult, SYNTAX, refusal_text};
+use super::holds::{needs_defined_result, undefined_result};
 use super::key_spec::KEY;
 use super::{codes, key_spec as key};
 use quorate_base::ids::TableIndex;
@@ -102,7 +103,10 @@ impl<'a> SortOptions<'a> {
                     2
                 }
                 () if is(b"by") && left >= 1 => {
-                    options.by = Some(args.get(at + 1));
+                    // As in Redis, a later pattern does not undo `BY nosort`.
+                    if options.by.is_none_or(|by| star(by).is_some()) {
+                        options.by = Some(args.get(at + 1));
+                    }
                     2
                 }
                 () if is(b"get") && left >= 1 => {
@@ -241,7 +245,7 @@ fn sorted(
     let (mut elements, is_set) = elements(call)?;
     let selected = options.selected(elements.len());
     let (mut by, mut alpha) = (options.by, options.alpha);
-    if by.is_some_and(|by| !by.contains(&b'*')) {
+    if by.is_some_and(|by| star(by).is_none()) {
         if !is_set || options.destination.is_none() {
             if is_set {
                 // `LIMIT` must select the same members in every encoding. Redis keeps a small set
@@ -291,7 +295,48 @@ fn sorted(
         true => sorted.sort_by(|one, other| other.order(one)),
         false => sorted.sort_by(|one, other| one.order(other)),
     }
+    if options.destination.is_some() && needs_defined_result(call) {
+        check_ties(call, options, &sorted, &selected)?;
+    }
     Ok(sorted.drain(selected).map(|sorted| sorted.element).collect())
+}
+
+/// Fails if another order of the elements with equal weights would change the stored list.
+///
+/// Redis breaks ties between numbers, but not between the weights of `BY pattern ALPHA`. Their
+/// order depends on its hash tables, on `LIMIT`, and on the `qsort` of its C library. A tie does not
+/// matter outside the `selected` range, or if `GET` yields the same values for its elements.
+fn check_ties(
+    call: &mut Call<'_>,
+    options: &SortOptions<'_>,
+    sorted: &[Sorted],
+    selected: &Range<usize>,
+) -> CommandResult {
+    let patterns = if options.get.is_empty() { &[&b"#"[..]][..] } else { &options.get };
+    let (mut end, mut budget, mut differs) = (0, FOUND_BYTES_MAX, false);
+    for tied in sorted.chunk_by(|one, other| one.order(other).is_eq()) {
+        let start = end;
+        end += tied.len();
+        if tied.len() == 1 || start.max(selected.start) >= end.min(selected.end) {
+            continue;
+        }
+        // Visit all elements even after a difference. On a coordinator, it may only be due to a key
+        // that has not been fetched yet, and each round should fetch as many as possible.
+        for pattern in patterns {
+            let first = look_up(call, pattern, &tied[0].element, &mut budget)?.unwrap_or_default();
+            for other in &tied[1..] {
+                let value = look_up(call, pattern, &other.element, &mut budget)?;
+                differs |= value.unwrap_or_default() != first;
+            }
+        }
+    }
+    match differs {
+        true => Err(undefined_result(
+            "elements have equal weights",
+            "make the weights distinct or sort them as numbers",
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Returns the elements of the first key in the collection's order, and whether the collection is a
@@ -345,12 +390,12 @@ fn look_up<'a>(
 }
 
 fn found<'a>(call: &mut Call<'_>, pattern: &[u8], element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
-    if pattern == b"#" {
+    if up_to_nul(pattern) == b"#" {
         return Some(element.into());
     }
-    let star = pattern.iter().position(|&byte| byte == b'*')?;
+    let star = star(pattern)?;
     let (before, behind) = (&pattern[..star], &pattern[star + 1..]);
-    let arrow = behind.windows(2).position(|two| two == b"->");
+    let arrow = up_to_nul(behind).windows(2).position(|two| two == b"->");
     let (behind, field) = match arrow.filter(|at| at + 2 < behind.len()) {
         Some(at) => (&behind[..at], Some(&behind[at + 2..])),
         None => (behind, None),
@@ -363,6 +408,16 @@ fn found<'a>(call: &mut Call<'_>, pattern: &[u8], element: &'a [u8]) -> Option<C
         None => value.string().ok()?.to_vec(),
     };
     Some(found.into())
+}
+
+/// Returns the position of the `*` that an element replaces, if the pattern has one.
+fn star(pattern: &[u8]) -> Option<usize> {
+    up_to_nul(pattern).iter().position(|&byte| byte == b'*')
+}
+
+/// Returns the part of a pattern in which Redis looks for `#`, `*` and `->`, which is a C string.
+fn up_to_nul(pattern: &[u8]) -> &[u8] {
+    pattern.split(|&byte| byte == 0).next().unwrap_or_default()
 }
 
 /// Parses a number as C's `strtod` does. Returns `None` for invalid input, NaN, overflow and

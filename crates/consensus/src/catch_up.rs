@@ -18,19 +18,16 @@
 //! `request_snapshot` in its responses. The leader then treats entry 1 as gone from both memory and
 //! disk, which forces a snapshot.
 
+use super::congestion::{FETCHED_APPENDS_MAX, empty_append, is_congested};
 use super::log::{Log, read_entry};
 use super::{Fetch, ReplicaId};
 use bytes::Bytes;
 use quorate_base::error::Damaged;
-use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft};
 use std::collections::BTreeMap;
 
 /// The maximum number of entries per fetch. Each entry costs a disk read, which delays writes.
 const FETCH_ENTRIES_MAX: u64 = 1024;
-
-/// The maximum number of fetched appends in flight per follower. Together they fit in the window.
-const FETCHED_APPENDS_MAX: usize = 4;
 
 /// The leader's reads of evicted entries from disk for lagging followers, in the current term.
 #[derive(Default)]
@@ -53,8 +50,8 @@ impl Fetches {
     /// Issues a fetch or a snapshot for a follower that has responded, if its next entry is not in
     /// memory.
     ///
-    /// A heartbeat response permits one append beyond the in-flight limit, because all appends in
-    /// flight may have been lost.
+    /// After a heartbeat response, a congested follower gets an empty append, because all appends
+    /// in flight may have been lost. The fetch of one entry supplies the previous entry's term.
     pub(super) fn catch_up(
         &mut self,
         raft: &mut Raft<Log>,
@@ -66,7 +63,8 @@ impl Fetches {
         // A removed replica may still respond.
         let Some(progress) = raft.prs().get(to.0) else { return };
         let low = progress.next_idx;
-        if low > log.base() || progress.is_paused() {
+        let is_congested = is_congested(progress, log);
+        if low > log.base() || if is_congested { !after_heartbeat } else { progress.is_paused() } {
             return;
         }
         if low <= log.floor() {
@@ -76,8 +74,7 @@ impl Fetches {
             return;
         }
         let latest = self.latest.get(&to);
-        let is_full = progress.ins.count() >= FETCHED_APPENDS_MAX && !after_heartbeat;
-        if is_full || latest.is_some_and(|latest| !latest.is_answered) {
+        if latest.is_some_and(|latest| !latest.is_answered) {
             return;
         }
         // The follower catches up only if it receives entries faster than the leader evicts them.
@@ -86,7 +83,8 @@ impl Fetches {
         let more = (2 * compacted_since).min(window_bytes / FETCHED_APPENDS_MAX as u64);
         let bytes_max = raft.max_msg_size.max(more);
         // When probing, one entry is enough to check whether the logs match.
-        let count = if progress.state == ProgressState::Probe { 1 } else { FETCH_ENTRIES_MAX };
+        let is_probe = is_congested || progress.state == ProgressState::Probe;
+        let count = if is_probe { 1 } else { FETCH_ENTRIES_MAX };
         let high = (low + count).min(log.base() + 1);
         self.pending.push(Fetch { to, term: raft.term, low, high, bytes_max });
         self.latest.insert(to, LatestFetch { is_answered: false, compacted_bytes });
@@ -112,22 +110,14 @@ impl Fetches {
     }
 }
 
-/// Sends the fetched entries, unless the follower's next index has changed or replication to it
-/// is paused.
+/// Sends the fetched entries, unless the follower's next index has changed. A congested follower
+/// gets the append without its entries.
 fn send_fetched(
     raft: &mut Raft<Log>,
     fetch: Fetch,
     entries: &[(u64, Bytes)],
 ) -> Result<(), Damaged> {
-    let mut append = Message {
-        msg_type: MessageType::MsgAppend,
-        to: fetch.to.0,
-        from: raft.id,
-        term: fetch.term,
-        index: fetch.low - 1,
-        commit: raft.raft_log.committed,
-        ..Message::default()
-    };
+    let mut append = empty_append(raft, fetch.to.0, fetch.low - 1, 0);
     for (expected, (index, payload)) in (fetch.low..fetch.high).zip(entries) {
         let (entry, before) = read_entry(*index, payload)?;
         if *index != expected || append.entries.last().is_some_and(|last| last.term != before) {
@@ -141,7 +131,11 @@ fn send_fetched(
         append.entries.push(entry);
     }
 
-    if let Some(progress) = raft.mut_prs().get_mut(fetch.to.0)
+    let progress = raft.prs().get(fetch.to.0);
+    if progress.is_some_and(|one| one.next_idx == fetch.low && is_congested(one, raft.store())) {
+        append.entries.clear();
+        raft.msgs.push(append);
+    } else if let Some(progress) = raft.mut_prs().get_mut(fetch.to.0)
         && progress.next_idx == fetch.low
         && !progress.is_paused()
     {

@@ -89,6 +89,7 @@ mod bridge;
 mod catch_up;
 mod clock_reports;
 mod configurations;
+mod congestion;
 mod leadership;
 mod leading;
 mod lease;

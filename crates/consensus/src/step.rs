@@ -1,7 +1,7 @@
 //! Incoming raft messages, filtered by the follower lease and by disk backpressure.
 
 use super::rules::{GroupRule, enabled};
-use super::{Group, MESSAGE_BYTES_MAX, ReplicaId, spare, wire};
+use super::{Group, MESSAGE_BYTES_MAX, ReplicaId, congestion, spare, wire};
 use bytes::Bytes;
 use quorate_base::error::InvalidMessage;
 use quorate_base::ids::Now;
@@ -114,7 +114,7 @@ impl Group {
         };
         let is_only_candidate =
             spare::is_only_candidate(&self.raw.raft, self.members(), self.election_ticks, &message);
-        let stepped = self.raw.step(message);
+        let stepped = congestion::step(&mut self.raw, message);
         self.has_reached_leader |= of_term == self.term()
             && leader_commit.is_some_and(|index| index <= self.commit_index());
         self.after_raft_call();

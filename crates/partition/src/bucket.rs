@@ -35,6 +35,7 @@ mod nodes;
 mod parking;
 mod participation;
 mod partition_set;
+mod pauses;
 pub mod quorum;
 mod recovery;
 pub mod replication;
@@ -76,6 +77,7 @@ use quorate_store::events::KeyEvent;
 use quorate_store::tables::KeyHasher;
 use quorate_store::waiters::{PendingKeys, RollCall};
 use quorate_txn::protocol::{Ticket, ToPartition};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The maximum number of ready cycles per flush and partition. A few normally suffice, because each
@@ -182,6 +184,8 @@ pub struct Bucket<M> {
     pub eventual: EventualReplicas,
     /// The splits and merges.
     pub succession: Succession,
+    /// The monotonic time in ms at which the `CLIENT PAUSE` of each paused node ends.
+    pauses: BTreeMap<NodeId, u64>,
     incarnation: Incarnation,
     reply_bytes_max: usize,
     counts: BucketCounts,
@@ -214,6 +218,7 @@ impl<M: StateMachine> Bucket<M> {
             participation: Participation::default(),
             eventual: EventualReplicas::default(),
             succession: Succession::default(),
+            pauses: BTreeMap::new(),
             liveness: Liveness::new(topology),
             incarnation,
             reply_bytes_max: REPLY_BYTES_MAX,
@@ -555,6 +560,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
         self.partitions.tick();
         self.memory.tick(now);
+        self.expire_pauses(now);
         for partition in self.partitions.active_mut() {
             partition.tick(now, &self.liveness, &mut out.effects);
             if partition.is_led_here() && !partition.replica().tables().observers.waiters.is_empty()

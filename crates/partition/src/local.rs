@@ -81,6 +81,8 @@ pub(crate) struct LocalReplica<M> {
     /// The growth of the admitted writes that have not run yet.
     promises: Vec<Promise>,
     pub(crate) tail: LogTail,
+    /// Whether a `CLIENT PAUSE` keeps expired keys in the tables. Reads still hide them.
+    pub(crate) keeps_expired: bool,
 }
 
 impl<M: StateMachine> LocalReplica<M> {
@@ -104,6 +106,7 @@ impl<M: StateMachine> LocalReplica<M> {
             budget: MemoryBudget::unlimited(),
             promises: Vec::new(),
             tail: LogTail::default(),
+            keeps_expired: false,
         }
     }
 
@@ -472,7 +475,7 @@ impl<M: StateMachine> LocalReplica<M> {
         self.kind.pipeline_mut().into_iter().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
-            if !locks.is_locked(table, &key) {
+            if !self.keeps_expired && !locks.is_locked(table, &key) {
                 self.expire(table, &key, timestamp);
             }
         }

@@ -40,7 +40,10 @@ impl Sweep {
         fields: &mut usize,
         now: Now,
     ) -> Option<usize> {
-        if local.has_long_backlog() || local.replica.tables().expiry.is_held() {
+        if local.has_long_backlog()
+            || local.keeps_expired
+            || local.replica.tables().expiry.is_held()
+        {
             return None;
         }
         if self.due.is_empty() {
@@ -73,6 +76,9 @@ impl Sweep {
         local: &mut LocalReplica<M>,
         now: Now,
     ) -> Vec<(TableIndex, Vec<u8>)> {
+        if local.keeps_expired {
+            return Vec::new();
+        }
         self.scan(local, true, now).unwrap_or_default()
     }
 

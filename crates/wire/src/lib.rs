@@ -209,6 +209,11 @@ pub enum Packet {
     RollCall(RollCall),
     /// The reply to a `RollCall`, for all worker threads of the sender.
     RollReply(RollCall, PendingKeys),
+    /// The milliseconds for which `CLIENT PAUSE` still holds the sender's clients, or 0 after a
+    /// pause. Sent after every change, and on each new link during a pause.
+    Paused(u64),
+    /// A `CLUSTER TRANSFER` on the sender has made this node the partition's preferred leader.
+    Preferred(PartitionId, NodeId),
 }
 
 /// A node's request to be listed in the cluster map.
@@ -477,6 +482,8 @@ impl Packet {
                 extent.node(*node)?;
                 PacketBounds::term(*term)
             }
+            // The receiver ignores a partition that its map lacks.
+            Packet::Preferred(_, node) => extent.node(*node),
             Packet::Transfer(transfer) => extent.partition(transfer.partition()),
             Packet::Replicas(replicas) => extent.partitions(replicas.iter().map(|one| &one.partition)),
             Packet::Digest(id, _) => extent.partition(*id),
@@ -514,6 +521,7 @@ impl Packet {
             | Packet::Keepalive
             | Packet::Available(_)
             | Packet::Memory(_)
+            | Packet::Paused(_)
             // The console uses ids only to look up entries, and its arithmetic saturates.
             | Packet::Console(_)
             | Packet::Attach(_)

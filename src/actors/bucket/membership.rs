@@ -205,7 +205,7 @@ impl Handler<ReportLeaders> for Bucket {
                 .clients
                 .have_finished_earlier_requests(map.closed_tables(), worker.setup.steady());
             self.core.report_details(checked, self.now(), &mut details);
-            details.repartitions = self.core.report_succession();
+            details.repartitions = self.core.report_succession(self.now());
             details.survey = survey.map(|oversized| {
                 let survey = self.surveyor.survey(
                     &self.core,

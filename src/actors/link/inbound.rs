@@ -125,6 +125,16 @@ impl PeerLink {
                     ));
                 }
             }
+            Packet::Preferred(partition, node) => {
+                for bucket in &router.buckets {
+                    bucket.do_send(bucket::Preferred(partition, node));
+                }
+            }
+            Packet::Paused(ms) => {
+                for bucket in &router.buckets {
+                    bucket.do_send(bucket::NodePaused(self.other, ms));
+                }
+            }
             Packet::Ready => {
                 if let Some(incarnation) = self.link.incarnation() {
                     router

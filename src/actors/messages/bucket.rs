@@ -44,8 +44,8 @@ address! {
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, CallRoll, Connect,
     ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
-    Vacate, Invalidate, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, PubSubAck, Raft, RecordHostAction, RemoteMemory,
+    Vacate, Invalidate, NodeBusy, NodeDown, NodePaused,
+    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, Preferred, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RollReply, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
@@ -206,6 +206,16 @@ pub struct NodeDown {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
+
+/// The milliseconds for which `CLIENT PAUSE` still holds the clients of another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodePaused(pub NodeId, pub u64);
+
+/// A partition's preferred leader, according to a `CLUSTER TRANSFER` on another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Preferred(pub PartitionId, pub NodeId);
 
 /// Another node's report of its memory.
 #[derive(Message)]

@@ -44,6 +44,11 @@ impl Pauses {
         self.pause.set(Some(before.map_or(pause, |before| before.and(pause))));
     }
 
+    /// Returns the milliseconds until the pause ends, or 0 if there is none.
+    pub fn remaining_ms(&self, now: Millis) -> u64 {
+        self.pause.get().map_or(0, |pause| pause.until.0.saturating_sub(now.0))
+    }
+
     /// Ends the pause and wakes the paused Sessions.
     pub(super) fn end(&self) {
         self.pause.set(None);

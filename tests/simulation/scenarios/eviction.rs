@@ -1,7 +1,7 @@
 //! Cache tables: eviction within a memory budget, and failover without replication.
 
 use crate::client::{elements, text};
-use crate::scripted::{Client, Cluster, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds};
 use quorate_resp::Value;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -177,4 +177,20 @@ fn cache_makes_room_for_one_partition_in_all_the_others() {
             assert!(kept > 1_500, "{kept} of the newest 3,000 keys remain");
         });
     }
+}
+
+#[test]
+fn pause_stops_eviction_except_for_the_writes_through_other_nodes() {
+    setup().detects(Rule::PausesStopRemovals).run(|cluster| {
+        let [mut paused, mut other] = [1, 2].map(|id| cluster.connect_to_table(id, 1));
+        fill(&mut paused, "old", 300);
+        assert_eq!(paused.call("CLIENT PAUSE 600000 WRITE"), "OK");
+        assert_eq!(paused.call("CONFIG SET maxmemory.1 100kb"), "OK");
+        cluster.advance(seconds(1));
+        assert_eq!(paused.call("DBSIZE"), "300");
+        fill(&mut other, "new", 600);
+        wait_for_size(cluster, &mut paused, 200..=330);
+        assert_eq!(paused.call("CLIENT UNPAUSE"), "OK");
+        wait_for_size(cluster, &mut paused, 50..=100);
+    });
 }

@@ -1,7 +1,7 @@
 //! A transaction evaluates expiry, and counts TTLs, at one timestamp on all of its partitions.
 
 use crate::machine::Condition;
-use crate::scripted::{Client, Setup, ms};
+use crate::scripted::{Client, IN_MEMORY, Rule, Setup, ms, seconds};
 
 /// Reads two keys together in one of four ways, and returns whether they exist. Fails if only one
 /// does.
@@ -96,5 +96,56 @@ fn read_across_partitions_finishes_while_a_field_expires_every_millisecond() {
         let begun = cluster.now();
         assert_eq!(client.call(&format!("EXISTS {hash} {other}")), "1");
         assert!(cluster.now() - begun < ms(200), "the read took {:?}", cluster.now() - begun);
+    });
+}
+
+#[test]
+fn paused_node_sees_expired_keys_as_absent_but_none_is_removed() {
+    let replicated = || Setup::new().with("partitions: 3");
+    for setup in [replicated(), replicated().class(IN_MEMORY)] {
+        setup.detects(Rule::PausesStopRemovals).run(|cluster| {
+            let (keys, mut client) = (cluster.keys_everywhere("k"), cluster.connect(1));
+            let mut expire_during = |pause: &str| {
+                for key in &keys {
+                    assert_eq!(client.call(&format!("SET {key} 1 PX 200")), "OK");
+                }
+                assert_eq!(client.call(pause), "OK");
+                cluster.advance(ms(600));
+                for key in &keys {
+                    assert_eq!(client.call(&format!("GET {key}")), "nil");
+                }
+                assert_eq!(client.call(&format!("EXISTS {}", keys.join(" "))), "0");
+                assert_eq!(client.call("KEYS *"), "[]");
+                cluster.advance(ms(300));
+                assert_eq!(client.call("DBSIZE"), keys.len().to_string());
+            };
+            let wait_for_removal = || {
+                cluster.wait_for("the keys are removed", seconds(2), || {
+                    (cluster.call(2, "DBSIZE") == "0").then_some(())
+                });
+            };
+            expire_during("CLIENT PAUSE 1500 WRITE");
+            wait_for_removal();
+            expire_during("CLIENT PAUSE 600000 WRITE");
+            assert_eq!(cluster.call(1, "CLIENT UNPAUSE"), "OK");
+            wait_for_removal();
+        });
+    }
+}
+
+#[test]
+fn pause_reaches_a_restarted_leader_and_ends_with_its_node() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        assert_eq!(cluster.call(2, "SET key 1 PX 200"), "OK");
+        assert_eq!(cluster.call(2, "CLIENT PAUSE 600000 WRITE"), "OK");
+        cluster.kill(1);
+        cluster.start(1);
+        cluster.admin("transfer-leader 0 1");
+        cluster.advance(ms(500));
+        assert_eq!(cluster.call(2, "DBSIZE"), "1");
+        cluster.kill(2);
+        cluster.wait_for("the key is removed", seconds(2), || {
+            (cluster.call(1, "DBSIZE") == "0").then_some(())
+        });
     });
 }

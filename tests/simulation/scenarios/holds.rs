@@ -1,6 +1,6 @@
 //! Holds, which suspend expiry and eviction during a migration.
 
-use crate::scripted::{Setup, ms, seconds};
+use crate::scripted::{Rule, Setup, ms, seconds};
 use quorate_resp::Value;
 
 /// Transactions and scripts run on copies of the keys, which must not expire either.
@@ -91,4 +91,65 @@ fn read_only_cluster_accepts_only_the_writes_of_its_follower() {
         assert_eq!(cluster.call(3, "CONFIG RESET quorate-read-only"), "OK");
         assert_eq!(worker.call("LPOP jobs"), "\"a\"");
     });
+}
+
+/// Each write runs as `admin follow` sends it, in a transaction with a checkpoint.
+#[test]
+fn hold_rejects_exactly_the_writes_whose_result_redis_does_not_define() {
+    const DATA: [&str; 7] = [
+        "RPUSH list a b c d e a",
+        "SADD set a b c d e",
+        "ZADD zset 1 a 2 b 3 c 4 d 5 e",
+        // Only `c` and `d` tie.
+        "MSET w:a 1 w:b 2 w:c 3 w:d 3 w:e 4 same:c x same:d x",
+        "GEOADD geo 13 38 near 14 38 twin1 14 38 twin2 15 38 far",
+        "ZADD mixed 1 b 2 a 3 y 4 x",
+        "ZADD equal 0 b 0 a 0 y 0 x",
+    ];
+    const DEFINED: [&str; 14] = [
+        "SORT list BY w:* STORE out",
+        "SORT list ALPHA STORE out",
+        "SORT list BY w:* ALPHA LIMIT 0 3 STORE out",
+        "SORT set BY w:* ALPHA LIMIT 4 1 STORE out",
+        "SORT zset BY w:* ALPHA GET w:* GET same:* STORE out",
+        "SORT set BY nosort STORE out",
+        "SORT list BY nosort BY w:* ALPHA STORE out",
+        "GEORADIUS geo 13 38 500 km COUNT 1 STORE out",
+        "GEORADIUSBYMEMBER geo near 500 km COUNT 3 STORE out",
+        "GEOSEARCHSTORE out geo FROMMEMBER near BYRADIUS 500 km COUNT 2 ANY",
+        "ZRANGESTORE out equal [b [x BYLEX",
+        "ZRANGESTORE out mixed - + BYLEX LIMIT 1 2",
+        "ZRANGESTORE out mixed + (b BYLEX REV",
+        "ZREMRANGEBYLEX zset [e +",
+    ];
+    const UNDEFINED: [&str; 8] = [
+        "SORT list BY w:* ALPHA LIMIT 0 4 STORE out",
+        "SORT list BY missing:* ALPHA STORE out",
+        "SORT set BY w:* ALPHA DESC STORE out",
+        "SORT zset BY w:* ALPHA GET same:* GET # STORE out",
+        "GEORADIUS geo 13 38 500 km COUNT 2 STORE out",
+        "GEOSEARCHSTORE out geo FROMMEMBER near BYBOX 900 900 km DESC COUNT 2 STOREDIST",
+        "ZRANGESTORE out mixed [b [x BYLEX",
+        "ZREMRANGEBYLEX mixed - [a",
+    ];
+    for partitions in ["partitions: 1", "partitions: 3"] {
+        Setup::new().with(partitions).detects(Rule::MirrorsRejectUndefinedWrites).run(|cluster| {
+            let mut client = cluster.connect(2);
+            client.pipeline(&DATA);
+            assert_eq!(client.call_words(&["CLUSTER", "CHECKPOINT", "0", "", "1"]), "OK");
+            assert_eq!(client.call("CLUSTER HOLD follow"), "OK");
+            for (number, write) in DEFINED.iter().chain(&UNDEFINED).enumerate() {
+                let reply = client.exec(&["CLUSTER CHECKPOINT 0 1 1", "INCR applied", write]);
+                let is_rejected = reply.contains("does not define") && reply.contains("--force");
+                assert_eq!(is_rejected, number >= DEFINED.len(), "{write}: {reply}");
+            }
+            assert_eq!(client.call("GET applied"), format!("\"{}\"", DEFINED.len()));
+            assert!(client.call("SORT list BY w:* ALPHA").starts_with('['));
+
+            assert_eq!(client.call("CLUSTER UNHOLD follow"), "OK");
+            for write in UNDEFINED {
+                assert!(!client.call(write).starts_with('-'), "{write}");
+            }
+        });
+    }
 }

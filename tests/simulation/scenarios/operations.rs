@@ -1,6 +1,6 @@
 //! The operator's interfaces: `admin status`, the HTTP endpoints, `INFO` and `CLUSTER`.
 
-use crate::scripted::{Cluster, Setup, TIMEOUT};
+use crate::scripted::{Cluster, Rule, Setup, TIMEOUT};
 use serde_json::Value as Json;
 use std::time::Duration;
 
@@ -109,6 +109,28 @@ fn leadership_settles_when_nodes_disagree_about_a_transfer() {
         let term = cluster.replicas(3)[0]["term"].clone();
         cluster.advance(Duration::from_secs(90));
         assert_eq!(cluster.replicas(3)[0]["term"], term);
+    });
+}
+
+/// Only the last command reaches the leader. If the other nodes kept their commands, each would
+/// pass the leadership on as soon as it has received it.
+#[test]
+fn latest_transfer_replaces_those_that_other_nodes_have_received() {
+    Setup::new().with("partitions: 1").detects(Rule::LatestTransferWins).run(|cluster| {
+        assert_eq!(cluster.call(2, "CLUSTER TRANSFER 0 3"), "0");
+        assert_eq!(cluster.call(3, "CLUSTER TRANSFER 0 1"), "0");
+        assert_eq!(cluster.call(1, "CLUSTER TRANSFER 0 2"), "1");
+        cluster.advance(Duration::from_secs(1));
+        let term = cluster.replicas(2)[0]["term"].clone();
+        cluster.advance(Duration::from_secs(8));
+        let replica = &cluster.replicas(2)[0];
+        assert_eq!((&replica["role"], &replica["term"]), (&"leader".into(), &term));
+
+        // A command to a follower moves the leadership too.
+        assert_eq!(cluster.call(1, "CLUSTER TRANSFER 0 3"), "0");
+        cluster.wait_for("node 3 leads", Duration::from_secs(2), || {
+            (cluster.replicas(3)[0]["role"] == "leader").then_some(())
+        });
     });
 }
 

@@ -1,6 +1,6 @@
 //! Changes that reach every node without a restart: settings, users, scripts and functions.
 
-use crate::scripted::{Client, Cluster, IN_MEMORY, Setup, TIMEOUT, ms};
+use crate::scripted::{Client, Cluster, IN_MEMORY, Rule, Setup, TIMEOUT, ms};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -58,6 +58,40 @@ fn config_set_reaches_every_node_and_survives_restarts() {
         });
         assert_enforced();
         assert_eq!(cluster.call(1, "CONFIG RESET maxmemory"), "OK");
+    });
+}
+
+#[test]
+fn first_write_after_a_lower_memory_limit_is_rejected_on_every_thread() {
+    Setup::new().with("partitions: 6").detects(Rule::TinyLimitsRejectAllWrites).run(|cluster| {
+        let (keys, mut clients) = (cluster.keys_everywhere("k"), all_threads(cluster));
+        let mut assert_enforced = |settings: &str| {
+            assert_eq!(cluster.call(2, &format!("CONFIG SET {settings}")), "OK");
+            let writes: Vec<String> = keys.iter().map(|key| format!("SET {key} 1")).collect();
+            clients.iter_mut().for_each(|client| client.send_all(&writes));
+            for client in &mut clients {
+                for _ in &writes {
+                    let reply = client.reply();
+                    assert!(reply.starts_with("-OOM"), "{settings}: {reply}");
+                }
+            }
+            assert_eq!(cluster.call(3, "CONFIG RESET maxmemory*"), "OK");
+        };
+        assert_enforced("maxmemory 1");
+        assert_enforced("maxmemory 1000 maxmemory-policy allkeys-lru");
+
+        // No tick has measured these values when the limit arrives.
+        let mut client = cluster.connect(1);
+        client.pipeline(&["HSET hash a 1 b 2", "SETRANGE large 200000 x"]);
+        assert_enforced("maxmemory 100kb");
+
+        // As in Redis, a full table lets its fields expire.
+        assert_eq!(client.call("CONFIG SET maxmemory 1"), "OK");
+        for command in ["HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT"] {
+            let time = if command == "HPEXPIREAT" { 4_000_000_000_000 } else { 4_000_000_000_u64 };
+            assert_eq!(client.call(&format!("{command} hash {time} FIELDS 1 a")), "[1]");
+        }
+        assert_eq!(client.call("CONFIG RESET maxmemory"), "OK");
     });
 }
 

@@ -263,6 +263,25 @@ fn write_whose_reply_is_lost_across_a_split_runs_once() {
     });
 }
 
+/// No node leads the catalog or the parent for the 10 s for which a sealed partition remains.
+#[test]
+fn sealed_partition_is_deleted_although_leaders_keep_changing() {
+    Setup::elastic().detects(Rule::DeletionsOutlastLeaders).run(|cluster| {
+        split(cluster);
+        let parent = partitions(cluster)[0];
+        split(cluster);
+        for node in [2, 3, 1, 2] {
+            cluster.advance(seconds(3));
+            for id in [cluster.map(1).catalog, parent] {
+                cluster.call(node, &format!("CLUSTER TRANSFER {id} {node}"));
+            }
+        }
+        cluster.wait_for("the parent is deleted", seconds(3), || {
+            cluster.map(1).schema.extent(parent).is_none().then_some(())
+        });
+    });
+}
+
 /// The participant on node 4 returns long after the primary has split, and asks for the outcome.
 #[test]
 #[ignore = "slow: run .ci/extended exhaustive"]

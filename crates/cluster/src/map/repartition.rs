@@ -41,10 +41,6 @@ const CREATE_MS_MAX: u64 = 10_000;
 /// clients.
 const RETRY_AFTER_MS: u64 = 10_000;
 
-/// The time in ms for which a sealed partition remains after its last transaction. A Coordinator
-/// that has lost a reply can get it meanwhile. Afterwards, it reports an unknown outcome.
-const LINGER_MS: u64 = 10_000;
-
 /// The transactions that end the phase `Seal`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealOrder {
@@ -257,8 +253,7 @@ fn check_gathering(
 /// The controller's timers for splits and merges. A successor can do without them.
 #[derive(Debug, Default)]
 pub(super) struct Repartitioner {
-    /// The time in ms since which each first parent has waited for its seal, or each sealed
-    /// partition has been finished.
+    /// The time in ms since which each first parent has waited for its seal.
     since_ms: BTreeMap<PartitionId, u64>,
     /// Whether each attempt that has ended has sealed its parents, by first parent.
     outcomes: BTreeMap<(PartitionId, u64), bool>,
@@ -404,7 +399,7 @@ impl Repartitioner {
         }
         for &id in reports.values().flat_map(|report| &report.details.repartitions.finished) {
             let is_needed = id == map.catalog || map.repartition_of(id).is_some();
-            if map.schema.is_in(id, Stage::Sealed) && !is_needed && waited_ms(id) >= LINGER_MS {
+            if map.schema.is_in(id, Stage::Sealed) && !is_needed {
                 delete(map, id);
             }
         }

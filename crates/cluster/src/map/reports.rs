@@ -14,8 +14,8 @@ pub struct RepartitionReport {
     pub founding: Vec<PartitionId>,
     /// The partitions of which the node's replica has a snapshot.
     pub saved: Vec<PartitionId>,
-    /// The sealed partitions that the node leads, and whose commits all participants have
-    /// confirmed.
+    /// The sealed partitions that the node leads, and whose commits all participants
+    /// confirmed at least 10 s ago.
     pub finished: Vec<PartitionId>,
 }
 

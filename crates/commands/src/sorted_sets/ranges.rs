@@ -5,10 +5,12 @@ use crate::argv::integer;
 use crate::call::Call;
 use crate::double;
 use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use crate::holds::{needs_defined_result, undefined_result};
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::sorted_set::SortedSetRef;
+use std::cmp::Ordering;
 use std::ops::{Bound, Range};
 
 /// The property by which a range selects members.
@@ -48,6 +50,18 @@ impl<'a> MemberBound<'a> {
             _ => None,
         }
     }
+
+    /// Returns whether the bound excludes `member`. `outside` is `Less` for a lower bound, and
+    /// `Greater` for an upper one.
+    fn excludes(self, member: &[u8], outside: Ordering) -> bool {
+        match self {
+            MemberBound::Least => outside == Ordering::Greater,
+            MemberBound::Greatest => outside == Ordering::Less,
+            MemberBound::At(Bound::Included(bound)) => member.cmp(bound) == outside,
+            MemberBound::At(Bound::Excluded(bound)) => member.cmp(bound) != outside.reverse(),
+            MemberBound::At(Bound::Unbounded) => false,
+        }
+    }
 }
 
 fn score_bound(arg: &[u8]) -> Option<Bound<f64>> {
@@ -80,6 +94,30 @@ impl<'a> ZsetRange<'a> {
             }
         };
         Ok(both?)
+    }
+
+    /// Fails if Redis does not define which members of `set` the range selects.
+    ///
+    /// A search by member needs the members below the range to come first, and those above it last.
+    /// Equal scores guarantee that. Otherwise, the result depends on the set's encoding, and on the
+    /// random levels of Redis's skip list.
+    fn check_defined(self, set: SortedSetRef<'_>) -> CommandResult {
+        let ZsetRange::Members(min, max) = self else { return Ok(()) };
+        let score = |rank| set.at(rank).map(|(_, score)| score);
+        let side = |member: &[u8]| match () {
+            () if min.excludes(member, Ordering::Less) => Ordering::Less,
+            () if max.excludes(member, Ordering::Greater) => Ordering::Greater,
+            () => Ordering::Equal,
+        };
+        if score(0) == score(set.len().saturating_sub(1))
+            || set.iter().map(|(member, _)| side(&member)).is_sorted()
+        {
+            return Ok(());
+        }
+        Err(undefined_result(
+            "a lexicographic range is applied to members with different scores",
+            "give all members the same score or select them by score",
+        ))
     }
 
     /// Returns the ascending ranks that the range selects in `set`. With `reverse`, the range is
@@ -233,7 +271,11 @@ pub(super) fn check_store(args: Args<'_>) -> CommandResult {
 
 pub(super) fn zrangestore(call: &mut Call<'_>) -> CommandResult {
     let query = RangeQuery::read(call.args, 2, None, true)?;
+    let is_mirror = needs_defined_result(call);
     let set = call.tables.sorted_set(call.key_at(1))?;
+    if is_mirror {
+        query.bounds.check_defined(set)?;
+    }
     let members = set.range(query.ranks(set)).map(|(member, score)| (member.to_vec(), score));
     let members: Vec<_> = members.metered().collect();
     super::store(call, &members)
@@ -256,8 +298,11 @@ pub(super) fn zlexcount(call: &mut Call<'_>) -> CommandResult {
 
 fn remove_range(call: &mut Call<'_>, kind: RangeKind) -> CommandResult {
     let bounds = ZsetRange::read(kind, call.args.get(1), call.args.get(2))?;
-    let key = call.key();
+    let (key, is_mirror) = (call.key(), needs_defined_result(call));
     let set = call.tables.sorted_set(key)?;
+    if is_mirror {
+        bounds.check_defined(set)?;
+    }
     let (members, ranks) = (set.len(), bounds.ranks(set, false));
     let removed = ranks.len();
     if removed == members {

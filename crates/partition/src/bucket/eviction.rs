@@ -81,6 +81,9 @@ pub struct Evictor {
     is_behind: bool,
     /// Whether the limits may be outdated, so that nothing may be evicted.
     is_suspended: bool,
+    /// Whether a `CLIENT PAUSE` is in force. The clients of other nodes may still write, so a pool
+    /// then evicts as much as it grows, and no more.
+    pub(super) is_paused: bool,
     conditions: NodeConditions,
     /// The limits of the other nodes that replicate this Bucket's partitions.
     followers: BTreeMap<NodeId, FollowerLimits>,
@@ -158,6 +161,7 @@ impl Evictor {
             slot_map: None,
             is_behind: false,
             is_suspended: false,
+            is_paused: false,
             conditions,
             followers,
             is_due: false,
@@ -457,7 +461,8 @@ impl Evictor {
                 0 => excess.bytes,
                 _ => excess.bytes.saturating_sub(slack).min(before.saturating_sub(cache.previous)),
             };
-            let allowed = before.saturating_sub(cache.debt.max(urgent));
+            let floor = if self.is_paused { cache.previous } else { 0 };
+            let allowed = before.saturating_sub(cache.debt.max(urgent)).max(floor);
             let evictable_keys = cache.evictable_keys();
             cache.selector.set_keys(cache.pool.keys, evictable_keys);
             if before > allowed
@@ -526,8 +531,8 @@ impl Evictor {
     ) {
         let mut key = std::mem::take(&mut self.key);
         // While the log is behind, only new data is compensated, so that the backlog stays bounded.
-        let is_paused = partitions.iter().any(|partition| partition.local.has_long_backlog());
-        let (mut steps, mut last_victim) = (if is_paused { STEPS } else { 0 }, 0);
+        let is_throttled = partitions.iter().any(|partition| partition.local.has_long_backlog());
+        let (mut steps, mut last_victim) = (if is_throttled { STEPS } else { 0 }, 0);
         let (aged, mut met_lock) = (cache.selector.aged(), false);
         while cache.pool.bytes > allowed && cache.pool.evictable > 0 {
             if steps >= if cache.pool.bytes > cache.previous { STEPS_MAX } else { STEPS } {
@@ -558,8 +563,8 @@ impl Evictor {
             }
         }
         let has_progressed = last_victim > 0 || cache.selector.aged() > aged && !met_lock;
-        cache.is_stuck = !has_progressed && !is_paused;
-        self.is_behind |= has_progressed && !is_paused && cache.pool.bytes > allowed;
+        cache.is_stuck = !has_progressed && !is_throttled;
+        self.is_behind |= has_progressed && !is_throttled && cache.pool.bytes > allowed;
         key.shrink_to(1 << 10);
         self.key = key;
     }

@@ -47,10 +47,11 @@ pub struct LeaderBalancer {
     placement: Arc<Placement>,
     /// Overrides of the placement's preferred leader, by partition.
     ///
-    /// An override is dropped after one automatic transfer, because nodes can disagree. Suppose
-    /// that the placement prefers node 1 and an override names node 2. Node 2 forgets the override
-    /// in a restart, and returns the partition to node 1. If node 1 kept its override, the two
-    /// would pass the leadership back and forth for ever.
+    /// Each override is sent to all nodes, where it replaces an earlier one. It is still dropped
+    /// after one automatic transfer, because nodes can disagree. Suppose that the placement prefers
+    /// node 1 and an override names node 2. Node 2 forgets the override in a restart, and returns
+    /// the partition to node 1. If node 1 kept its override, the two would pass the leadership back
+    /// and forth for ever.
     overrides: BTreeMap<PartitionId, NodeId>,
     /// The incarnation of each connected node, and the monotonic time in ms since which it has been
     /// connected. Leadership returns to a node only after `FAILBACK_AFTER_MS` of connection.
@@ -139,8 +140,26 @@ impl LeaderBalancer {
         left
     }
 
-    /// Makes `node` the partition's preferred leader, in this process only. If this node is the
-    /// leader, it starts a transfer immediately. Returns whether a transfer began.
+    /// Makes `node` the partition's preferred leader in this process, without a backoff. Returns
+    /// false if the partition is unknown.
+    pub fn set_override<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        id: PartitionId,
+        node: NodeId,
+    ) -> bool {
+        let is_known = !self.placement.replicas(id).is_empty();
+        if is_known {
+            self.overrides.insert(id, node);
+            self.failbacks.remove(&id);
+            // The ticks of a dormant leader would not begin the transfer.
+            partitions.touch(id);
+        }
+        is_known
+    }
+
+    /// Like [`LeaderBalancer::set_override`], but starts a transfer immediately if this node is the
+    /// leader. Returns whether a transfer began.
     pub fn prefer<M: StateMachine>(
         &mut self,
         partitions: &mut PartitionSet<M>,
@@ -148,13 +167,11 @@ impl LeaderBalancer {
         id: PartitionId,
         node: NodeId,
     ) -> bool {
-        if self.placement.replicas(id).is_empty()
-            || partitions.get(id).is_some_and(Partition::has_diverged)
+        if partitions.get(id).is_some_and(Partition::has_diverged)
+            || !self.set_override(partitions, id, node)
         {
             return false;
         }
-        self.overrides.insert(id, node);
-        self.failbacks.remove(&id);
         let Some(partition) = partitions.get_mut(id) else { return false };
         let Some(pipeline) = partition.pipeline_mut() else { return false };
         let group = pipeline.group_mut();

@@ -20,6 +20,7 @@ use quorate_base::eviction::EvictionPolicy;
 use quorate_base::governor::Memory;
 use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex};
 use quorate_base::meter;
+use quorate_base::rules::{Rule, enabled};
 use quorate_store::eviction::CacheExcess;
 use quorate_store::tables::TableUsage;
 
@@ -31,6 +32,11 @@ const CACHE_MARGIN_PART: usize = 12;
 /// The overdraft is 1/n of the node's memory. A cache may exceed its limit by as much until the
 /// next tick.
 pub(super) const OVERDRAFT_PART: usize = 32;
+
+/// The lowest limit of a node that leaves any room. Redis counts its own structures, so
+/// `maxmemory 1` rejects every write. Empty or evictable tables count nothing here, and would
+/// always have room for one more.
+const LIMIT_BYTES_MIN: usize = 16 << 10;
 
 /// The fewest allocated bytes between two measurements.
 const VOLUME_BYTES_MIN: usize = 256 << 10;
@@ -94,7 +100,11 @@ impl MemoryLimits {
         // Evicted collections become garbage, which must not make the node look full.
         let evicts = self.tables.iter().any(|table| table.policy != EvictionPolicy::NoEviction);
         let reclaimable = node.evictable() + if evicts { node.garbage } else { 0 };
-        let mut rooms = [room(self.node, node.total, reclaimable); STORED_TABLES];
+        let node_room = match self.node {
+            1..LIMIT_BYTES_MIN if enabled(Rule::TinyLimitsRejectAllWrites) => 0,
+            limit => room(limit, node.total, reclaimable),
+        };
+        let mut rooms = [node_room; STORED_TABLES];
         for (index, (limit, usage)) in self.tables.iter().zip(&node.tables).enumerate() {
             rooms[index] = room(limit.bytes, usage.bytes, usage.evictable).min(rooms[index]);
         }

@@ -20,6 +20,7 @@ impl<M: StateMachine> Bucket<M> {
         partition.set_events_enabled(self.maintenance.events_enabled);
         self.participation.add(&partition);
         self.tails.admit(&mut partition);
+        partition.local.keeps_expired = !self.pauses.is_empty();
         self.partitions.insert(partition);
     }
 
@@ -106,6 +107,7 @@ impl<M: StateMachine> Bucket<M> {
         self.wake_groups(|group| group.node_changed(node, now));
         self.liveness.unreachable.insert(node);
         self.liveness.suspected.remove(&node);
+        self.set_pause(node, 0, now);
         if let Some(incarnation) = ended {
             self.liveness.mark_exited(node, incarnation);
         }

@@ -29,6 +29,10 @@ use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::reports::RepartitionReport;
 use std::collections::BTreeMap;
 
+/// The time in ms for which a sealed partition remains after its last transaction. A Coordinator
+/// that has lost a reply can get it meanwhile. Afterwards, it reports an unknown outcome.
+const LINGER_MS: u64 = 10_000;
+
 /// The splits and merges in which a Bucket takes part.
 #[derive(Debug, Default)]
 pub struct Succession {
@@ -38,6 +42,9 @@ pub struct Succession {
     /// The local replicas that wait for their keys: their groups' first voters, and the keys so
     /// far.
     waiting: BTreeMap<PartitionId, (Vec<ReplicaId>, Vec<Inheritance>)>,
+    /// The monotonic time in ms since which each sealed replica has had no transaction. Followers
+    /// keep it too, because frequent changes of leader would otherwise prevent the deletion.
+    finished_since: BTreeMap<PartitionId, u64>,
 }
 
 /// The recipients of a sealed partition's keys.
@@ -75,6 +82,7 @@ impl Succession {
 
     pub(super) fn forget(&mut self, id: PartitionId) {
         self.waiting.remove(&id);
+        self.finished_since.remove(&id);
     }
 
     /// Takes the keys from a sealed partition, as soon as its own log proves the seal.
@@ -197,14 +205,26 @@ impl<M: StateMachine> Bucket<M> {
                 .flat_map(|(_, (_, parts))| parts),
         );
         for &id in self.succession.parents.keys() {
-            if self.partitions.get(id).is_some_and(|one| one.replica().has_sealed_keys()) {
+            let Some(partition) = self.partitions.get(id) else { continue };
+            let replica = partition.replica();
+            let has_transactions =
+                !replica.txns.intents().is_empty() || !replica.txns.outcomes().is_empty();
+            if replica.tables().restrictions.seal().is_some()
+                && (!has_transactions || !enabled(Rule::SealedPartitionsKeepOutcomes))
+                && (partition.is_led_here() || enabled(Rule::DeletionsOutlastLeaders))
+            {
+                self.succession.finished_since.entry(id).or_insert(now.mono);
+            } else {
+                self.succession.finished_since.remove(&id);
+            }
+            if replica.has_sealed_keys() {
                 self.partitions.mark_dirty(id);
             }
         }
     }
 
     /// Returns the Bucket's progress in the splits and merges.
-    pub fn report_succession(&self) -> RepartitionReport {
+    pub fn report_succession(&self, now: Now) -> RepartitionReport {
         let mut report = RepartitionReport::default();
         for partition in self.partitions() {
             let (id, replica) = (partition.id(), partition.replica());
@@ -214,7 +234,8 @@ impl<M: StateMachine> Bucket<M> {
                 report.founding.push(id);
             }
             report.steady.extend(self.is_steady(partition).then_some(id));
-            if replica.tables().restrictions.seal().is_some()
+            let finished_since = self.succession.finished_since.get(&id);
+            if finished_since.is_some_and(|since| now.mono.saturating_sub(*since) >= LINGER_MS)
                 && partition.is_led_here()
                 && (partition.is_idle() || !enabled(Rule::SealedPartitionsKeepOutcomes))
             {

@@ -37,6 +37,7 @@ pub(super) struct ShardFollower<'a> {
     target: Target<'a>,
     /// The latest checkpoint that this follower has committed.
     checkpoint: Checkpoint,
+    has_warned_of_rounding: bool,
 }
 
 impl<'a> ShardFollower<'a> {
@@ -47,7 +48,7 @@ impl<'a> ShardFollower<'a> {
         checkpoint: Checkpoint,
     ) -> ShardFollower<'a> {
         let target = Target::new(&shared.cluster, shared.timeout);
-        ShardFollower { shared, index, topology, target, checkpoint }
+        ShardFollower { shared, index, topology, target, checkpoint, has_warned_of_rounding: false }
     }
 
     /// Follows the shard until the cut-over.
@@ -317,6 +318,14 @@ impl<'a> ShardFollower<'a> {
         }
         self.commit(Checkpoint { position: batch.end, ..self.checkpoint.next() }, &batch.writes)?;
         self.shared.applied.fetch_add(batch.bytes as u64, Ordering::Relaxed);
+        if let Some(write) = &batch.rounded
+            && !std::mem::replace(&mut self.has_warned_of_rounding, true)
+        {
+            output::eprint_line(&format!(
+                "warning: {write} computes scores, which the source may round differently; `admin \
+                 compare` lists the keys that differ"
+            ));
+        }
         if batch.messages.count > 0
             && let Err(reason) = self.target.send_once(&batch.messages)
         {

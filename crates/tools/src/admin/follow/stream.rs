@@ -15,6 +15,7 @@ use quorate_base::ids::TABLES;
 use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
 use quorate_resp::{Limits, RequestParser, encode_request};
+use quorate_store::number::parse_int;
 use std::ops::Range;
 
 /// The number of commands and of bytes at which a batch is full. One unit may exceed them.
@@ -71,6 +72,8 @@ pub(super) struct Batch {
     pub(super) cleared: Vec<u64>,
     /// Messages to publish after the commit.
     pub(super) messages: Commands,
+    /// The first write that [computes scores](computes_scores), described for a warning.
+    pub(super) rounded: Option<String>,
     /// The number of units, and their length in the stream.
     pub(super) units: usize,
     pub(super) bytes: usize,
@@ -87,6 +90,8 @@ enum Step {
     Control,
     /// A write, with its replacement if the cluster does not accept the original.
     Write(Option<Request>),
+    /// A warning about the write that follows: see [`Batch::rounded`].
+    Rounded(String),
     /// `FLUSHALL` or `FLUSHDB` on one shard of a Redis Cluster, with the databases that it empties.
     ClearShard(Range<u64>),
     Publish,
@@ -176,6 +181,9 @@ fn read_unit(
                             applied in order: start again with --force"
                     .into());
             }
+            Step::Write(_) if computes_scores(argv) => {
+                unit.push((Step::Rounded(describe(argv)), start..start));
+            }
             _ => {}
         }
         unit.push((step, start..parser.consumed()));
@@ -220,6 +228,29 @@ fn classify(argv: Argv<'_>, database: u64, is_shard: bool) -> Result<Step, Strin
     })
 }
 
+/// Returns whether a write stores scores whose rounding depends on the server's platform.
+///
+/// Distances depend on the C library's trigonometry. A sum of three scores depends on the order in
+/// which its `qsort` leaves inputs of equal size, and a weighted sum on whether the processor fuses
+/// the multiplication with the addition.
+fn computes_scores(argv: Argv<'_>) -> bool {
+    let is_any = |arg: &[u8], words: &[&str]| {
+        words.iter().any(|word| arg.eq_ignore_ascii_case(word.as_bytes()))
+    };
+    let has_option =
+        |first: usize, words: &[&str]| (first..argv.len()).any(|at| is_any(argv.get(at), words));
+    if is_any(argv.name(), &["geosearchstore", "georadius", "georadiusbymember"]) {
+        return has_option(5, &["storedist"]);
+    }
+    if !is_any(argv.name(), &["zunionstore", "zinterstore"]) {
+        return false;
+    }
+    let inputs = parse_int(argv.get(2)).and_then(|inputs| usize::try_from(inputs).ok());
+    let (inputs, options) = inputs.map_or((0, 0), |inputs| (inputs, inputs.saturating_add(3)));
+    !has_option(options, &["min", "max"])
+        && (inputs > 2 || inputs == 2 && has_option(options, &["weights"]))
+}
+
 /// Returns a form of a `FUNCTION` or `SCRIPT` command that succeeds if it is repeated.
 fn idempotent(argv: Argv<'_>) -> Request {
     let is = |at: usize, word: &str| argv.get(at).eq_ignore_ascii_case(word.as_bytes());
@@ -259,6 +290,7 @@ impl Builder {
                 encode_request(&replacement, &mut request);
                 self.add_write(&request);
             }
+            Step::Rounded(write) => _ = self.batch.rounded.get_or_insert(write),
             Step::Publish => self.batch.messages.push_encoded(request),
             Step::Catalog(request) => self.batch.catalog.push(request),
             Step::ClearShard(tables) => self.batch.cleared.extend(tables),
@@ -371,6 +403,23 @@ mod tests {
         ] {
             let batch = batch(&format!("{command}, INCR a"), false);
             assert_eq!((batch.units, batch.catalog[0].join(&b' ')), (1, sent.into()));
+        }
+    }
+
+    #[test]
+    fn writes_whose_rounding_depends_on_the_platform_are_reported() {
+        for (command, is_reported) in [
+            ("GEORADIUS g 1 2 3 km STOREDIST d", true),
+            ("GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km storedist", true),
+            ("GEORADIUSBYMEMBER g storedist 3 km STORE d", false),
+            ("ZUNIONSTORE d 3 a b max", true),
+            ("ZINTERSTORE d 2 a b WEIGHTS 1 0.1", true),
+            ("ZUNIONSTORE d 2 a weights", false),
+            ("ZUNIONSTORE d 3 a b c AGGREGATE MAX", false),
+        ] {
+            let batch = batch(command, false);
+            assert_eq!(batch.rounded.is_some(), is_reported, "{command}");
+            assert_eq!(batch.writes.bytes, encode(command));
         }
     }
 
