@@ -1,9 +1,9 @@
 //! Generates random requests from the patterns in `rows.rs`.
 //!
 //! Some requests are deliberately malformed by adding, removing or replacing an argument, because
-//! error replies must match too.
+//! error replies must match too. The simulator's `commands` workload uses the same generator.
 
-use crate::rows::{BLOCKING_PAIRS, FAMILIES, Family};
+use super::rows::{BLOCKING_PAIRS, FAMILIES, Family};
 use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeSet;
 
@@ -323,7 +323,7 @@ impl Generator {
     }
 
     /// Generates a request from a pattern that includes the command name.
-    fn line(&mut self, line: &str) -> Vec<Vec<u8>> {
+    pub fn line(&mut self, line: &str) -> Vec<Vec<u8>> {
         let mut args = Vec::new();
         line.split_whitespace().for_each(|symbol| self.expand(symbol, &mut args));
         args
@@ -344,12 +344,26 @@ impl Generator {
         let weight = |row: &Row| row.weight * if Some(row.family) == focus { FOCUS } else { 1 };
         let mut at = self.rng.below(self.rows.iter().map(weight).sum::<u32>() as usize) as u32;
         let mut rows = self.rows.iter();
-        let row = rows.find(|row| {
+        let row = rows.position(|row| {
             let here = at < weight(row);
             at = at.saturating_sub(weight(row));
             here
         });
-        let row = row.expect("weights add up");
+        self.request_from(row.expect("weights add up"))
+    }
+
+    /// Generates a request for the command `name`, or returns `None` if it has no row.
+    #[allow(dead_code, reason = "only the simulator calls it")]
+    pub fn request_for(&mut self, name: &str) -> Option<Vec<Vec<u8>>> {
+        let rows = (0..self.rows.len()).filter(|at| self.rows[*at].name == name);
+        let rows: Vec<usize> = rows.collect();
+        let row = (!rows.is_empty()).then(|| self.rng.pick(&rows))?;
+        Some(self.request_from(row))
+    }
+
+    /// Generates a request from the row with the given index.
+    fn request_from(&mut self, row: usize) -> Vec<Vec<u8>> {
+        let row = &self.rows[row];
         let (name, mut pattern) = (row.name, self.rng.pick(&row.patterns));
         while pattern.starts_with('!') && !self.rng.one_in(6) {
             pattern = self.rng.pick(&row.patterns);

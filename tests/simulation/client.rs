@@ -256,6 +256,11 @@ impl Client {
         self.connection.as_ref().map(|_| self.established)
     }
 
+    /// Returns the node that received the last request.
+    pub fn node(&self) -> u16 {
+        self.node
+    }
+
     /// Closes the connection. The next request goes to a random node.
     pub fn disconnect(&mut self) {
         self.connection = None;
@@ -385,7 +390,8 @@ impl Client {
         Ok(calls)
     }
 
-    fn reply_timeout(&self) -> Duration {
+    /// Returns the time within which an undisturbed node answers or abandons a request.
+    pub fn reply_timeout(&self) -> Duration {
         match self.context.plan.has_fault(FaultKind::HungDisk) {
             true => REPLY_TIMEOUT + DISK_TIMEOUT,
             false => REPLY_TIMEOUT,

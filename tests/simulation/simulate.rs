@@ -47,6 +47,7 @@ use clap::{Args, Parser};
 use faults::FaultKind;
 use log::LevelFilter;
 use plan::Plan;
+use quorate_base::rules::{self, Rule};
 use std::process::ExitCode;
 use workloads::Workload;
 
@@ -100,6 +101,13 @@ pub struct Overrides {
     /// Add, drain and remove nodes, and change the number of replicas
     #[arg(long)]
     resize: bool,
+    /// Break this rule of crates/base/src/rules.rs, to test the search
+    #[arg(long = "break", value_parser = parse_rule, value_name = "RULE")]
+    broken: Option<Rule>,
+}
+
+fn parse_rule(name: &str) -> Result<Rule, &'static str> {
+    Rule::ALL.into_iter().find(|rule| format!("{rule:?}") == name).ok_or("no rule has this name")
 }
 
 /// Prints an error in the options, and exits.
@@ -111,10 +119,11 @@ impl Overrides {
     /// Exits if the workloads would delete or overwrite each other's keys.
     fn check(&self) {
         let all = &self.workloads;
+        let with_keys = all.iter().filter(|workload| **workload != Workload::Splits).count();
         if (1..all.len()).any(|at| all[..at].contains(&all[at])) {
             usage_error("a workload can run only once");
-        } else if all.len() > 1 && all.contains(&Workload::Flush) {
-            usage_error("the flush workload deletes the keys of other workloads: run it alone");
+        } else if with_keys > 1 && all.iter().any(|workload| workload.flushes()) {
+            usage_error("flush and commands delete the keys of other workloads: add only splits");
         }
     }
 }
@@ -134,7 +143,10 @@ fn main() -> ExitCode {
                 plan.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
-            run::run(plan)
+            match replay.overrides.broken {
+                Some(rule) => rules::broken(rule, || run::run(plan)),
+                None => run::run(plan),
+            }
         }
         Command::Search(search) => search.run(),
         Command::Verify { first } => search::verify(first),

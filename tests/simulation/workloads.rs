@@ -8,6 +8,7 @@ mod appends;
 mod backup;
 mod bank;
 mod cluster;
+mod commands;
 mod eventual;
 mod eviction;
 mod expiry;
@@ -34,6 +35,14 @@ pub mod history {
     pub mod cycles;
     pub mod model;
     pub mod queues;
+}
+
+/// The generator of commands that the comparison with Redis also uses.
+#[path = "../differential"]
+#[allow(dead_code)]
+mod differential {
+    pub mod generator;
+    pub mod rows;
 }
 
 pub use cluster::check_cluster;
@@ -78,7 +87,15 @@ pub enum Workload {
     Functions,
     Operator,
     Tables,
+    Commands,
     Splits,
+}
+
+impl Workload {
+    /// Returns whether the workload sends `FLUSHALL`, which would delete the keys of any other.
+    pub fn flushes(self) -> bool {
+        matches!(self, Workload::Flush | Workload::Commands)
+    }
 }
 
 /// Chooses one to three workloads that can run together. Half of the runs also split and merge.
@@ -87,11 +104,11 @@ pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
     all.retain(|workload| *workload != Workload::Splits);
     // These workloads cover the most code, so they run more often.
     all.extend([Workload::Appends, Workload::Appends, Workload::Appends, Workload::Eventual]);
+    all.push(Workload::Commands);
     rng.shuffle(&mut all);
     all.truncate(rng.usize(1..=3));
-    // `FLUSHALL` would delete the keys of other workloads.
-    if all.contains(&Workload::Flush) {
-        all = vec![Workload::Flush];
+    if let Some(alone) = all.iter().find(|workload| workload.flushes()) {
+        all = vec![*alone];
     }
     all.extend((shape.replicas > 1 && rng.bool()).then_some(Workload::Splits));
     let variants = Workload::value_variants().iter().copied();
@@ -133,6 +150,9 @@ pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) ->
         tables.push(format!("{SIBLINGS_TABLE}, {class}"));
         tables.push(format!("{MERGE_TABLE}, {class}, conflict: merge"));
     }
+    if workloads.contains(&Workload::Commands) {
+        tables.extend(commands::tables(rng, shape, workloads.contains(&Workload::Splits)));
+    }
     let tables: Vec<String> = tables.iter().map(|table| format!("{{ index: {table} }}")).collect();
     format!("tables: [{}]\n", tables.join(", "))
 }
@@ -160,6 +180,7 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Keyspace => keyspace::run(context).await,
         Workload::Functions => functions::run(context).await,
         Workload::Operator => operator::run(context).await,
+        Workload::Commands => commands::run(context).await,
         Workload::Splits => splits::run(context).await,
         Workload::Tables => tables::run(context).await,
     }

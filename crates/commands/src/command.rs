@@ -61,7 +61,7 @@ pub struct Spec {
     /// Returns the table that the command writes, given the selected one.
     pub(crate) other_table: Option<fn(TableIndex, Args<'_>) -> Option<TableIndex>>,
     /// The hints for proxies in `COMMAND INFO`.
-    pub(crate) tips: &'static [&'static str],
+    pub tips: &'static [&'static str],
     /// The keyspace event, unless it has the command's name.
     pub(crate) event: Option<EventCode>,
     /// Returns the keyspace events, if they depend on the key or the arguments.

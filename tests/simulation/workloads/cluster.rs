@@ -3,8 +3,12 @@
 use crate::client::{Checked, eventually, status};
 use crate::connection::Connection;
 use crate::plan::CLIENT_PORT;
+use crate::run::Context;
+use futures::future::join_all;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The counts in `/status` that are 0 on an idle node.
 const IDLE_METRICS: [&str; 5] = ["active", "unresolved", "lock_waiters", "queued_keys", "topics"];
@@ -113,4 +117,22 @@ async fn check_compared(
         }
     }
     Err(findings.to_string())
+}
+
+/// Makes each leader that responds quickly start a comparison of all slots. Unlike
+/// [`compare_replicas`], this may run during faults, and so finds a difference before a later write
+/// removes it.
+pub async fn request_comparisons(context: &Context) {
+    let request = async |node| {
+        let status = status(node).await.ok()?;
+        let mut connection = Connection::open(node, CLIENT_PORT).await.ok()?;
+        for replica in replicas(&status).filter(|one| one["role"] == "leader") {
+            connection.queue(&["CLUSTER", "VERIFY", &replica["id"].to_string()]);
+            connection.reply().await.ok()?;
+        }
+        Some(())
+    };
+    let serving = context.machines().iter().filter(|machine| machine.is_serving());
+    let requests = join_all(serving.map(|machine| request(machine.id)));
+    let _ = timeout(Duration::from_secs(1), requests).await;
 }
