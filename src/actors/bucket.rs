@@ -38,9 +38,9 @@ use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{
     AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, CallRoll, Connect, CutOff,
     DeliverMessages, DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions,
-    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, Preferred,
-    PubSubAck, Raft, RecordHostAction, ResolveReplicas, RollReply, RunHttpCommand, SetMetrics,
-    SetReadiness, SetSettings, SetStats, SnapshotEvent, Wake,
+    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned,
+    Preferred, PubSubAck, Raft, RecordHostAction, ResolveReplicas, RollReply, RunHttpCommand,
+    SetMetrics, SetReadiness, SetSettings, SetStats, SnapshotEvent, Wake,
 };
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
 use crate::actors::messages::link::Seen;

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 /// Applies events until the process exits. Their senders run on the same thread, so the queue holds
 /// only the events of one turn.
-pub async fn run(
+pub(super) async fn run(
     mut presence: Presence,
     mut events: mpsc::UnboundedReceiver<PresenceEvent>,
     router: Arc<Router>,

@@ -1,5 +1,6 @@
 use super::*;
 use crate::OpCode;
+use crate::machine::Scope;
 use crate::refusal::Refusal;
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, PartitionId};

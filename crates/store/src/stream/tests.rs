@@ -2,6 +2,7 @@
 //! pieces.
 
 use super::*;
+use crate::varint::put_varint;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate_base::error::Damaged;

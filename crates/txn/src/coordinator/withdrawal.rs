@@ -32,7 +32,7 @@ impl<M: StateMachine> Transactions<M> {
             let TxnEffect::Partition(_, ToPartition::Prepare(prepare)) = effect else {
                 return true;
             };
-            let Some(txn) = self.current(prepare.txn) else { return false };
+            let Some(txn) = self.active.current(prepare.txn) else { return false };
             if is_refused(txn.client) || txn.members.iter().any(|(client, _)| is_refused(*client)) {
                 refused.push(prepare.txn);
                 return false;
