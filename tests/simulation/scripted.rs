@@ -38,7 +38,7 @@ pub use crate::machine::{Condition, DECOMMISSIONED};
 pub use client::{Client, show};
 pub use cluster::Cluster;
 pub use faults::LinkKind;
-pub use load::{is_failover_error, mget, mset};
+pub use load::{ABSENT, is_failover_error, mget, mset};
 pub use quorate::actors::failpoint::Point;
 pub use quorate_base::rules::Rule;
 
@@ -85,6 +85,8 @@ pub struct Setup {
     settings: String,
     is_started: bool,
     is_elastic: bool,
+    /// The rules that are broken in every run.
+    omitted: &'static [Rule],
     timing: Timing,
     bugs: Vec<Bug>,
 }
@@ -102,8 +104,9 @@ impl Setup {
             preempted_percent: 0,
             has_skew: false,
         };
-        let (zones, settings, bugs) = Default::default();
-        Setup { nodes: 3, zones, settings, is_started: true, is_elastic: false, timing, bugs }
+        let (zones, settings, omitted, bugs) = Default::default();
+        let (is_started, is_elastic) = (true, false);
+        Setup { nodes: 3, zones, settings, is_started, is_elastic, omitted, timing, bugs }
     }
 
     /// Returns the setup of three nodes that start with one partition, which may split.
@@ -140,6 +143,18 @@ impl Setup {
     /// Leaves it to the scenario to start the nodes.
     pub fn unstarted(self) -> Setup {
         Setup { is_started: false, ..self }
+    }
+
+    /// Lets a node execute the requests from before an absence, instead of closing their
+    /// connections. The network can delay a request in the same way, so leases, locks and the commit
+    /// protocol must be correct without that protection.
+    pub fn ignoring_absences(self) -> Setup {
+        let omitted = &[
+            Rule::StalledNodesAwaitTheirPeers,
+            Rule::AbsencesCloseConnections,
+            Rule::CutOffNodesRefuseWaitingRequests,
+        ];
+        Setup { omitted, ..self }
     }
 
     /// Declares that the scenario fails if a rule is broken. With `QUORATE_BUGS` set,
@@ -200,10 +215,19 @@ impl Setup {
             Some((_, with_bug)) => with_bug(Box::new(run)),
             None => run(),
         };
+        let run = || without(self.omitted, Box::new(run));
         // A new thread has not drawn the seeds of its hash maps yet.
         std::thread::scope(|scope| {
             std::thread::Builder::new().stack_size(64 << 20).spawn_scoped(scope, run).unwrap();
         });
+    }
+}
+
+/// Runs `code` with all `rules` broken.
+fn without(rules: &[Rule], code: Box<dyn FnOnce() + '_>) {
+    match rules.split_first() {
+        Some((rule, rest)) => quorate_base::rules::broken(*rule, || without(rest, code)),
+        None => code(),
     }
 }
 

@@ -17,7 +17,7 @@ use super::properties::{
     ChangeProof, ChangedKey, EventualUse, ExpiryArgument, KeyEvents, Unit, events, has_word,
 };
 use super::{codes, key_spec as key};
-use compare::Comparison;
+use compare::ValueTest;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::events::event;
@@ -195,7 +195,7 @@ enum When<'a> {
     Absent,
     Present,
     /// The current value passes a comparison with this operand.
-    Passes(Comparison, &'a [u8]),
+    Passes(ValueTest, &'a [u8]),
 }
 
 /// Parses the options of `SET`, or of `GETEX` if `getex` is set, starting at index `first`. Returns
@@ -231,7 +231,7 @@ fn options(args: Args<'_>, first: usize, getex: bool) -> Option<SetOptions<'_>> 
             false if is("keepttl") && free => options.keep_ttl = true,
             true => return None,
             false => {
-                let comparison = Comparison::named(arg).filter(|_| at + 1 < args.len())?;
+                let comparison = ValueTest::named(arg).filter(|_| at + 1 < args.len())?;
                 match options.when {
                     When::Always => {}
                     When::Passes(before, _) if before == comparison => {}
@@ -258,7 +258,7 @@ pub(super) fn is_condition(arg: &[u8]) -> bool {
 
 /// Returns whether an argument is `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
 pub(super) fn is_comparison(arg: &[u8]) -> bool {
-    Comparison::named(arg).is_some()
+    ValueTest::named(arg).is_some()
 }
 
 /// Parses an expiry argument into an absolute time.

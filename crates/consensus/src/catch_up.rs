@@ -18,7 +18,7 @@
 //! `request_snapshot` in its responses. The leader then treats entry 1 as gone from both memory and
 //! disk, which forces a snapshot.
 
-use super::congestion::{FETCHED_APPENDS_MAX, empty_append, is_congested};
+use super::congestion::{FETCHED_APPENDS_MAX, empty_append, is_congested, keep_term_start};
 use super::log::{Log, read_entry};
 use super::{Fetch, ReplicaId};
 use bytes::Bytes;
@@ -133,7 +133,7 @@ fn send_fetched(
 
     let progress = raft.prs().get(fetch.to.0);
     if progress.is_some_and(|one| one.next_idx == fetch.low && is_congested(one, raft.store())) {
-        append.entries.clear();
+        keep_term_start(&mut append);
         raft.msgs.push(append);
     } else if let Some(progress) = raft.mut_prs().get_mut(fetch.to.0)
         && progress.next_idx == fetch.low

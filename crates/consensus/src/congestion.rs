@@ -8,12 +8,12 @@
 //!
 //! The leader therefore sends a congested follower an append without entries, as etcd does. The
 //! follower accepts it if it has all earlier entries, and otherwise rejects it. Both responses end
-//! the congestion.
+//! the congestion. The append includes the next entry only if that has [no data](keep_term_start).
 
 use super::log::Log;
 use quorate_base::rules::{Rule, enabled};
 use raft::eraftpb::{Message, MessageType};
-use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
+use raft::{GetEntriesContext, Progress, ProgressState, Raft, RawNode, StateRole};
 
 /// The maximum number of fetched appends in flight per follower. Together they fit in the window.
 pub(crate) const FETCHED_APPENDS_MAX: usize = 4;
@@ -83,9 +83,24 @@ fn send_empty_append(raft: &mut Raft<Log>, to: u64) {
     if let Some(index) = index.filter(|index| *index >= raft.store().base())
         && let Ok(term) = raft.raft_log.term(index)
     {
-        let append = empty_append(raft, to, index, term);
+        let mut append = empty_append(raft, to, index, term);
+        if index < raft.raft_log.last_index() {
+            let context = GetEntriesContext::empty(false);
+            let next = raft.raft_log.slice(index + 1, index + 2, None, context);
+            append.entries = next.unwrap_or_default().into();
+            keep_term_start(&mut append);
+        }
         raft.msgs.push(append);
     }
+}
+
+/// Removes all entries from an append, except a first one without data, as begins each term.
+///
+/// A follower needs that entry to notice that the leader has lost writes which are committed on the
+/// follower. It would otherwise acknowledge its own log again and again, and never be rebuilt.
+pub(crate) fn keep_term_start(append: &mut Message) {
+    let is_empty = append.entries.first().is_some_and(|entry| entry.data.is_empty());
+    append.entries.truncate(is_empty.into());
 }
 
 fn edit(raft: &mut Raft<Log>, id: u64, change: impl FnOnce(&mut Progress)) {

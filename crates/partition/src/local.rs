@@ -475,7 +475,7 @@ impl<M: StateMachine> LocalReplica<M> {
         self.kind.pipeline_mut().into_iter().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
-            if !self.keeps_expired && !locks.is_locked(table, &key) {
+            if !locks.is_locked(table, &key) {
                 self.expire(table, &key, timestamp);
             }
         }
@@ -548,10 +548,16 @@ impl<M: StateMachine> LocalReplica<M> {
         None
     }
 
+    /// Returns whether expired keys may be removed from a table. A `CLIENT PAUSE` forbids that, and
+    /// so do [some states of the replica](Replica::allows_removals).
+    pub(crate) fn may_expire(&self, table: TableIndex) -> bool {
+        !self.keeps_expired && self.replica.allows_removals(table)
+    }
+
     /// Removes an expired key that is not locked, or some of its expired hash fields. Returns false
-    /// if the table [allows no removals](Replica::allows_removals).
+    /// unless the table's keys [may expire](LocalReplica::may_expire).
     pub(crate) fn expire(&mut self, table: TableIndex, key: &[u8], timestamp: Millis) -> bool {
-        let is_allowed = self.replica.allows_removals(table);
+        let is_allowed = self.may_expire(table);
         if is_allowed {
             self.submit(Mutation::Expire(table, key), Completion::Nothing, timestamp);
         }

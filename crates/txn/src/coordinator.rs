@@ -66,7 +66,7 @@ use quorate_store::value::ValueBuf;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
-use timestamp::{ClockOffset, Round};
+use timestamp::{ClockOffset, LockRound};
 use voting::{PollReason, VoteState};
 
 /// The number of failed attempts after which a transaction is rejected. Wounds do not count.
@@ -171,7 +171,7 @@ struct Txn {
     /// when a TTL is set or read. Such a write takes its locks before it prepares, to fix one
     /// timestamp.
     uses_clock: bool,
-    round: Round,
+    round: LockRound,
     /// The limit of each wait for locks or a leader, in ms.
     wait_ms: u64,
     /// The limit of each wait for a leader, in ms. It is at most `wait_ms`.
@@ -429,7 +429,7 @@ impl<M: StateMachine> Transactions<M> {
             client,
             may_abort: request.is_all_or_nothing,
             uses_clock: timestamp::uses_clock::<M>(&request),
-            round: Round::default(),
+            round: LockRound::default(),
             request,
             members: Vec::new(),
             primary,
@@ -603,11 +603,11 @@ impl<M: StateMachine> Transactions<M> {
         let txn = self.active.txn_mut(sequence);
         txn.id.attempt += 1;
         if txn.request.mode == Mode::Write && !txn.uses_clock {
-            (txn.received, txn.round) = (TxnCost::default(), Round::new(now));
+            (txn.received, txn.round) = (TxnCost::default(), LockRound::new(now));
             return self.prepare(sequence, &Grants::new(), None, effects);
         }
         txn.phase = Phase::Locking { waiting: Awaiting::new(), grants: Grants::new() };
-        self.request_locks(sequence, Round::new(now), None, effects);
+        self.request_locks(sequence, LockRound::new(now), None, effects);
     }
 
     /// Starts a round of lock requests for `more` keys, or else for all keys of the transaction. A
@@ -615,7 +615,7 @@ impl<M: StateMachine> Transactions<M> {
     fn request_locks(
         &mut self,
         sequence: u64,
-        round: Round,
+        round: LockRound,
         more: Option<&[(PartitionId, TxnPart)]>,
         effects: &mut Vec<TxnEffect>,
     ) {

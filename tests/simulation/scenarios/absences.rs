@@ -2,13 +2,12 @@
 
 use crate::client::http;
 use crate::plan::{CLIENT_PORT, CLUSTER_PORT};
-use crate::scripted::{Client, Cluster, Condition, Point, Rule, Setup, ms, mset, seconds};
+use crate::scripted::{ABSENT, Client, Cluster, Condition, Point, Rule, Setup, ms, mset, seconds};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 const CLOSED: &str = "(disconnected)";
-const REFUSED: &str = "-TRYAGAIN this node was out of contact: the command was not executed";
 
 fn setup() -> Setup {
     Setup::new().with("partitions: 3")
@@ -140,7 +139,7 @@ fn park_writes(cluster: &Cluster, keys: &[String]) -> Vec<Client> {
 #[track_caller]
 fn assert_refused(clients: Vec<Client>) {
     for mut client in clients {
-        assert_eq!([client.reply(), client.reply()], [REFUSED, CLOSED]);
+        assert_eq!([client.reply(), client.reply()], [ABSENT, CLOSED]);
     }
 }
 

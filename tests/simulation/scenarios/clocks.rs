@@ -45,7 +45,7 @@ const PAUSED_VM: &[Condition] = &[Condition::Frozen, Condition::Paused];
 /// Stops a leader until its successors have overwritten its keys. It resumes with reads waiting in
 /// its sockets.
 fn assert_no_stale_reads(setup: Setup, conditions: &[Condition]) {
-    setup.run(|cluster| {
+    setup.ignoring_absences().run(|cluster| {
         let keys = cluster.keys_on(1, "frozen", 8);
         let (mut one, mut two) = (cluster.connect(1), cluster.connect(2));
         let mut readers = [1; 8].map(|id| cluster.connect(id));
@@ -80,7 +80,7 @@ fn lease_does_not_outlive_the_pause_of_a_virtual_machine() {
 /// Stops a node while another one sends it writes and abandons them. It resumes with those writes
 /// and later reads in its sockets. A write must not take effect after a read has missed it.
 fn assert_no_late_writes(conditions: &[Condition]) {
-    Setup::new().class(IN_MEMORY).run(|cluster| {
+    Setup::new().class(IN_MEMORY).ignoring_absences().run(|cluster| {
         let keys = cluster.keys_on(2, "late", 20);
         let mut one = cluster.connect(1);
         assert_eq!(one.call(&format!("APPEND {} x", keys[0])), "1");

@@ -251,7 +251,7 @@ fn wound_does_not_abort_an_attempt_whose_decision_is_in_flight() {
 /// The primary suspects the Coordinator and aborts. The request to commit arrives afterwards.
 #[test]
 fn late_request_to_decide_does_not_commit_an_aborted_attempt() {
-    by_decision().detects(Rule::CommitNeedsIntent).run(|cluster| {
+    by_decision().detects(Rule::CommitNeedsIntent).ignoring_absences().run(|cluster| {
         let ([a, b, _], mut client) = (keys(cluster), cluster.connect(4));
         prepare(cluster, &mut client, &[&a, &b], 2);
         cluster.cut_only(&[(4, 1)]);

@@ -106,7 +106,7 @@ fn acknowledged_writes_survive_network_partitions() {
 /// replies.
 #[test]
 fn resumed_former_leader_serves_no_stale_reads() {
-    Setup::new().run(|cluster| {
+    Setup::new().ignoring_absences().run(|cluster| {
         for (leader, key) in (1..).zip(cluster.keys_everywhere("stale")) {
             assert_eq!(cluster.call(leader, &format!("SET {key} old")), "OK");
             let mut clients = [leader; 8].map(|id| cluster.connect(id));

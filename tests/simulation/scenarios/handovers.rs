@@ -21,6 +21,13 @@ fn transfer(cluster: &Cluster, key: &str, from: u16, to: u16) {
     assert_eq!(cluster.call(from, &line), "1");
 }
 
+/// Like [`transfer`], on a leader that reaches no quorum. The reply would wait for the audit log.
+fn transfer_without_reply(cluster: &Cluster, key: &str, from: u16, to: u16) {
+    let mut client = cluster.connect(from);
+    client.send(&format!("CLUSTER TRANSFER {} {to}", cluster.partition_of(key)));
+    cluster.advance(ms(10));
+}
+
 /// Asserts that the workers receive the elements 0, 1, 2 and so on.
 #[track_caller]
 fn assert_served_in_order(key: &str, workers: impl IntoIterator<Item = Client>) {
@@ -129,7 +136,7 @@ fn pop_that_a_transfer_rejects_keeps_its_turn() {
         cluster.cut_only(&[(1, 3)]);
         assert_eq!(cluster.call(1, &format!("RPUSH {key} 0 1")), "2");
         cluster.cut_only(&[(1, 3), (1, 2)]);
-        transfer(cluster, &key, 1, 2);
+        transfer_without_reply(cluster, &key, 1, 2);
         cluster.cut_only(&[(1, 2)]);
         cluster.advance(ms(100));
         cluster.cut_only(&[(3, 2)]);
@@ -176,7 +183,7 @@ fn transaction_that_both_leaders_apply_has_its_events_sent_once() {
         writer.send(&format!("MSET {one} x {three} y"));
         cluster.advance(ms(50));
         cluster.cut_only(&[(3, 1), (1, 2)]);
-        transfer(cluster, &one, 1, 2);
+        transfer_without_reply(cluster, &one, 1, 2);
         cluster.cut_only(&[(1, 2)]);
         cluster.advance(ms(500));
         cluster.heal();

@@ -1,7 +1,6 @@
 //! The conditions under which a leader may serve reads and acknowledge writes.
 
 use crate::scripted::{Cluster, Condition, Rule, Setup, ms};
-use quorate_base::rules::broken;
 use quorate_consensus::GroupRule;
 
 fn setup() -> Setup {
@@ -10,16 +9,7 @@ fn setup() -> Setup {
 
 /// Stops a leader that holds a lease until its successor has overwritten a key. The old leader then
 /// receives a read before any message from its peers.
-///
-/// The node would close such a connection. The lease must suffice without that, because only the
-/// lease is a guarantee.
 fn read_at_replaced_leader(cluster: &Cluster, conditions: &[Condition]) {
-    broken(Rule::StalledNodesAwaitTheirPeers, || {
-        broken(Rule::AbsencesCloseConnections, || read_after_pause(cluster, conditions));
-    });
-}
-
-fn read_after_pause(cluster: &Cluster, conditions: &[Condition]) {
     let (key, mut reader) = (cluster.key_on(1, "key"), cluster.connect(1));
     assert_eq!(reader.call(&format!("SET {key} old")), "OK");
     assert_eq!(reader.call(&format!("GET {key}")), "\"old\"");
@@ -39,14 +29,14 @@ fn read_after_pause(cluster: &Cluster, conditions: &[Condition]) {
 
 #[test]
 fn replaced_leader_serves_no_stale_read_after_a_pause() {
-    let setup = setup().detects(Rule::ReadsNeedLease);
+    let setup = setup().ignoring_absences().detects(Rule::ReadsNeedLease);
     setup.run(|cluster| read_at_replaced_leader(cluster, &[Condition::Paused]));
 }
 
 /// Only the wall clock shows that the lease has expired.
 #[test]
 fn replaced_leader_serves_no_stale_read_after_its_monotonic_clock_stood_still() {
-    let setup = setup().detects(GroupRule::LeaseWatchesBothClocks);
+    let setup = setup().ignoring_absences().detects(GroupRule::LeaseWatchesBothClocks);
     setup.run(|cluster| read_at_replaced_leader(cluster, &[Condition::Paused, Condition::Frozen]));
 }
 

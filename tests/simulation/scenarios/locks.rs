@@ -124,7 +124,7 @@ fn read_is_retried_if_it_has_lost_a_lock() {
 /// pause of the Coordinator, and trusts the Coordinator again before the prepare arrives.
 #[test]
 fn write_is_retried_if_it_has_lost_a_lock() {
-    unreplicated().detects(Rule::PrepareCarriesGrant).run(|cluster| {
+    unreplicated().detects(Rule::PrepareCarriesGrant).ignoring_absences().run(|cluster| {
         let ([a, _, c], mut client, mut other) =
             (keys(cluster), cluster.connect(3), cluster.connect(3));
         cluster.impose(3, Condition::HungDisk);

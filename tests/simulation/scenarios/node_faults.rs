@@ -45,7 +45,8 @@ fn paused_node_breaks_no_atomicity_and_blocks_no_other_keys() {
         }
         cluster.resume(3);
         load.wait_for_progress(15, 15);
-        assert!(!load.finish().contains(&"(disconnected)".into()));
+        // Only node 3 may close connections, which the load checks.
+        load.finish();
         assert_all_nodes_serve(cluster, &keys);
     });
 }

@@ -51,7 +51,7 @@ fn messages_are_ordered_and_not_duplicated_under_faults() {
             cluster.resume(3);
             cluster.start_all();
             cluster.advance(seconds(2));
-            if fault == "kill" {
+            if fault != "cut" {
                 publishers[2] = cluster.connect(3);
             }
             due.extend(publish(&mut publishers, &mut next));
@@ -177,35 +177,39 @@ fn restarted_node_publishes_to_a_node_that_has_joined_in_the_meantime() {
 /// Node 3 confirms the subscription without node 2, which then reads the write before the update.
 #[test]
 fn paused_node_holds_keyspace_events_until_it_has_caught_up() {
-    Setup::new().class(IN_MEMORY).detects(Rule::EventsWaitForTheCatchUp).run(|cluster| {
-        assert_eq!(cluster.call(2, "CONFIG SET notify-keyspace-events E$"), "OK");
-        let (key, mut writer) = (cluster.key_on(2, "key"), cluster.connect(2));
-        cluster.pause(2);
-        cluster.stall(3, 2, LinkKind::Data);
-        let mut listener = subscriber(cluster, 3, "SUBSCRIBE __keyevent@0__:set");
-        writer.send(&format!("SET {key} 1"));
-        cluster.resume(2);
-        cluster.after(ms(100), Cluster::heal);
-        assert_eq!(writer.reply(), "OK");
-        assert!(listener.reply_within(seconds(1)).is_some_and(|event| event.contains(&key)));
-    });
+    Setup::new().class(IN_MEMORY).detects(Rule::EventsWaitForTheCatchUp).ignoring_absences().run(
+        |cluster| {
+            assert_eq!(cluster.call(2, "CONFIG SET notify-keyspace-events E$"), "OK");
+            let (key, mut writer) = (cluster.key_on(2, "key"), cluster.connect(2));
+            cluster.pause(2);
+            cluster.stall(3, 2, LinkKind::Data);
+            let mut listener = subscriber(cluster, 3, "SUBSCRIBE __keyevent@0__:set");
+            writer.send(&format!("SET {key} 1"));
+            cluster.resume(2);
+            cluster.after(ms(100), Cluster::heal);
+            assert_eq!(writer.reply(), "OK");
+            assert!(listener.reply_within(seconds(1)).is_some_and(|event| event.contains(&key)));
+        },
+    );
 }
 
 /// Each thread of node 3 has a subscriber. The second thread answers node 2's probe while the
 /// update of the first is still on its way.
 #[test]
 fn paused_node_waits_for_the_subscriptions_of_every_thread() {
-    Setup::new().class(IN_MEMORY).detects(Rule::EveryThreadAnswersAProbe).run(|cluster| {
-        let mut publishers = [2, 2].map(|id| cluster.connect(id));
-        assert!(publishers.iter_mut().all(|publisher| publisher.call("PING") == "PONG"));
-        cluster.pause(2);
-        cluster.stall(3, 2, LinkKind::DataOf(0));
-        let _subscribers = [3, 3].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
-        publishers.iter_mut().for_each(|publisher| publisher.send("PUBLISH news hello"));
-        cluster.resume(2);
-        cluster.after(ms(100), Cluster::heal);
-        assert_eq!(publishers.map(|mut publisher| publisher.reply()), ["2"; 2]);
-    });
+    Setup::new().class(IN_MEMORY).detects(Rule::EveryThreadAnswersAProbe).ignoring_absences().run(
+        |cluster| {
+            let mut publishers = [2, 2].map(|id| cluster.connect(id));
+            assert!(publishers.iter_mut().all(|publisher| publisher.call("PING") == "PONG"));
+            cluster.pause(2);
+            cluster.stall(3, 2, LinkKind::DataOf(0));
+            let _subscribers = [3, 3].map(|id| subscriber(cluster, id, "SUBSCRIBE news"));
+            publishers.iter_mut().for_each(|publisher| publisher.send("PUBLISH news hello"));
+            cluster.resume(2);
+            cluster.after(ms(100), Cluster::heal);
+            assert_eq!(publishers.map(|mut publisher| publisher.reply()), ["2"; 2]);
+        },
+    );
 }
 
 /// Node 2 runs and answers pings, so it has no reason to catch up before it publishes.

@@ -108,9 +108,8 @@ fn replica_that_has_applied_lost_writes_is_rebuilt() {
         cluster.heal();
 
         let copy = "redis.call('SET', KEYS[2], redis.call('GET', KEYS[1])) return 1";
-        let mut client = cluster.connect(1);
         cluster.wait_for("the script runs", TIMEOUT, || {
-            (client.call_words(&["EVAL", copy, "2", "k", "copy"]) == "1").then_some(())
+            (cluster.connect(1).call_words(&["EVAL", copy, "2", "k", "copy"]) == "1").then_some(())
         });
         assert_eq!(cluster.call(2, "GET copy"), "\"new\"");
         wait_healthy(cluster);

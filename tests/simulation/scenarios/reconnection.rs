@@ -75,7 +75,7 @@ fn restarted_node_learns_existing_subscriptions() {
 #[test]
 fn cut_off_node_does_not_use_a_revoked_permission() {
     let setup = Setup::new().with("partitions: 3");
-    setup.detects(Rule::UnconfirmedUsersAreDistrusted).run(|cluster| {
+    setup.detects(Rule::UnconfirmedUsersAreDistrusted).ignoring_absences().run(|cluster| {
         let key = cluster.key_on(1, "key");
         let mut admin = cluster.connect(1);
         assert_eq!(admin.call(&format!("SET {key} secret")), "OK");

@@ -82,7 +82,9 @@ fn first_write_after_a_lower_memory_limit_is_rejected_on_every_thread() {
 
         // No tick has measured these values when the limit arrives.
         let mut client = cluster.connect(1);
-        client.pipeline(&["HSET hash a 1 b 2", "SETRANGE large 200000 x"]);
+        assert_eq!(client.call("HSET hash a 1 b 2"), "2");
+        let large = cluster.keys_everywhere("large").into_iter();
+        client.pipeline(&Vec::from_iter(large.map(|key| format!("SETRANGE {key} 200000 x"))));
         assert_enforced("maxmemory 100kb");
 
         // As in Redis, a full table lets its fields expire.

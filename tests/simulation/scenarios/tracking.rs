@@ -105,7 +105,7 @@ fn invalidations_precede_the_reply_to_any_later_command() {
 /// Node 1 is paused and then cut off from node 2, and node 2 is killed. Node 3 keeps writing.
 #[test]
 fn cache_is_never_stale_under_faults() {
-    Setup::new().with("partitions: 3").run(|cluster| {
+    Setup::new().with("partitions: 3").ignoring_absences().run(|cluster| {
         let keys = cluster.keys_everywhere("copy");
         let (mut cache, mut writer) = (Cache::new(cluster, 1, ""), cluster.connect(3));
         let mut write_during = |fault: &dyn Fn(), repair: &dyn Fn()| {

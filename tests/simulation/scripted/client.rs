@@ -54,6 +54,10 @@ impl Cluster {
 }
 
 impl Client {
+    pub fn node(&self) -> u16 {
+        self.node
+    }
+
     /// Sends a command whose arguments are separated by spaces, and returns its reply as [`show`]
     /// formats it. A broken connection or a missing reply gives text in parentheses.
     pub fn call(&mut self, line: &str) -> String {

@@ -52,6 +52,8 @@ impl Cluster {
 
     /// Repeats a command while it fails with an error of a failover, and returns the first other
     /// reply. That reply must arrive by `deadline`, on the scale of [`Cluster::now`].
+    ///
+    /// If the node closes the connection after an absence, `client` is replaced by a new one.
     #[track_caller]
     pub fn retry_until(&self, deadline: Duration, client: &mut Client, line: &str) -> String {
         loop {
@@ -60,6 +62,9 @@ impl Cluster {
             assert!(delay.is_zero(), "{line} returns {reply}, {delay:?} after the deadline");
             if !is_failover_error(&reply) {
                 return reply;
+            }
+            if reply == ABSENT {
+                *client = self.connect(client.node());
             }
         }
     }
@@ -149,6 +154,9 @@ impl Load<'_> {
         self.progress.errors.take()
     }
 }
+
+/// The reply to a request from before its node's absence. The node then closes the connection.
+pub const ABSENT: &str = "-TRYAGAIN this node was out of contact: the command was not executed";
 
 /// Returns whether a reply is an error that the manual allows while a node fails.
 pub fn is_failover_error(reply: &str) -> bool {

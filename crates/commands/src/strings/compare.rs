@@ -10,16 +10,16 @@ const DIGEST_BYTES: usize = 16;
 
 /// A test of a key's string value against an operand.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Comparison {
+pub(super) struct ValueTest {
     /// Whether the operand is a digest instead of a value.
     of_digest: bool,
     /// Whether the test passes on equality. Otherwise it passes on inequality or a missing key.
     wants_equal: bool,
 }
 
-impl Comparison {
+impl ValueTest {
     /// Parses `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
-    pub(super) fn named(arg: &[u8]) -> Option<Comparison> {
+    pub(super) fn named(arg: &[u8]) -> Option<ValueTest> {
         let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         let (of_digest, wants_equal) = match () {
             () if is(b"ifeq") => (false, true),
@@ -28,7 +28,7 @@ impl Comparison {
             () if is(b"ifdne") => (true, false),
             () => return None,
         };
-        Some(Comparison { of_digest, wants_equal })
+        Some(ValueTest { of_digest, wants_equal })
     }
 
     /// Returns whether the first key passes the test.
@@ -65,7 +65,7 @@ pub(super) fn delex(call: &mut Call<'_>) -> CommandResult {
         (3, Some(false)) => {
             return Err("ERR Key should be of string type if conditions are specified".into());
         }
-        (3, Some(true)) => Comparison::named(args.get(1))
+        (3, Some(true)) => ValueTest::named(args.get(1))
             .ok_or("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")?
             .check(call, args.get(2))?,
         _ => return Err(wrong_arity_text("delex").into()),
@@ -76,7 +76,7 @@ pub(super) fn delex(call: &mut Call<'_>) -> CommandResult {
 }
 
 pub(super) fn delifeq(call: &mut Call<'_>) -> CommandResult {
-    let (equality, value) = (Comparison { of_digest: false, wants_equal: true }, call.args.get(1));
+    let (equality, value) = (ValueTest { of_digest: false, wants_equal: true }, call.args.get(1));
     let removed = equality.check(call, value)? && call.remove();
     call.reply.int(removed.into());
     Ok(())

@@ -36,7 +36,7 @@ pub(super) const OVERDRAFT_PART: usize = 32;
 /// The lowest limit of a node that leaves any room. Redis counts its own structures, so
 /// `maxmemory 1` rejects every write. Empty or evictable tables count nothing here, and would
 /// always have room for one more.
-const LIMIT_BYTES_MIN: usize = 16 << 10;
+pub(super) const LIMIT_BYTES_MIN: usize = 16 << 10;
 
 /// The fewest allocated bytes between two measurements.
 const VOLUME_BYTES_MIN: usize = 256 << 10;

@@ -40,10 +40,10 @@ fn bucket() -> (Bucket<Redis>, KeyHasher) {
 impl<M: StateMachine> Bucket<M> {
     /// Sets the node's memory limit to `bytes` above its usage.
     pub(crate) fn leave_room(&mut self, bytes: usize) {
-        // Another Bucket holds one byte, because a limit of 0 would mean no limit.
-        self.memory.set_other_usage(memory::MemoryUsage { total: 1, ..Default::default() });
-        let node =
-            self.memory.measure(&mut self.partitions).total.saturating_add(1).saturating_add(bytes);
+        // Another Bucket holds some data, because a very low limit would leave no room at all.
+        let total = memory::LIMIT_BYTES_MIN;
+        self.memory.set_other_usage(memory::MemoryUsage { total, ..Default::default() });
+        let node = (self.memory.measure(&mut self.partitions).total + total).saturating_add(bytes);
         self.memory
             .set_limits(&mut self.partitions, memory::MemoryLimits { node, ..Default::default() });
         self.memory.measure(&mut self.partitions);

@@ -143,7 +143,7 @@ impl Leader {
                 let lock_request =
                     LockRequest { key: LockKey::Key(*table, key.clone()), access: Access::Write };
                 let stays = lock.pinned.is_some()
-                    || !cx.local.replica.allows_removals(*table)
+                    || !cx.local.may_expire(*table)
                     || self.locks.table().conflicts(Some(lock.txn), &lock_request);
                 let mutation = match stays {
                     true => Mutation::Applied(Vec::new(), cx.local.id),

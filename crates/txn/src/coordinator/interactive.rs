@@ -18,7 +18,7 @@
 //! restart by the new attempt id.
 
 use super::steps::{LockedRead, NextStep};
-use super::timestamp::Round;
+use super::timestamp::LockRound;
 use super::{Phase, Transactions, Txn, TxnEffect, evaluation};
 use crate::protocol::{LockKey, Mode, ReadKind, ToPartition, TxnPart};
 use quorate_base::ids::{Now, PartitionId, TxnId};
@@ -88,7 +88,9 @@ impl<M: StateMachine> Transactions<M> {
         let (_, grants) = txn.phase.lock_round();
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
-            NextStep::Refresh => self.request_locks(id.sequence, Round::new(now), None, effects),
+            NextStep::Refresh => {
+                self.request_locks(id.sequence, LockRound::new(now), None, effects)
+            }
             NextStep::Commit(writes, replies) if writes.is_empty() => {
                 self.confirm(id, Some(replies), effects);
             }
@@ -146,6 +148,6 @@ impl<M: StateMachine> Transactions<M> {
         // Only a client retains the values of earlier rounds. Otherwise all keys are read again.
         let retains_values = work.mode == Mode::Interactive(ReadKind::Shared);
         let more = retains_values.then(|| Vec::from_iter(more));
-        self.request_locks(id.sequence, Round::new(now), more.as_deref(), effects);
+        self.request_locks(id.sequence, LockRound::new(now), more.as_deref(), effects);
     }
 }

@@ -40,7 +40,7 @@ const REPEATS_MAX: u8 = 3;
 
 /// The current round of lock requests or prepares of an attempt. Times are monotonic.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Round {
+pub(super) struct LockRound {
     /// When the round's requests were sent, in monotonic ms.
     pub(super) sent: u64,
     /// Whether the round adds keys to an interactive transaction and does not read the others
@@ -68,9 +68,9 @@ enum Next {
     RepeatAfter(u64),
 }
 
-impl Round {
-    pub(super) fn new(now: Now) -> Round {
-        Round { sent: now.mono, ..Round::default() }
+impl LockRound {
+    pub(super) fn new(now: Now) -> LockRound {
+        LockRound { sent: now.mono, ..LockRound::default() }
     }
 
     /// Returns whether the round was postponed until a key expires, and must now be repeated.
@@ -208,7 +208,7 @@ impl<M: StateMachine> Transactions<M> {
         let repeats = txn.round.repeats.saturating_add(1);
         self.request_locks(
             id.sequence,
-            Round { pinned, repeats, ..Round::new(now) },
+            LockRound { pinned, repeats, ..LockRound::new(now) },
             None,
             effects,
         );

@@ -238,6 +238,8 @@ mod tests {
         let now = Millis(crate::machine::EPOCH_MS);
         let included = data_commands().filter(|spec| exclusion(spec).is_none());
         let mut missing: BTreeSet<String> = included.map(spec::full_name).collect();
+        // This command fails on any table without an LFU policy.
+        missing.remove("object|freq");
         let mut generator = ProgramGenerator::new(1);
         for _ in 0..200 {
             let mut stores = [Store::new(now), Store::eventual(now)];

@@ -15,7 +15,8 @@ impl Cluster {
 
     /// Checks that all partitions become dormant, and then send nothing.
     fn assert_falls_silent(&mut self) {
-        self.run(3_000);
+        // Within 10 s, each new leader records its term for the comparison of replicas.
+        self.run(13_000);
         let messages = self.messages;
         self.run(20_000);
         assert_eq!(self.messages, messages);
