@@ -215,19 +215,11 @@ impl Setup {
             Some((_, with_bug)) => with_bug(Box::new(run)),
             None => run(),
         };
-        let run = || without(self.omitted, Box::new(run));
+        let run = || crate::without(self.omitted, Box::new(run));
         // A new thread has not drawn the seeds of its hash maps yet.
         std::thread::scope(|scope| {
             std::thread::Builder::new().stack_size(64 << 20).spawn_scoped(scope, run).unwrap();
         });
-    }
-}
-
-/// Runs `code` with all `rules` broken.
-fn without(rules: &[Rule], code: Box<dyn FnOnce() + '_>) {
-    match rules.split_first() {
-        Some((rule, rest)) => quorate_base::rules::broken(*rule, || without(rest, code)),
-        None => code(),
     }
 }
 

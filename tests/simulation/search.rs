@@ -91,8 +91,8 @@ impl Overrides {
         let partitions = self.partitions.map(|count| format!(" --partitions {count}"));
         let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
         let resize = self.resize.then(|| " --resize".to_owned());
-        let broken = self.broken.map(|rule| format!(" --break {rule:?}"));
-        [workloads, faults, nodes, partitions, resize, broken].into_iter().flatten().collect()
+        let broken = self.broken.iter().map(|rule| format!(" --break {rule:?}"));
+        [workloads, faults, nodes, partitions, resize].into_iter().flatten().chain(broken).collect()
     }
 }
 

@@ -101,13 +101,21 @@ pub struct Overrides {
     /// Add, drain and remove nodes, and change the number of replicas
     #[arg(long)]
     resize: bool,
-    /// Break this rule of crates/base/src/rules.rs, to test the search
-    #[arg(long = "break", value_parser = parse_rule, value_name = "RULE")]
-    broken: Option<Rule>,
+    /// Break these rules of crates/base/src/rules.rs, to test the search
+    #[arg(long = "break", value_parser = parse_rule, value_delimiter = ',', value_name = "RULES")]
+    broken: Vec<Rule>,
 }
 
 fn parse_rule(name: &str) -> Result<Rule, &'static str> {
     Rule::ALL.into_iter().find(|rule| format!("{rule:?}") == name).ok_or("no rule has this name")
+}
+
+/// Runs `code` with all `rules` broken.
+fn without<T>(rules: &[Rule], code: Box<dyn FnOnce() -> T + '_>) -> T {
+    match rules.split_first() {
+        Some((rule, rest)) => rules::broken(*rule, || without(rest, code)),
+        None => code(),
+    }
 }
 
 /// Prints an error in the options, and exits.
@@ -143,10 +151,7 @@ fn main() -> ExitCode {
                 plan.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
-            match replay.overrides.broken {
-                Some(rule) => rules::broken(rule, || run::run(plan)),
-                None => run::run(plan),
-            }
+            without(&replay.overrides.broken, Box::new(|| run::run(plan)))
         }
         Command::Search(search) => search.run(),
         Command::Verify { first } => search::verify(first),
