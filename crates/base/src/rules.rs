@@ -173,6 +173,8 @@ rules! {
     /// An operation that reads keys which it does not name, such as `SORT` with a pattern, is
     /// ordered like an operation on its whole partition.
     UnnamedKeysAreLocked,
+    /// A transaction gets a lock that the lock manager tracks only from the lock manager.
+    TrackedLocksAreQueued,
     /// The replica that proposed an entry sends its keyspace events, even if it no longer leads.
     ProposersSendEvents,
     /// The keyspace events of a transaction across partitions wait until its outcome is logged.
@@ -300,6 +302,8 @@ SealedPartitionsKeepOutcomes,
     TurnsOutlastDelays,
     /// During a leadership transfer, which rejects all pops, no client leaves a queue.
     TransfersFreezeQueues,
+    /// A client of several keys keeps its other turns while it waits for a key's new leader.
+    HandoversAreNoStalls,
 
     // Elections.
 
@@ -311,11 +315,6 @@ SealedPartitionsKeepOutcomes,
     /// Each replica of a sealed partition measures the delay before the deletion, so that changes
     /// of leader do not restart it.
     DeletionsOutlastLeaders,
-
-    // Slow followers.
-
-    /// A heartbeat response from a follower with a full window triggers an append without entries.
-    HeartbeatsRepeatNoEntries,
 
     // Idle partitions.
 
@@ -357,9 +356,13 @@ SealedPartitionsKeepOutcomes,
 
     // The comparison of replicas.
 
-    /// A digest leaves out the keys that an intent writes, because a leader applies a committed
-    /// intent before its outcome is logged.
-    DigestsOmitIntents,
+    /// A digest includes the keys that are locked at its position, however busy they are.
+    DigestsCoverLockedKeys,
+    /// A replica that may be a copy of another one has no say in outvoting a third.
+    CopiesOutvoteNobody,
+    /// A digest waits for the outcomes of the intents, because a leader applies a committed intent
+    /// before its outcome is logged.
+    DigestsAwaitIntents,
     /// A replica that has led since the last match is never rebuilt without an operator's decision.
     LeadersAreNotOutvoted,
     /// A replica whose version is rejected hands over if it wins an election, and serves nothing.

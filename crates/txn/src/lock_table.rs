@@ -6,6 +6,7 @@
 use crate::protocol::{Holder, LockKey, LockRequest};
 use hashbrown::{Equivalent, HashMap};
 use quorate_base::ids::{TableIndex, TxnId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_store::tables::Access;
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
@@ -91,11 +92,20 @@ impl LockTable {
 
     /// Returns whether a lock request from `owner` must wait, because of a conflicting holder or
     /// any queued waiter. `owner` is `None` for a single operation.
+    ///
+    /// A transaction must also queue for a free or shared lock that the lock manager tracks. The
+    /// manager would otherwise miss this holder, and grant a write once the others have gone.
     pub fn conflicts(&self, owner: Option<TxnId>, lock_request: &LockRequest) -> bool {
+        let key = self.lock(&lock_request.key);
+        if owner.is_some()
+            && key.is_some_and(|lock| lock.is_tracked)
+            && enabled(Rule::TrackedLocksAreQueued)
+        {
+            return true;
+        }
         if lock_request.key == LockKey::Whole {
             return self.locks.values().any(|lock| lock.blocks(owner, lock_request.access));
         }
-        let key = self.lock(&lock_request.key);
         let whole = self.whole_waiting > 0 || self.whole_held > 0;
         whole || key.is_some_and(|lock| lock.blocks(owner, lock_request.access))
     }
