@@ -11,7 +11,7 @@
 //! the congestion. The append includes the next entry only if that has [no data](keep_term_start).
 
 use super::log::Log;
-use quorate_base::rules::{Rule, enabled};
+use super::rules::{GroupRule, enabled};
 use raft::eraftpb::{Message, MessageType};
 use raft::{GetEntriesContext, Progress, ProgressState, Raft, RawNode, StateRole};
 
@@ -37,7 +37,8 @@ pub(crate) fn step(raw: &mut RawNode<Log>, message: Message) -> raft::Result<()>
     };
     match message.msg_type {
         MessageType::MsgHeartbeatResponse
-            if is_congested(progress, raft.store()) && enabled(Rule::HeartbeatsRepeatNoEntries) =>
+            if is_congested(progress, raft.store())
+                && enabled(GroupRule::HeartbeatsRepeatNoEntries) =>
         {
             // The crate sends nothing to a follower that receives a snapshot, and keeps its window.
             let (state, is_paused) = (progress.state, progress.paused);

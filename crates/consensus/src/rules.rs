@@ -43,4 +43,6 @@ pub enum GroupRule {
     NoopFollowsVoterChange,
     /// A leader steps down if its disk stalls while the followers' disks make progress.
     StalledLeaderStepsDown,
+    /// A heartbeat response from a congested follower triggers an append without entries.
+    HeartbeatsRepeatNoEntries,
 }

@@ -734,6 +734,42 @@ fn catch_up_prefers_disk_entries_to_snapshot() {
     assert!(cluster.data(3) == cluster.data(1));
 }
 
+/// The link to replica 3 delivers the heartbeats, while all appends wait in its queue.
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
+fn follower_on_a_slow_link_is_not_sent_the_same_entries_again() {
+    const ENTRY: &[u8] = &[7; 100_000];
+    let queued_copies = || {
+        let mut cluster = Cluster::with_leader(3);
+        cluster.isolate(3);
+        write(&mut cluster, 1, ENTRY);
+        // The new leader probes replica 3, which rejects the first append.
+        cluster[1].transfer(replica_id(2));
+        cluster.run_until_idle();
+        assert_eq!(cluster.leader(), Some(2));
+        cluster.heal();
+        let mut queue = Vec::new();
+        for _ in 0..200 {
+            cluster.mono += 10;
+            let now = at(cluster.mono);
+            cluster.replicas.values_mut().for_each(|replica| replica.group.tick(now));
+            let is_large = |(_, envelope): &(u16, Envelope)| envelope.bytes.len() > ENTRY.len();
+            loop {
+                cluster.deliver_until(|cluster| cluster.sent.front().is_some_and(is_large));
+                let Some(large) = cluster.sent.pop_front() else { break };
+                queue.push(large);
+            }
+        }
+        let copies = queue.len();
+        cluster.sent.extend(queue);
+        cluster.run(300);
+        assert!(cluster.data(3) == [ENTRY]);
+        copies
+    };
+    assert_eq!(queued_copies(), 1);
+    assert!(broken(GroupRule::HeartbeatsRepeatNoEntries, queued_copies) > 10);
+}
+
 #[test]
 fn old_snapshot_is_used_if_disk_log_continues_it() {
     let mut cluster = behind();

@@ -1,6 +1,6 @@
 //! Log compaction, and how a node catches up after downtime.
 
-use crate::scripted::{Cluster, Condition, Point, Rule, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Point, Setup, TIMEOUT, ms, seconds};
 use quorate_wal::disk::{Disk, File};
 use std::path::PathBuf;
 
@@ -260,29 +260,5 @@ fn large_replica_is_freed_before_its_snapshot_is_loaded() {
         cluster.wait_for_log(3, &["freed partition 0"]);
         cluster.admin("transfer-leader 0 3");
         check(cluster, 3, 0..KEYS, 1);
-    });
-}
-
-/// The link carries about 100 kB/s, and heartbeats overtake the appends that wait for it. While the
-/// follower's disk hangs, its responses to them pile up, and then reach the leader together.
-#[test]
-fn follower_on_a_slow_link_is_not_sent_the_same_entries_again() {
-    let setup = Setup::new().with("partitions: 1").detects(Rule::HeartbeatsRepeatNoEntries);
-    setup.timing(|timing| (timing.latency, timing.socket_bytes) = (ms(30), 4096)).run(|cluster| {
-        cluster.kill(3);
-        (0..30).for_each(|number| write(cluster, 1, [number], 0));
-        cluster.launch(3);
-        cluster.impose(3, Condition::HungDisk);
-        let queued = || {
-            let status = cluster.status(1).unwrap();
-            status["memory"]["uses"]["peers"].as_u64().unwrap()
-        };
-        cluster.advance(seconds(5));
-        cluster.lift(3, Condition::HungDisk);
-        cluster.wait_for("node 3 has caught up", seconds(15), || {
-            assert!(queued() < 2 << 20, "the leader has queued {} bytes", queued());
-            let replica = cluster.status(3)?["replicas"][0].clone();
-            (replica["items"] == 30).then_some(())
-        });
     });
 }
