@@ -425,7 +425,7 @@ tests:
           - exp_labels: { job: quorate, severity: critical }
             exp_annotations:
               summary: The replicas of a partition differ, so a failover may change data.
-              runbook_url: docs/operating/divergence.md#choose-a-version
+              runbook_url: docs/operating/runbooks.md#replicas-differ
 
   - interval: 1m
     input_series:
@@ -439,7 +439,7 @@ tests:
           - exp_labels: { job: quorate, severity: warning }
             exp_annotations:
               summary: Replicas have differed within the last day.
-              runbook_url: docs/operating/divergence.md#choose-a-version
+              runbook_url: docs/operating/runbooks.md#replicas-differ
       - { alertname: QuorateReplicasDiffered, eval_time: 25h, exp_alerts: [] }
 
   - interval: 1m
@@ -456,4 +456,4 @@ tests:
           - exp_labels: { job: quorate, severity: warning }
             exp_annotations:
               summary: The replicas of a partition have not been compared for a day.
-              runbook_url: docs/operating/divergence.md#the-comparison-is-overdue
+              runbook_url: docs/operating/runbooks.md#a-comparison-is-overdue

@@ -70,7 +70,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The replicas of a partition differ, so a failover may change data.
-          runbook_url: docs/operating/divergence.md#choose-a-version
+          runbook_url: docs/operating/runbooks.md#replicas-differ
 
       # An automatic repair can finish between two scrapes, but its cause needs attention.
       - alert: QuorateReplicasDiffered
@@ -78,7 +78,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Replicas have differed within the last day.
-          runbook_url: docs/operating/divergence.md#choose-a-version
+          runbook_url: docs/operating/runbooks.md#replicas-differ
 
       # A new partition reports 0 until its first pass has ended.
       - alert: QuorateComparisonOverdue
@@ -87,7 +87,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The replicas of a partition have not been compared for a day.
-          runbook_url: docs/operating/divergence.md#the-comparison-is-overdue
+          runbook_url: docs/operating/runbooks.md#a-comparison-is-overdue
 
       # A rolling restart moves each partition about twice.
       - alert: QuorateLeadersUnstable

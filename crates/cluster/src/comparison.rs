@@ -24,6 +24,9 @@
 //! replayed a write wrongly, and the minority is right. After a failover, that correct replica is
 //! even a lone follower. A replica is therefore *outvoted* only if all other voters agree, and it
 //! has not led since its slots last matched.
+//!
+//! Two replicas also agree if one has copied the other's fault in a snapshot. At least two of the
+//! agreeing voters must therefore have loaded no snapshot since the last match.
 
 use quorate_base::ids::{Millis, NodeId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
@@ -47,6 +50,9 @@ pub struct Comparison {
     next_slot: u16,
     /// Whether a voter has missed a round of the current pass.
     is_pass_partial: bool,
+    /// The first round of the current pass, and that of the latest pass in which all voters matched.
+    pass_from: u64,
+    matched_from: u64,
     /// The nodes that cannot be outvoted, each with the number of slots that must match first.
     protected: BTreeMap<NodeId, u16>,
     /// Whether a split or merge has supplied the keys, so that any replica may have led them.
@@ -166,6 +172,8 @@ pub enum DigestProgress {
         digest: u64,
         /// Whether the replica has written the compared data to a file.
         is_saved: bool,
+        /// Whether the replica has loaded a snapshot since the last match.
+        may_be_copy: bool,
     },
     /// The replica cannot take part, for example because it has restarted since the round began.
     Absent,
@@ -201,6 +209,11 @@ impl Comparison {
     /// Returns the number of rounds that have begun.
     pub fn rounds(&self) -> u64 {
         self.rounds
+    }
+
+    /// Returns whether all voters have matched in a pass that began after this round.
+    pub fn has_matched_after(&self, round: u64) -> bool {
+        self.matched_from > round
     }
 
     /// Returns the first slot of the next routine round. It is 0 between two passes.
@@ -275,10 +288,13 @@ impl Comparison {
             saved.drain(..(saved.len() + 1).saturating_sub(SAVED_ROUNDS_MAX));
             saved.push(RoundResult { missing: unsaved.collect(), ..result.clone() });
         }
+        let outvoted = self.outvoted(&result, reports);
         match round.purpose {
             _ if result.versions.len() <= 1 => self.on_match(round, leader, &result, now),
-            RoundPurpose::Save => self.on_saved(result),
-            RoundPurpose::Routine | RoundPurpose::Check => self.on_difference(result, now),
+            RoundPurpose::Save => self.on_saved(result, outvoted),
+            RoundPurpose::Routine | RoundPurpose::Check => {
+                self.on_difference(result, outvoted, now)
+            }
         }
     }
 
@@ -332,8 +348,8 @@ impl Comparison {
         let is_complete = result.missing.is_empty();
         if let Some(divergence) = &mut self.findings.divergence {
             if !is_complete {
-                // The missing voter may be the one that differs.
-                (divergence.stage, divergence.chosen) = (RepairStage::Confirming, None);
+                // The missing voter may be the one that differs. A choice applies when it returns.
+                divergence.stage = RepairStage::Confirming;
                 return;
             }
             (self.findings.divergence, self.event) = (None, Some(ComparisonEvent::Matched));
@@ -346,56 +362,76 @@ impl Comparison {
             *left > 0
         });
         self.is_pass_partial = !is_complete || self.is_pass_partial && round.slots.first > 0;
+        self.pass_from = if round.slots.first == 0 { round.number } else { self.pass_from };
         self.next_slot = round.slots.last.saturating_add(1) % SLOTS;
         if self.next_slot == 0 && !self.is_pass_partial {
-            self.findings.matched_at = Some(now);
+            (self.findings.matched_at, self.matched_from) = (Some(now), self.pass_from);
         }
     }
 
     /// Raises the alarm. The round may have covered only some slots, so nothing is decided yet.
-    fn on_difference(&mut self, result: RoundResult, now: Millis) {
+    fn on_difference(&mut self, result: RoundResult, outvoted: Option<NodeId>, now: Millis) {
+        let chosen = self.divergence().and_then(|divergence| divergence.chosen);
         self.findings.divergence = Some(Divergence {
             stage: RepairStage::Saving,
-            rejected: Vec::from_iter(self.outvoted(&result)),
+            rejected: rejected(&result.versions, chosen, outvoted),
             versions: result.versions,
             leaders: self.protected.keys().copied().collect(),
-            chosen: None,
+            chosen,
             discarded: None,
         });
-        (self.findings.diverged_at, self.event) = (Some(now), Some(ComparisonEvent::Diverged));
+        if chosen.is_none() {
+            (self.findings.diverged_at, self.event) = (Some(now), Some(ComparisonEvent::Diverged));
+        }
         self.begin_round(SlotRange::ALL, RoundPurpose::Save);
     }
 
     /// Decides which versions to discard, after the replicas have saved and compared all slots.
-    fn on_saved(&mut self, result: RoundResult) {
-        let outvoted = self.outvoted(&result);
+    fn on_saved(&mut self, result: RoundResult, outvoted: Option<NodeId>) {
         let ComparisonFindings { divergence: Some(divergence), saved, .. } = &mut self.findings
         else {
             return;
         };
-        divergence.rejected = match divergence.chosen.take() {
-            Some(chosen) => other_versions(&result.versions, chosen).unwrap_or_default(),
-            None => Vec::from_iter(outvoted),
-        };
+        divergence.rejected = rejected(&result.versions, divergence.chosen.take(), outvoted);
         divergence.versions = result.versions;
         let is_saved = |node| saved.last().is_some_and(|round| !round.missing.contains(node));
         if !divergence.rejected.is_empty() && divergence.rejected.iter().all(is_saved) {
             divergence.stage = RepairStage::Rebuilding;
-        } else {
-            (divergence.stage, self.event) =
-                (RepairStage::Undecided, Some(ComparisonEvent::Undecided));
+            return;
         }
+        // A failed choice must not leave a majority that serves nothing.
+        divergence.rejected.retain(|node| Some(*node) == outvoted);
+        (divergence.stage, self.event) = (RepairStage::Undecided, Some(ComparisonEvent::Undecided));
     }
 
-    /// Returns the node that differs from all other voters, if they agree and it has not led since
-    /// the last match.
-    fn outvoted(&self, result: &RoundResult) -> Option<NodeId> {
+    /// Returns the node that differs from all other voters, if it has not led since the last match,
+    /// and at least two of the others have reached their common version independently.
+    fn outvoted(
+        &self,
+        result: &RoundResult,
+        reports: &BTreeMap<NodeId, DigestProgress>,
+    ) -> Option<NodeId> {
         let [one, other] = &result.versions[..] else { return None };
-        let (([lone], [_, _, ..]) | ([_, _, ..], [lone])) = (&one[..], &other[..]) else {
-            return None;
-        };
+        let (([lone], majority) | (majority, [lone])) = (&one[..], &other[..]) else { return None };
         let has_led = self.protected.contains_key(lone) && enabled(Rule::LeadersAreNotOutvoted);
-        (result.missing.is_empty() && !has_led).then_some(*lone)
+        let is_copy = |node| {
+            matches!(reports[node], DigestProgress::Done { may_be_copy: true, .. })
+                && enabled(Rule::CopiesOutvoteNobody)
+        };
+        let witnesses = majority.iter().filter(|node| !is_copy(*node)).count();
+        (result.missing.is_empty() && !has_led && witnesses >= 2).then_some(*lone)
+    }
+}
+
+/// Returns the nodes whose versions must be discarded. An operator's choice overrides the vote.
+fn rejected(
+    versions: &[Vec<NodeId>],
+    chosen: Option<NodeId>,
+    outvoted: Option<NodeId>,
+) -> Vec<NodeId> {
+    match chosen {
+        Some(chosen) => other_versions(versions, chosen).unwrap_or_default(),
+        None => Vec::from_iter(outvoted),
     }
 }
 

@@ -71,8 +71,8 @@ struct ImageFile {
     is_started: bool,
     /// Whether a piece is being written.
     is_busy: bool,
-    /// The digest, once the last piece has been sent.
-    digest: Option<u64>,
+    /// The result, once the last piece has been sent.
+    done: Option<DigestProgress>,
 }
 
 /// The state that only the leader has.
@@ -117,8 +117,8 @@ impl Comparer {
             let (action, text) = event.describe(&state.findings);
             let text = format!("partition {}: {text}", local.id);
             let level = match event {
-                ComparisonEvent::Rebuilding(_) | ComparisonEvent::Matched => log::Level::Warn,
-                _ => log::Level::Error,
+                ComparisonEvent::Diverged | ComparisonEvent::Undecided => log::Level::Error,
+                _ => log::Level::Warn,
             };
             log::log!(target: "comparison", level, "{text}");
             self.events.extend(leading_group(local).map(|_| (action, text)));
@@ -175,6 +175,7 @@ impl Comparer {
         budget: usize,
     ) -> (usize, Option<SavedPiece>) {
         let Some(own) = &mut self.own else { return (0, None) };
+        let may_be_copy = local.replica.may_be_copy();
         let (tables, mut bytes, mut work) = (local.replica.tables_mut(), Vec::new(), 0);
         let digest = loop {
             if own.file.is_none() {
@@ -182,6 +183,8 @@ impl Comparer {
             }
             match tables.verifier.step(&mut tables.keyspace, &mut bytes) {
                 DigestStep::Advanced(more) => work += more,
+                DigestStep::Waiting if bytes.is_empty() => return (work, None),
+                DigestStep::Waiting => break None,
                 DigestStep::Done(digest) => break Some(digest),
                 DigestStep::Lost => {
                     (own.progress, self.reports_at) = (DigestProgress::Absent, 0);
@@ -192,15 +195,17 @@ impl Comparer {
                 break None;
             }
         };
+        let done = |digest| DigestProgress::Done { digest, is_saved: false, may_be_copy };
+        let done = digest.map(done);
         let Some(file) = &mut own.file else {
-            if let Some(digest) = digest {
-                own.progress = DigestProgress::Done { digest, is_saved: false };
+            if let Some(done) = done {
+                own.progress = done;
                 self.reports_at = 0;
             }
             return (work, None);
         };
         let (is_first, is_last) = (!file.is_started, digest.is_some());
-        *file = ImageFile { is_started: true, is_busy: true, digest };
+        *file = ImageFile { is_started: true, is_busy: true, done };
         (work, Some(SavedPiece { round: own.round.number, bytes, is_first, is_last }))
     }
 
@@ -209,8 +214,8 @@ impl Comparer {
         let Some(own) = self.own.as_mut().filter(|own| own.round.number == round) else { return };
         let Some(file) = &mut own.file else { return };
         file.is_busy = false;
-        if let Some(digest) = file.digest {
-            own.progress = DigestProgress::Done { digest, is_saved: is_written };
+        if let Some(DigestProgress::Done { digest, may_be_copy, .. }) = file.done {
+            own.progress = DigestProgress::Done { digest, is_saved: is_written, may_be_copy };
             self.reports_at = 0;
         }
         own.file.take_if(|_| !is_written);

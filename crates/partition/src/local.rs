@@ -140,7 +140,7 @@ impl<M: StateMachine> LocalReplica<M> {
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         // A transfer rejects the pop that precedes a client's departure, so the turn must not pass on.
-        if M::changes_wait_queue(op.head.code)
+        if M::waits_for_transfer(op)
             && self.kind.pipeline().is_some_and(|log| log.group().is_transferring())
             && enabled(Rule::TransfersFreezeQueues)
         {

@@ -181,6 +181,8 @@ pub struct Replica<M> {
     pub txns: TxnTable,
     /// The state of the comparison with the other replicas, as the leader has logged it.
     pub comparison: Box<Comparison>,
+    /// The number of comparison rounds that had begun in the snapshot that was loaded, if any.
+    loaded_in_round: Option<u64>,
     /// The timestamp of the latest mutation.
     timestamp: Millis,
 
@@ -203,6 +205,7 @@ impl<M: StateMachine> Replica<M> {
             engine: Engine::new(hasher),
             txns: TxnTable::new(hasher),
             comparison: Box::default(),
+            loaded_in_round: None,
             timestamp: Millis(0),
             snapshot: None,
             parents: Vec::new(),

@@ -9,10 +9,10 @@
 
 use crate::encoding::ValueType;
 use crate::item::ItemRef;
-use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::value::Value;
 use quorate_base::ids::TableIndex;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The work of hashing an element apart from its bytes, as a number of bytes.
 const ELEMENT_WORK: usize = 32;
@@ -39,16 +39,16 @@ struct PendingCollection {
 impl PartialDigest {
     /// Adds an item. The elements of a large collection are left for [`PartialDigest::step`].
     pub(crate) fn add(&mut self, table: TableIndex, item: &ItemRef<'_>) {
-        let (hasher, value) = (KeyHasher::unseeded(), item.value());
+        let value = item.value();
         let kind = match value.encoding().value_type() {
             // `OBJECT ENCODING` reveals how a string was created.
             ValueType::String => u64::from(value.encoding().number()) << 8,
             collection => collection as u64,
         };
         let expires = item.expires().map_or(u64::MAX, |at| at.0);
-        let head = [hasher.digest(item.key()), table.index() as u64, kind, expires];
+        let head = [xxh3_64(item.key()), table.index() as u64, kind, expires];
         // Multiplying by an odd number loses no bits.
-        let factor = hasher.digest(head.map(u64::to_le_bytes).as_flattened()) | 1;
+        let factor = xxh3_64(head.map(u64::to_le_bytes).as_flattened()) | 1;
         self.items += 1;
         self.sum = self.sum.wrapping_add(factor);
         match value {
@@ -83,9 +83,9 @@ impl PartialDigest {
     }
 
     fn add_elements(&mut self, value: Value<'_>, factor: u64, at: u64) -> (usize, Option<u64>) {
-        let (hasher, mut work) = (KeyHasher::unseeded(), ELEMENT_WORK);
+        let mut work = ELEMENT_WORK;
         let next = value.visit_elements(at, &mut |element| {
-            self.sum = self.sum.wrapping_add(factor.wrapping_mul(hasher.digest(element)));
+            self.sum = self.sum.wrapping_add(factor.wrapping_mul(xxh3_64(element)));
             work += ELEMENT_WORK + element.len();
         });
         (work, next)

@@ -30,7 +30,8 @@ impl KeyHasher {
     /// collisions.
     pub fn unseeded() -> KeyHasher {
         static UNSEEDED: OnceLock<KeyHasher> = OnceLock::new();
-        *UNSEEDED.get_or_init(|| KeyHasher::new(0))
+        // With the seed 0, all short inputs that begin with zeros would collide.
+        *UNSEEDED.get_or_init(|| KeyHasher::new(0x9e37_79b9_7f4a_7c15))
     }
 
     /// Returns the hash of a key. It contains the key's slot, by which a table orders its segments.

@@ -1,6 +1,6 @@
 //! Replicas that differ because of a deliberate bug, and the cluster's reaction.
 
-use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Condition, LinkKind, Rule, Setup, TIMEOUT, ms, seconds};
 use serde_json::{Value as Json, json};
 
 /// Returns a node's replica of the only partition, or `null` while it has none.
@@ -59,7 +59,7 @@ fn flipped_bit_on_a_follower_is_repaired_unnoticed_by_clients() {
         let [leader, faulty, _] = write(cluster, "price", "100-euros");
         cluster.advance(seconds(11));
         assert!(metric(cluster, leader, "quorate_replicas_matched_timestamp_seconds") > 0);
-        assert!(cluster.admin("status").contains("Replicas: all have matched since"));
+        assert!(cluster.admin("status").contains("Replicas: all matched at"));
         let term = replica(cluster, leader)["term"].take();
 
         cluster.corrupt(faulty, "price");
@@ -187,13 +187,55 @@ fn hung_disk_of_a_follower_ends_in_an_alarm_and_not_in_a_rebuild() {
 
 #[test]
 fn transactions_across_partitions_raise_no_false_alarm() {
-    Setup::new().with("partitions: 3").detects(Rule::DigestsOmitIntents).run(|cluster| {
+    Setup::new().with("partitions: 3").detects(Rule::DigestsAwaitIntents).run(|cluster| {
         let keys = cluster.keys_everywhere("key");
         let load = cluster.start_load(&keys, &keys);
         for _ in 0..6 {
             assert!(cluster.admin("status --verify").contains("3 of 3 partitions"));
         }
         assert_eq!(load.finish(), [""; 0]);
+    });
+}
+
+/// Some transaction has the key locked at almost every position of the log.
+#[test]
+fn key_that_transactions_keep_writing_is_compared() {
+    Setup::new().with("partitions: 3").detects(Rule::DigestsCoverLockedKeys).run(|cluster| {
+        let [key, other] = [1, 2].map(|id| cluster.key_on(id, "key"));
+        assert_eq!(cluster.call(1, &format!("SET {key} 100-euros")), "OK");
+        cluster.corrupt(1, &key);
+        // Node 2 never receives the prepare, so the intent stays until the network heals.
+        let (mut client, partition) = (cluster.connect(3), cluster.partition_of(&key));
+        cluster.stall(3, 2, LinkKind::Data);
+        client.send_all(&["MULTI", &format!("APPEND {key} !"), &format!("INCR {other}"), "EXEC"]);
+        cluster.advance(ms(20));
+        assert!(cluster.call(1, &format!("CLUSTER VERIFY {partition}")).parse::<u64>().is_ok());
+        cluster.advance(ms(200));
+        cluster.heal();
+        cluster.advance(seconds(1));
+        assert!(cluster.log(1).contains("replicas differ: node 1 against nodes 2, 3"));
+
+        cluster.admin("divergence --keep 2");
+        assert_eq!(cluster.call(1, &format!("GET {key}")), "\"100-euros!\"");
+    });
+}
+
+#[test]
+fn copy_of_a_faulty_leader_does_not_outvote_the_correct_replica() {
+    Setup::elastic().detects(Rule::CopiesOutvoteNobody).run(|cluster| {
+        let [leader, copy, correct] = write(cluster, "price", "100-euros");
+        assert_eq!(cluster.call(1, "CONFIG SET quorate-compare-rate 0"), "OK");
+        cluster.admin("status --verify");
+        cluster.corrupt(leader, "price");
+        cluster.admin("snapshot");
+        cluster.lose_disk(copy);
+        cluster.start(copy);
+        cluster.wait_for("the copy votes", TIMEOUT, || cluster.try_admin("status").ok());
+
+        cluster.admin_fails("status --verify", "replicas DIFFER");
+        assert_eq!(wait_for_stage(cluster, leader, "undecided")["rejected"], json!([]));
+        cluster.admin(&format!("divergence --keep {correct}"));
+        assert_eq!(read_replica(cluster, leader, "price"), "\"100-euros\"");
     });
 }
 

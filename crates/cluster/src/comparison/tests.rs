@@ -28,11 +28,13 @@ impl Group {
     }
 
     /// Ends the round with one letter per node. Equal letters are equal digests, a capital has
-    /// failed to save, and `-` is absent.
+    /// failed to save, `@` is a copy of `a`, and `-` is absent.
     fn conclude(&mut self, digests: &str) {
         let progress = |letter: u8| match letter {
             b'-' => DigestProgress::Absent,
+            b'@' => DigestProgress::Done { digest: b'a'.into(), is_saved: true, may_be_copy: true },
             _ => DigestProgress::Done {
+                may_be_copy: false,
                 digest: letter.to_ascii_lowercase().into(),
                 is_saved: letter.is_ascii_lowercase(),
             },
@@ -167,4 +169,33 @@ fn replica_that_differs_again_after_its_rebuild_is_left_to_the_operator() {
     group.rebuild([1, 1, 1], 0);
     group.rebuild([1, 1, 2], 0);
     assert_eq!(group.diverge("aab"), UNDECIDED);
+}
+
+#[test]
+fn copy_does_not_count_as_a_second_opinion() {
+    assert_eq!(Group::led_by(1).diverge("a@b"), UNDECIDED);
+    assert_eq!(Group::led_by(1).diverge("a@aab"), (RepairStage::Rebuilding, nodes(&[5])));
+
+    let mut group = Group::led_by(1);
+    HALVES.into_iter().for_each(|slots| group.compare(slots, "aaa"));
+    assert!(group.state.has_matched_after(0) && !group.state.has_matched_after(1));
+}
+
+#[test]
+fn failed_choice_rejects_nobody() {
+    let mut group = Group::led_by(1);
+    group.diverge("abb");
+    group.state.choose(NodeId(1));
+    group.conclude("abB");
+    assert_eq!(group.decision(), UNDECIDED);
+}
+
+#[test]
+fn choice_applies_when_the_losing_replica_returns() {
+    let mut group = Group::led_by(1);
+    group.diverge("abb");
+    group.elect(2, 2);
+    group.state.choose(NodeId(2));
+    group.conclude("-bb");
+    assert_eq!(group.diverge("abb"), (RepairStage::Rebuilding, nodes(&[1])));
 }

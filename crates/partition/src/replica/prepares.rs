@@ -189,6 +189,7 @@ impl<M: StateMachine> Replica<M> {
             {
                 events.conclude(txn, TxnStage::Aborted);
             }
+            self.engine.tables.settle_digest(txn, false);
             return !intent.is_applied();
         }
         self.txns.outcomes.insert(
@@ -201,6 +202,7 @@ impl<M: StateMachine> Replica<M> {
         self.engine.as_transaction(txn, intent.is_announced, |engine| {
             engine.write(intent.writes, intent.since);
         });
+        self.engine.tables.settle_digest(txn, true);
         true
     }
 
@@ -231,6 +233,7 @@ impl<M: StateMachine> Replica<M> {
         let first = self.engine.tables.observers.events_mut().map(|events| events.len());
         let result =
             self.engine.as_transaction(txn, is_announced, |engine| apply(engine, writes, since));
+        self.engine.tables.settle_digest(txn, true);
         if let Some(first) = first.filter(|_| enabled(Rule::EventsWaitForTheMarker))
             && let Some(events) = self.engine.tables.observers.events_mut()
         {

@@ -117,6 +117,7 @@ impl<M: StateMachine> Replica<M> {
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
         (self.timestamp, self.comparison) = (head.timestamp, head.comparison.clone());
+        self.loaded_in_round = Some(self.comparison.rounds());
         (self.engine.tables.keyspace.is_flat, self.is_keyless) = (head.is_flat, head.is_keyless);
         for table in TableIndex::stored().filter(|_| self.engine.journal.is_none()) {
             self.engine.tables.keyspace.reserve(table, &head.layouts[table.index()]);
@@ -131,15 +132,26 @@ impl<M: StateMachine> Replica<M> {
     /// Starts a digest of the committed items in `slots`, which every replica can repeat at the
     /// same log position. Returns false if an intent may write any key of the partition.
     ///
-    /// The digest omits the keys that intents write, because some replicas apply a committed intent
-    /// before its outcome is logged. Waiting for the intents instead would delay clients.
+    /// Some replicas apply a committed intent before its outcome is logged. The digest therefore
+    /// takes an intent's keys as they are once it has been applied or aborted.
     pub(crate) fn begin_digest(&mut self, slots: SlotRange) -> bool {
-        let intents = self.txns.intents().iter().filter(|_| enabled(Rule::DigestsOmitIntents));
-        let locks = intents.flat_map(|(_, intent)| intent.lock_requests.borrow().iter());
-        let written = locks.filter(|lock| lock.access == Access::Write).map(|lock| lock.key);
-        let Some(omitted) = written.collect::<Option<Vec<_>>>() else { return false };
-        self.engine.tables.begin_digest(slots, &omitted);
+        let mut unwritten = Vec::new();
+        let intents = self.txns.intents().iter().filter(|_| enabled(Rule::DigestsAwaitIntents));
+        for (txn, intent) in intents {
+            let locks = intent.lock_requests.borrow().iter();
+            for lock in locks.filter(|lock| lock.access == Access::Write) {
+                let Some((table, key)) = lock.key else { return false };
+                unwritten.extend((!intent.is_applied()).then_some((*txn, table, key)));
+            }
+        }
+        self.engine.tables.begin_digest(slots, &unwritten);
         true
+    }
+
+    /// Returns whether the replica was loaded from a snapshot after the replicas last matched. The
+    /// snapshot may have come from another replica, and would then share its faults.
+    pub(crate) fn may_be_copy(&self) -> bool {
+        self.loaded_in_round.is_some_and(|round| !self.comparison.has_matched_after(round))
     }
 
     /// Flips a bit of a string in table 0 without logging it. Returns whether the key holds a

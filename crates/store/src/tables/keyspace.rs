@@ -400,15 +400,20 @@ impl Keyspace {
     /// Starts a copy of the current contents, abandoning any copy with the same purpose.
     pub fn begin_copy(&mut self, purpose: CopyPurpose) {
         self.abandon_copy(purpose);
-        for (index, table) in TableIndex::stored().zip(&mut self.tables) {
-            // A backup stores functions separately, so it skips the catalog.
-            let is_wanted = match purpose {
-                CopyPurpose::Backup => index != TableIndex::CATALOG,
-                _ => index == TableIndex::CATALOG || !self.is_ephemeral,
-            };
-            if let Some(table) = table.as_mut().filter(|_| is_wanted) {
+        for index in TableIndex::stored() {
+            let is_copied = self.is_copied(purpose, index);
+            if let Some(table) = self.table_mut(index).filter(|_| is_copied) {
                 table.begin_copy(purpose, index);
             }
+        }
+    }
+
+    /// Returns whether a copy includes a table. A backup stores functions separately, so it skips
+    /// the catalog.
+    pub(super) fn is_copied(&self, purpose: CopyPurpose, table: TableIndex) -> bool {
+        match purpose {
+            CopyPurpose::Backup => table != TableIndex::CATALOG,
+            _ => table == TableIndex::CATALOG || !self.is_ephemeral,
         }
     }
 

@@ -93,6 +93,10 @@ fn list(
             None => format!("partition {id}: replicas differed at {found_at}, and match again"),
         })?;
         let saved = findings.saved.iter().rfind(|saved| saved.versions.len() > 1);
+        if let Some(saved) = saved.filter(|saved| !saved.missing.is_empty()) {
+            let nodes = name_nodes(&saved.missing);
+            show(&format!("  nothing was saved on {nodes}: see the status and the log"))?;
+        }
         let keys = match saved.map(|saved| list_keys(cluster, *id, saved, count)) {
             Some(Ok(keys)) => keys,
             // The files may have been deleted, and the other partitions are still of interest.
@@ -123,7 +127,7 @@ pub(super) fn summary(cluster: &Cluster) -> Option<String> {
     let oldest = all.values().map(|findings| findings.matched_at).min()?;
     all.values().all(|findings| findings.divergence.is_none()).then(|| match oldest {
         Some(at) => {
-            format!("Replicas: all have matched since {}", quorate_logging::time::format(at))
+            format!("Replicas: all matched at or after {}", quorate_logging::time::format(at))
         }
         None => "Replicas: no difference so far, but some have not been compared in full".into(),
     })
@@ -133,10 +137,7 @@ fn describe(id: u32, leader: Option<u16>, found_at: &str, divergence: &Divergenc
     let rejected = name_nodes(&divergence.rejected);
     let stage = match divergence.stage {
         RepairStage::Saving => "each replica is saving its data".to_owned(),
-        RepairStage::Undecided if divergence.rejected.is_empty() => {
-            "an operator must choose a version".to_owned()
-        }
-        RepairStage::Undecided => format!("{rejected} could not save its data: see the log"),
+        RepairStage::Undecided => "an operator must choose a version".to_owned(),
         RepairStage::Rebuilding => format!("rebuilding {rejected}, while the others are healthy"),
         RepairStage::Confirming => "waiting for all replicas to match".to_owned(),
     };
@@ -323,6 +324,15 @@ fn keep(
                 return Err(
                     format!("partition {id} was not repaired: see `admin divergence`").into()
                 );
+            }
+            let missing = latest[&id].saved.last().map(|one| name_nodes(&one.missing));
+            if let Some(missing) = missing.filter(|_| has_saved && divergence.chosen.is_some())
+                && divergence.stage == RepairStage::Confirming
+            {
+                return Err(FailureKind::Failed.with(format!(
+                    "partition {id} waits for {missing}: the choice is recorded, and applies when \
+                     all replicas respond"
+                )));
             }
             if !has_saved && divergence.chosen != Some(NodeId(node)) && idle % RESEND_POLLS == 0 {
                 send_choice(&cluster, id, node)?;

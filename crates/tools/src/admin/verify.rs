@@ -124,7 +124,8 @@ fn report(checks: BTreeMap<u32, Check>) -> Result<(), Failure> {
     }
     show(&match total {
         0 => "no partition has replicas that must be equal".to_owned(),
-        _ => format!("{} of {total} partitions: all replicas match", total - lines.len()),
+        _ if lines.is_empty() => format!("{total} of {total} partitions: all replicas match"),
+        _ => format!("only {} of {total} partitions are known to match", total - lines.len()),
     })?;
     if kind == FailureKind::Different {
         lines.push("`quorate admin divergence` lists the keys".to_owned());
