@@ -313,6 +313,7 @@ impl WorkerState {
     /// `is_dead` means that it has certainly exited, so it cannot change keys.
     pub fn on_node_down(&self, node: NodeId, has_ended: bool, is_dead: bool) {
         self.node.set_linked(node, false);
+        self.blocked.set_failed(node, true);
         self.tracking().set_unreachable(node, !is_dead);
         self.tracking().invalidate_all();
         self.pubsub.on_node_down(node, has_ended);
@@ -320,6 +321,7 @@ impl WorkerState {
 
     /// Handles a connected node that has stopped responding, or responds again.
     pub fn on_node_suspected(&self, node: NodeId, suspected: bool) {
+        self.blocked.set_failed(node, suspected);
         self.tracking().set_unreachable(node, suspected);
         if suspected {
             self.tracking().invalidate_all();

@@ -135,8 +135,9 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns whether an operation adds a blocked client to a key's queue, or removes it.
-    fn changes_wait_queue(_: OpCode) -> bool {
+    /// Returns whether an operation adds a blocked client to a key's queue, or removes it after a
+    /// pop. Such an operation writes nothing, but a leadership transfer must reject it too.
+    fn waits_for_transfer(_: &Op<'_>) -> bool {
         false
     }
 

@@ -665,7 +665,7 @@ impl BlockedCall {
         }
         for (index, key) in self.keys.iter().enumerate() {
             if key.head.partition == head.partition && key.is_queued && !key.is_joining() {
-                self.push(&mut batch, index, QueueStep::Leave);
+                self.push(&mut batch, index, QueueStep::Served);
             }
         }
         Pop::One(head.partition, batch)

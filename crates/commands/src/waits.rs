@@ -16,7 +16,7 @@ use super::error::{CommandResult, SYNTAX};
 use super::key_spec::KEY;
 use super::streams::read::{claimable, has_after};
 use quorate_base::ids::{Millis, NodeId};
-use quorate_batch::{Batch, OpHead};
+use quorate_batch::{Batch, Op, OpHead};
 use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream, idle};
@@ -111,6 +111,15 @@ pub(crate) enum QueueStep {
     Leave = 1,
     /// Leaves the queue because another key of the command is unavailable.
     Yield = 2,
+    /// Leaves the queue after a pop in the same batch.
+    Served = 3,
+}
+
+/// Returns whether a queue operation must wait for the end of a leadership transfer. A client that
+/// has gone or yields does not repeat its request, so the leader accepts that at any time.
+pub(crate) fn waits_for_transfer(op: &Op<'_>) -> bool {
+    let step = read(&mut op.args.get(1)).map(|(step, ..)| step);
+    matches!(step, Some(QueueStep::Wait | QueueStep::Served))
 }
 
 /// The leader's reply to a client that joins a wait queue.
@@ -189,6 +198,7 @@ fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, Place)> {
         0 => QueueStep::Wait,
         1 => QueueStep::Leave,
         2 => QueueStep::Yield,
+        3 => QueueStep::Served,
         _ => return None,
     };
     Some((step, waiter, place))
@@ -247,7 +257,7 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
             call.reply.int(recheck_ms.cast_signed());
             call.reply.bulk(target.want);
         }
-        QueueStep::Leave => {
+        QueueStep::Leave | QueueStep::Served => {
             call.tables.observers.waiters.leave(waiter, target);
             call.reply.ok();
         }

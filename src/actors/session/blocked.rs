@@ -41,6 +41,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
+/// That does not apply to a new leader, because a handover must not change the order of clients.
 const STALL: Duration = Duration::from_millis(250);
 
 /// How long a consumer sleeps before it checks in: see [`BlockedCall::check_in`]. A consumer that
@@ -84,6 +85,8 @@ struct Wait {
     is_paused: bool,
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
+    /// The partitions whose new leaders have yet to answer the client's request to rejoin.
+    handovers: Vec<PartitionId>,
     backoff: BlockedBackoff,
     /// The wait of an attempt for a leader. The attempts after the command's timeout share it.
     budget: RetryBudget,
@@ -212,8 +215,15 @@ impl Session {
                 Event::Resume => {}
                 Event::CheckIn => drop(self.check_in(call)),
                 Event::Recheck => call.on_queues_lost(|_| true),
-                Event::Stalled => call.stall(),
+                Event::Stalled if wait.awaits_handover(&self.worker) => {
+                    wait.stall = Some(Box::pin(sleep(STALL)));
+                }
+                Event::Stalled => {
+                    wait.handovers.clear();
+                    call.stall();
+                }
                 Event::Joined((partition, replies)) => {
+                    wait.handovers.retain(|other| *other != partition);
                     let Err(error) = call.on_join_replies(partition, &replies) else { continue };
                     if !call.has_waited() {
                         return Ok(error);
@@ -403,6 +413,9 @@ impl Wait {
             if !self.is_same_leader(partition, worker) {
                 // The new entry in `leaders` would hide that the partition's other keys must rejoin.
                 call.on_queues_lost(|other| other == partition);
+                if call.has_slept() && enabled(Rule::HandoversAreNoStalls) {
+                    self.handovers.push(partition);
+                }
             }
             self.leaders.retain(|(known, _)| *known != partition);
             self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
@@ -414,12 +427,19 @@ impl Wait {
         }
     }
 
+    /// Returns whether the client waits for new leaders, none of which has failed.
+    fn awaits_handover(&self, worker: &WorkerState) -> bool {
+        !self.handovers.is_empty()
+            && !self.handovers.iter().any(|id| worker.blocked.has_leader_failed(*id))
+    }
+
     /// Returns the keys for which later clients must wait for this one, each with the term of the
     /// leader that the client has joined. A paused client has none.
     fn queued_keys(&self, call: &BlockedCall) -> impl Iterator<Item = (QueuedKey, Term)> {
         call.queued_keys().filter(|_| !self.is_paused).map(|key| {
             let joined = self.leaders.iter().find(|(id, _)| Some(*id) == key.joined);
-            (key, joined.map_or(Term(0), |(_, tenure)| tenure.term))
+            let is_due = key.is_due || !self.handovers.is_empty();
+            (QueuedKey { is_due, ..key }, joined.map_or(Term(0), |(_, tenure)| tenure.term))
         })
     }
 

@@ -9,7 +9,7 @@ use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::slot_in;
 use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,14 +35,16 @@ pub struct BlockedClients {
     /// The number of times that the link to each node has come up. A change shows that the node has
     /// dropped this node's blocked clients from its queues.
     links: RefCell<BTreeMap<NodeId, u64>>,
+    /// The nodes that are suspected or disconnected.
+    failed: RefCell<BTreeSet<NodeId>>,
     /// The topology epoch at the last check.
     epoch: Cell<u64>,
 }
 
 impl BlockedClients {
     pub(super) fn new(router: Arc<Router>, clients: Rc<Clients>, worker: u16) -> BlockedClients {
-        let (waiting, links, epoch) = Default::default();
-        BlockedClients { router, clients, worker, waiting, links, epoch }
+        let (waiting, links, failed, epoch) = Default::default();
+        BlockedClients { router, clients, worker, waiting, links, failed, epoch }
     }
 
     /// Returns the number of blocked clients.
@@ -68,6 +70,19 @@ impl BlockedClients {
         let (leader, term) = (self.router.leader(partition), self.router.topology.term(partition));
         let link = self.links.borrow().get(&leader).copied().unwrap_or(0);
         LeaderTenure { leader, term, link }
+    }
+
+    /// Returns whether the failure detector has given up a partition's leader.
+    pub fn has_leader_failed(&self, partition: PartitionId) -> bool {
+        self.failed.borrow().contains(&self.router.leader(partition))
+    }
+
+    /// Records that a node is suspected or disconnected, or that it responds again.
+    pub(super) fn set_failed(&self, node: NodeId, has_failed: bool) {
+        match has_failed {
+            true => self.failed.borrow_mut().insert(node),
+            false => self.failed.borrow_mut().remove(&node),
+        };
     }
 
     /// Returns whether a waiter is a client of this thread.
@@ -120,6 +135,7 @@ impl BlockedClients {
     /// its queues, so they are woken to rejoin.
     pub(super) fn relinked(&self, node: NodeId) {
         *self.links.borrow_mut().entry(node).or_default() += 1;
+        self.set_failed(node, false);
         self.notify_leader_change();
     }
 

@@ -134,6 +134,19 @@ fn paused_node_sees_expired_keys_as_absent_but_none_is_removed() {
 }
 
 #[test]
+fn pause_does_not_let_expired_keys_fill_the_memory_of_other_nodes_clients() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        assert_eq!(cluster.call(3, "CONFIG SET maxmemory 2mb"), "OK");
+        assert_eq!(cluster.call(3, "CLIENT PAUSE 600000 WRITE"), "OK");
+        let (mut client, value) = (cluster.connect(1), "x".repeat(10_000));
+        for number in 0..300 {
+            assert_eq!(client.call(&format!("SET key{number} {value} PX 20")), "OK");
+        }
+        assert_eq!(cluster.call(3, "CLIENT UNPAUSE"), "OK");
+    });
+}
+
+#[test]
 fn pause_reaches_a_restarted_leader_and_ends_with_its_node() {
     Setup::new().with("partitions: 1").run(|cluster| {
         assert_eq!(cluster.call(2, "SET key 1 PX 200"), "OK");

@@ -146,6 +146,39 @@ fn pop_that_a_transfer_rejects_keeps_its_turn() {
     });
 }
 
+/// Each client that stayed in the queue would keep its turn for a second.
+#[test]
+fn clients_that_time_out_during_a_failed_transfer_leave_their_queue() {
+    Setup::new().with(PATIENT).run(|cluster| {
+        let key = cluster.key_on(1, "jobs");
+        let gone = [1, 2, 1, 2].map(|id| block(cluster, id, &format!("BLPOP {key} 1")));
+        let mut worker = block(cluster, 2, &format!("BLPOP {key} 0"));
+        cluster.pause(3);
+        transfer(cluster, &key, 1, 3);
+        assert_eq!(gone.map(|mut client| client.reply()), ["nil"; 4]);
+        cluster.advance(seconds(2));
+        assert_eq!(cluster.call(1, &format!("RPUSH {key} 0")), "1");
+        assert_eq!(worker.reply_within(ms(100)), Some(format!(r#"["{key}" "0"]"#)));
+    });
+}
+
+#[test]
+fn client_keeps_its_turn_while_the_new_leader_of_another_key_is_slow() {
+    Setup::new().with(PATIENT).detects(Rule::HandoversAreNoStalls).run(|cluster| {
+        let [urgent, jobs] =
+            [(1, "urgent"), (3, "jobs")].map(|(id, name)| cluster.key_on(id, name));
+        let lines = [format!("BLPOP {urgent} {jobs} 0"), format!("BLPOP {jobs} 0")];
+        let workers = lines.map(|line| block(cluster, 3, &line));
+        cluster.stall(3, 2, LinkKind::Data);
+        transfer(cluster, &urgent, 1, 2);
+        cluster.advance(ms(100));
+        assert_eq!(cluster.call(3, &format!("RPUSH {jobs} 0 1")), "2");
+        cluster.advance(ms(1_300));
+        cluster.heal();
+        assert_served_in_order(&jobs, workers);
+    });
+}
+
 /// The old leader's disk hangs, so it learns of the commit only as a follower. After 4 s, it has
 /// even given up on the reply.
 #[test]

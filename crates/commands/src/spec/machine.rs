@@ -118,8 +118,8 @@ impl StateMachine for Redis {
     }
 
     #[inline]
-    fn changes_wait_queue(code: OpCode) -> bool {
-        code == codes::WAIT_IN_QUEUE
+    fn waits_for_transfer(op: &Op<'_>) -> bool {
+        op.head.code == codes::WAIT_IN_QUEUE && crate::waits::waits_for_transfer(op)
     }
 
     fn seals(code: OpCode) -> bool {

@@ -175,6 +175,14 @@ impl Evictor {
         self.budget.node_room() == Some(0)
     }
 
+    /// Returns whether the node is short of memory, or a table has less than a quarter of a limit
+    /// left.
+    pub(super) fn is_near_limit(&self) -> bool {
+        let mut tables = self.limits.tables.iter().zip(self.budget.rooms);
+        self.budget.is_tight
+            || tables.any(|(table, room)| room < table.bytes.max(self.limits.node) / 4)
+    }
+
     pub(super) fn tracked(&self) -> TrackedTables {
         self.tracked
     }

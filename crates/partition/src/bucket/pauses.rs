@@ -3,6 +3,9 @@
 //! A pause holds only the clients of one node. Those clients see all partitions, however, so every
 //! leader honours the pauses of all nodes that it can reach. Unlike a hold, a pause is not logged
 //! and changes no command's result: expired keys still read as absent.
+//!
+//! The clients of other nodes may go on writing. Expiry therefore resumes near a memory limit, where
+//! the expired keys would make their writes fail.
 
 use super::Bucket;
 use quorate_base::ids::{NodeId, Now};
@@ -26,6 +29,7 @@ impl<M: StateMachine> Bucket<M> {
         self.pauses.retain(|_, until| now.mono < *until);
         let is_paused = !self.pauses.is_empty();
         self.memory.is_paused = is_paused;
-        self.partitions.iter_mut().for_each(|partition| partition.local.keeps_expired = is_paused);
+        let keeps_expired = is_paused && !self.memory.is_near_limit();
+        self.partitions.iter_mut().for_each(|one| one.local.keeps_expired = keeps_expired);
     }
 }
