@@ -56,6 +56,8 @@ pub struct JobMode {
     /// Whether a run may continue speculatively past a missing key, to discover more keys in one
     /// round. The job may then lock keys that turn out to be unnecessary.
     pub may_guess: bool,
+    /// Whether a call that needs many rounds to find its keys may move to another thread.
+    pub may_move: bool,
 }
 
 /// A list of calls and their progress within a transaction.
@@ -226,7 +228,8 @@ impl Job {
             let ran = match self.stopped.get(&index) {
                 Some(error) => evaluator.fail(error.as_bytes(), out),
                 None => {
-                    let on_missing = match (self.done.rounds >= GUESSING_ROUNDS_MAX, &mut fetch) {
+                    let moves = self.done.rounds >= GUESSING_ROUNDS_MAX && self.mode.may_move;
+                    let on_missing = match (moves, &mut fetch) {
                         (true, None) => return JobStep::MoreTime,
                         (true, Some(fetch)) => OnMissingKey::Fetch(fetch),
                         (false, _) if self.mode.may_guess => OnMissingKey::Speculate,

@@ -140,7 +140,9 @@ pub(super) async fn run(
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
-    let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
+    // The simulator has no threads for Runners.
+    let (is_atomic, may_move) = (watched.is_some(), !cfg!(feature = "simulation"));
+    let mut mode = JobMode { is_atomic, waits_together, may_guess: true, may_move };
     let first_begun = Instant::now();
     loop {
         if !worker.router.gate.pass(period).await {

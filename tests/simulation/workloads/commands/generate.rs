@@ -5,18 +5,20 @@
 //! entry here.
 //!
 //! Uniform choices would rarely make two unusual commands meet. So commands are also sorted by
-//! their [`Footprint`]. A round picks one table, and one command for each of a few footprints. Its
-//! clients repeat these commands in different forms, write to their keys, and send any others.
+//! their [`Footprint`]. A round picks one table, and one command for each of a few footprints. It
+//! also searches for *rivals*: writes whose order with such a command matters. Its clients repeat
+//! these commands and their rivals in different forms, and send any others.
 
 use super::TABLES;
 use super::model::Store;
-use super::program::{Command, Form, Key, Program};
+use super::program::{Command, Form, Program};
 use super::syntax::Syntax;
 use crate::workloads::differential::generator::{self, DUMPED, Generator};
 use crate::workloads::differential::rows::FAMILIES;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_commands::Redis;
 use quorate_commands::spec::{self, ADMIN, CLUSTER_MODE, Run, Spec, WRITE};
+use quorate_store::number::parse_int;
 use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeMap;
 
@@ -31,6 +33,9 @@ const RECENT_MAX: usize = 32;
 
 /// The number of commands that are generated in search of one with a given property.
 const ATTEMPTS_MAX: usize = 100;
+
+/// The number of rivals that are sought for each command of a round.
+const RIVALS: usize = 2;
 
 /// Returns the reason why the workload does not send a data command.
 fn exclusion(spec: &Spec) -> Option<&'static str> {
@@ -75,15 +80,6 @@ impl Footprint {
     }
 }
 
-/// A way to choose a command.
-enum Choice {
-    Any,
-    /// The round's command with some footprint.
-    Repeat(Command),
-    /// Any write to one of the keys of such a command.
-    WriteTo(Vec<Key>),
-}
-
 pub struct ProgramGenerator {
     rng: SeededRng,
     values: Generator,
@@ -126,9 +122,9 @@ impl ProgramGenerator {
     pub fn round(&mut self, store: &mut Store, count: usize) -> Vec<Program> {
         self.payload = store.any_payload(&mut self.rng);
         let home = self.rng.pick(&TABLES);
-        let mut choices = vec![Choice::Any];
+        let mut choices = vec![Vec::new()];
         let mut footprints: Vec<Footprint> = self.recent.keys().copied().collect();
-        footprints.retain(|_| self.rng.one_in(2));
+        footprints.retain(|_| self.rng.one_in(3));
         for footprint in footprints {
             // Prefer a command that has work to do.
             let command = self.find(
@@ -136,21 +132,35 @@ impl ProgramGenerator {
                 |command| match footprint {
                     Footprint::NoKeys => true,
                     Footprint::UnnamedKeys => !store.unnamed_keys(command).is_empty(),
-                    _ => !store.with_keys_of(command).run(command).is_error(),
+                    _ => !store.with_keys(&command.keys()).run(command).is_error(),
                 },
             );
-            let keys = match footprint {
-                Footprint::UnnamedKeys => store.unnamed_keys(&command),
-                _ => command.keys(),
-            };
-            choices.extend((!keys.is_empty()).then_some(Choice::WriteTo(keys)));
-            choices.push(Choice::Repeat(command));
+            let rivals = Vec::from_iter((0..RIVALS).filter_map(|_| self.rival(store, &command)));
+            choices.extend((!rivals.is_empty()).then_some(rivals));
+            choices.push(vec![command]);
         }
         (0..count).map(|_| self.program(home, &choices)).collect()
     }
 
-    /// Generates a program around one of the round's choices, which applies to the table `home`.
-    fn program(&mut self, home: u8, choices: &[Choice]) -> Program {
+    /// Searches for a write to one of the keys that `command` accesses, such that the result
+    /// depends on their order.
+    fn rival(&mut self, store: &Store, command: &Command) -> Option<Command> {
+        let keys = [command.keys(), store.unnamed_keys(command)].concat();
+        (0..ATTEMPTS_MAX).take_while(|_| !keys.is_empty()).find_map(|_| {
+            // The unnamed keys come last, and few other writes would meet them.
+            let first = self.rng.below(keys.len());
+            let (table, name) = self.rng.pick(&keys[first..]);
+            let is_write = |write: &Command| write.spec.has(WRITE) && write.keys().len() == 1;
+            let mut write = self.find(|this| this.any(table), is_write);
+            let (_, old) = write.keys().pop()?;
+            *write.args[1..].iter_mut().find(|arg| **arg == old)? = name;
+            (!store.with_keys(&keys).commute(command, &write)).then_some(write)
+        })
+    }
+
+    /// Generates a program around one of the round's choices, which apply to the table `home`. A
+    /// choice is a list of equally likely commands. An empty one stands for any command.
+    fn program(&mut self, home: u8, choices: &[Vec<Command>]) -> Program {
         let form = match self.rng.below(16) {
             0..6 => Form::Alone,
             6..12 => Form::Transaction,
@@ -172,16 +182,10 @@ impl ProgramGenerator {
         Program { form, commands }
     }
 
-    fn choose(&mut self, table: u8, choices: &[Choice]) -> Command {
-        match &choices[self.rng.below(choices.len())] {
-            Choice::Any => self.any(table),
-            Choice::Repeat(command) => command.clone(),
-            Choice::WriteTo(keys) => self.find(
-                |this| this.any(table),
-                |command| {
-                    command.spec.has(WRITE) && command.keys().iter().any(|key| keys.contains(key))
-                },
-            ),
+    fn choose(&mut self, table: u8, choices: &[Vec<Command>]) -> Command {
+        match &choices[self.rng.below(choices.len())][..] {
+            [] => self.any(table),
+            commands => self.rng.pick(commands),
         }
     }
 
@@ -212,6 +216,13 @@ impl ProgramGenerator {
         }
     }
 
+    /// Returns whether a command would set an expiry that the read-back cannot return, because Lua's
+    /// numbers have 53 bits. The workload `extremes` covers such times.
+    fn sets_distant_expiry(command: &Command) -> bool {
+        let is_huge = |arg: &Vec<u8>| parse_int(arg).is_some_and(|number| number >= 1 << 42);
+        Redis::uses_clock(&command.batch().op(0)) && command.args.iter().any(is_huge)
+    }
+
     /// Returns the command with these arguments, if the workload may send it.
     fn finish(&self, table: u8, mut args: Vec<Vec<u8>>) -> Option<Command> {
         for arg in &mut args {
@@ -221,7 +232,8 @@ impl ProgramGenerator {
             }
         }
         let command = Command::new(table, args)?;
-        command.tables().iter().all(|table| TABLES.contains(table)).then_some(command)
+        let is_allowed = command.tables().iter().all(|table| TABLES.contains(table));
+        (is_allowed && !Self::sets_distant_expiry(&command)).then_some(command)
     }
 }
 

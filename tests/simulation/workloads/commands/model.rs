@@ -129,7 +129,7 @@ impl Store {
             ("spop", Value::Bulk(_) | Value::Array(_)) => {
                 let key = (command.table, command.args[1].clone());
                 let members = bulks(reply);
-                let expected = self.with_keys_of(command).run(command);
+                let expected = self.with_keys(&command.keys()).run(command);
                 let removed = members.iter().map(|member| self.call("SREM", &key, &[member]));
                 let is_present = removed.filter(|count| *count == Value::Int(1)).count();
                 if is_present == members.len() { expected } else { Value::Nil }
@@ -165,20 +165,30 @@ impl Store {
         payload.map(|payload| bulks(&payload).concat()).unwrap_or_default()
     }
 
-    /// Returns a copy with only the keys that a command names.
-    pub fn with_keys_of(&self, command: &Command) -> Store {
-        let named = command.keys();
-        self.copy(self.now, |table, name| named.iter().any(|key| key.0 == table && key.1 == name))
+    /// Returns a copy with only the given keys.
+    pub fn with_keys(&self, keys: &[Key]) -> Store {
+        self.copy(self.now, |table, name| keys.iter().any(|key| key.0 == table && key.1 == name))
     }
 
-    /// Returns the existing keys that a command looks up, although its arguments do not name them.
+    /// Returns the keys that a command looks up, although its arguments do not name them.
     pub fn unnamed_keys(&self, command: &Command) -> Vec<Key> {
-        let mut copy = self.with_keys_of(command);
+        let named = command.keys();
+        let mut copy = self.with_keys(&named);
         copy.tables.observers.take_missed();
         copy.run(command);
-        let mut missed = copy.tables.observers.take_missed();
-        missed.retain(|(table, name)| self.tables.has_key(*table, name, self.now));
-        missed.into_iter().map(|(table, name)| (table.into(), name)).collect()
+        let missed = copy.tables.observers.take_missed().into_iter();
+        missed
+            .map(|(table, name)| (table.into(), name))
+            .filter(|key| !named.contains(key))
+            .collect()
+    }
+
+    /// Returns whether the reply to `one` and the final keys are the same in both orders.
+    pub fn commute(mut self, one: &Command, other: &Command) -> bool {
+        let mut swapped = self.at(self.now);
+        let (reply, _) = (self.run(one), self.run(other));
+        swapped.run(other);
+        swapped.run(one) == reply && self.descriptions(&TABLES) == swapped.descriptions(&TABLES)
     }
 
     /// Returns a description of each key. Equal descriptions imply equal keys, but not the reverse.

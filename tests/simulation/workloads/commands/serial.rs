@@ -283,10 +283,12 @@ impl Search<'_> {
     /// Records why the current order cannot be continued, if no other order got further.
     fn note(&mut self, reason: String) {
         let (order, reasons) = &mut self.furthest;
-        if self.order.len() > order.len() {
+        let is_answered = |at: &&usize| self.round.events[**at].call.reply().is_some();
+        let answered = |order: &[usize]| order.iter().filter(is_answered).count();
+        if answered(&self.order) > answered(order) {
             (*order, *reasons) = (self.order.clone(), Vec::new());
         }
-        if self.order == *order && !reasons.contains(&reason) {
+        if answered(&self.order) == answered(order) && !reasons.contains(&reason) {
             reasons.push(reason);
         }
     }
