@@ -330,7 +330,9 @@ impl Session {
                 }
             }
             // The input in the socket may be as old as the requests that have waited.
-            if self.worker.router.gate.refuses(self.executor.period()) {
+            if !self.worker.router.gate.is_current(self.executor.period())
+                && !Box::pin(self.executor.pass_gate()).await
+            {
                 return Box::pin(self.close_after_absence()).await;
             }
             if self.state.redirects.must_close() && self.is_between_requests() {

@@ -18,6 +18,8 @@ pub struct Gate {
     until_mono: AtomicU64,
     requests_from: AtomicU64,
     connections_from: AtomicU64,
+    watched_from: AtomicU64,
+    period: AtomicU64,
     /// The current period, and the first whose connections stay open.
     periods: watch::Sender<(Period, Period)>,
     /// Wakes the waiting requests after each update.
@@ -40,6 +42,8 @@ impl Gate {
             until_mono: u64::MAX.into(),
             requests_from: 0.into(),
             connections_from: 0.into(),
+            watched_from: 0.into(),
+            period: 0.into(),
             periods: watch::Sender::default(),
             updates: watch::Sender::default(),
         }
@@ -47,7 +51,10 @@ impl Gate {
 
     /// Puts a decision into force. The lease is stored last, so a thread that sees it renewed also
     /// sees the absence that preceded the renewal.
-    pub fn update(&self, Standing { until, period, requests_from, connections_from }: Standing) {
+    pub fn update(&self, standing: Standing) {
+        let Standing { until, period, requests_from, connections_from, watched_from } = standing;
+        self.watched_from.store(watched_from.0, Release);
+        self.period.store(period.0, Release);
         self.connections_from.store(connections_from.0, Release);
         self.requests_from.store(requests_from.0, Release);
         self.until_wall.store(until.wall.0, Release);
@@ -92,6 +99,12 @@ impl Gate {
         true
     }
 
+    /// Returns whether no inquiry has begun since `period`.
+    #[inline]
+    pub fn is_current(&self, period: Period) -> bool {
+        period.0 >= self.period.load(Acquire)
+    }
+
     /// Returns whether a request is from before an absence.
     #[inline]
     pub fn refuses(&self, period: Period) -> bool {
@@ -107,13 +120,13 @@ impl Gate {
     /// recent, unless the node has stalled meanwhile.
     #[inline]
     pub fn renew(&self, period: Period) -> Period {
-        let first = Period(self.requests_from.load(Acquire));
-        if period >= first || self.closes(period) { period } else { first }
-    }
-
-    /// Returns the current period.
-    pub fn period(&self) -> Period {
-        self.periods.borrow().0
+        // `update` stores these in the opposite order, so the period of a stall is never granted.
+        let current = Period(self.period.load(Acquire));
+        if period >= current || period.0 < self.watched_from.load(Acquire) {
+            period
+        } else {
+            current
+        }
     }
 
     /// Returns a channel with the current period, and the first whose connections stay open.

@@ -79,6 +79,9 @@ pub struct Standing {
     pub requests_from: Period,
     /// Connections of earlier periods are closed, even if they are idle.
     pub connections_from: Period,
+    /// Connections of earlier periods may hold input from a stall. New input on any other idle
+    /// connection belongs to the current period.
+    pub watched_from: Period,
 }
 
 /// One node's knowledge of whether its peers have given it up.
@@ -145,7 +148,9 @@ impl Presence {
             self.awake_until
         };
         let Presence { period, requests_from, connections_from, .. } = *self;
-        Standing { until, period, requests_from, connections_from }
+        let follows_stall = self.inquiry.as_ref().is_some_and(|inquiry| inquiry.follows_stall);
+        let watched_from = if follows_stall { period } else { connections_from };
+        Standing { until, period, requests_from, connections_from, watched_from }
     }
 
     /// Applies an event. Returns the peers to which an inquiry must be sent, with the current
@@ -210,12 +215,12 @@ impl Presence {
         let is_cut_off = self.is_cut_off();
         let state = self.peers.entry(peer).or_default();
         let was_given_up = match state.reported {
-            // The first report covers the time before this process started.
-            None => false,
             // The stall has not ended. The inquiry at its end will find the same change.
-            Some(_) if self.is_hung => return,
+            _ if self.is_hung => return,
             Some((known, ticks)) if known == incarnation => report.absent_ticks != ticks,
-            Some(_) => report.absent_ticks > 0,
+            // A first report also covers the time before this process started. If it ends a stall
+            // or a cut, the two cannot be told apart.
+            _ => report.absent_ticks > 0,
         };
         state.reported = Some((incarnation, report.absent_ticks));
         match &mut self.inquiry {
@@ -240,10 +245,8 @@ impl Presence {
         if now.mono < inquiry.deadline_ms && silent().any(|(_, state)| !state.is_lost) {
             return;
         }
-        // A silent majority may be serving this node's clients, unless the node is still waiting
-        // for its first peer.
-        let has_met_peers = self.peers.values().any(|state| state.reported.is_some());
-        if inquiry.follows_stall && has_met_peers && self.is_majority(silent().count()) {
+        // A silent majority may be serving this node's clients.
+        if inquiry.follows_stall && self.is_majority(silent().count()) {
             self.record_absence(true);
         }
         self.inquiry = None;
@@ -362,6 +365,26 @@ mod tests {
             node.apply(Reported(TWO, Incarnation(2), AbsenceReport { inquiry: 1, absent_ticks }));
             assert_eq!(node.valid_from(), Some((valid_from, valid_from)));
         }
+    }
+
+    #[test]
+    fn first_report_after_a_stall_can_prove_an_absence() {
+        let (peers, now) = (vec![TWO, THREE], Now::default().plus(1));
+        let mut node = Node { presence: Presence::new(600, peers.clone(), 0, now), peers, now };
+        node.sample_after(6_000, false);
+        node.report(TWO, 1, 200);
+        assert_eq!(node.valid_from(), Some((1, 1)));
+    }
+
+    #[test]
+    fn input_is_new_during_the_inquiry_after_a_cut_but_not_after_a_stall() {
+        let mut node = Node::of(3);
+        for event in [Lost(TWO), Lost(THREE), Reached(TWO)] {
+            node.apply(event);
+        }
+        assert_eq!(node.presence.standing().watched_from, Period(0));
+        node.sample_after(6_000, false);
+        assert_eq!(node.presence.standing().watched_from, Period(2));
     }
 
     #[test]

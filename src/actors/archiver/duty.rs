@@ -12,7 +12,7 @@ use crate::actors::messages::coordinator::{
 };
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::messages::map_store::Edit;
-use crate::actors::messages::users::Change;
+use crate::actors::messages::users::{Change, ChangeClient};
 use crate::actors::router::Router;
 use crate::net::credentials::random;
 use futures::future::LocalBoxFuture;
@@ -136,6 +136,7 @@ impl Duty<'_> {
         self.router.map_store.do_send(Edit {
             edits: vec![MapEdit::SetRole(next)],
             is_dry_run: false,
+            period: Period::INTERNAL,
             reply,
         });
         stored.await.map_err(no_catalog)?.map(drop).map_err(no_catalog)
@@ -430,7 +431,7 @@ impl LocalCluster for Duty<'_> {
             let (reply, stored) = oneshot::channel();
             self.router.users.do_send(Change(
                 UsersEdit::Follow(Users::parse(users).unwrap_or_default().into()),
-                reply,
+                ChangeClient { period: Period::INTERNAL, reply },
             ));
             stored
                 .await

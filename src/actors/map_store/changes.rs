@@ -8,12 +8,14 @@ use super::MapStore;
 use crate::actors::catalog::{CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
 use crate::actors::maps;
 use crate::actors::messages::map_store::{Edit, EditError};
+use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::Term;
 use quorate_cluster::map::controller::ControllerAction;
 use quorate_cluster::map::edit::{self, MapEdit};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
+use quorate_cluster::presence::Period;
 use quorate_commands::catalog::CatalogRecord;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -117,6 +119,8 @@ impl MapStore {
                 self.changes.waiting.push_front(pending);
                 return true;
             }
+            let is_refused = |router: &Arc<Router>| router.gate.refuses(pending.request.period);
+            let is_late = now >= pending.until || self.router.as_ref().is_some_and(is_refused);
             let mut map = ClusterMap::clone(&self.known);
             self.controller.measure(&mut map);
             let outcome =
@@ -124,7 +128,7 @@ impl MapStore {
                     Err(reason) => Err(EditError::Refused(reason.0)),
                     Ok(next) if next.revision == map.revision => Ok(self.known.clone()),
                     Ok(next) if pending.request.is_dry_run => Ok(Arc::new(next)),
-                    Ok(_) if now >= pending.until => Err(EditError::Unavailable(pending.failure)),
+                    Ok(_) if is_late => Err(EditError::Unavailable(pending.failure)),
                     Ok(next) => {
                         self.write(next, Some(pending), ctx);
                         return true;
@@ -163,7 +167,9 @@ impl MapStore {
         self.changes.is_busy = true;
         // There are no retries, because each attempt must judge the edit by the nodes that are up
         // then.
-        let (catalog, known, text) = (CatalogClient::once(router), self.known.revision, map.text());
+        let period = pending.as_ref().map_or(Period::INTERNAL, |pending| pending.request.period);
+        let catalog = CatalogClient::once(router).for_client(period);
+        let (known, text) = (self.known.revision, map.text());
         let written = async move {
             match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes()).await? {
                 true => ClusterMap::parse(text.as_bytes()).map(Some).ok_or(CatalogError::InDoubt),

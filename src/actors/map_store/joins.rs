@@ -10,6 +10,7 @@ use quorate_base::error::Declined;
 use quorate_cluster::barrier::{FIXED_SETTINGS, printable};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
+use quorate_cluster::presence::Period;
 use quorate_cluster::version::VersionRange;
 use quorate_wire::{JoinRequest, JoinResponse};
 use tokio::sync::oneshot;
@@ -26,7 +27,7 @@ impl MapStore {
         }
         if self.changes.is_idle() {
             let (edits, reply) = (vec![MapEdit::Relocate(own.clone())], oneshot::channel().0);
-            self.handle(Edit { edits, is_dry_run: false, reply }, ctx);
+            self.handle(Edit { edits, is_dry_run: false, period: Period::INTERNAL, reply }, ctx);
         }
         let reachable = self.controller.reachable();
         let others = self.known.members.values().filter(|one| !reachable.contains(&one.node.id));
@@ -127,7 +128,12 @@ impl Handler<JoinRequested> for MapStore {
         }
         let (reply, outcome) = oneshot::channel();
         self.handle(
-            Edit { edits: vec![MapEdit::Join(request.node)], is_dry_run: false, reply },
+            Edit {
+                edits: vec![MapEdit::Join(request.node)],
+                is_dry_run: false,
+                period: Period::INTERNAL,
+                reply,
+            },
             ctx,
         );
         actix_rt::spawn(async move {

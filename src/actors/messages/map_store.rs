@@ -4,6 +4,7 @@ use actix::Message;
 use quorate_base::ids::{ClusterId, ClusterIdState, NodeId};
 use quorate_cluster::map::edit::MapEdit;
 use quorate_cluster::map::{ClusterMap, MapMessage};
+use quorate_cluster::presence::Period;
 use quorate_wire::{JoinRequest, JoinResponse};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -52,6 +53,8 @@ pub struct Edit {
     pub edits: Vec<MapEdit>,
     /// Whether to check the edits without storing them.
     pub is_dry_run: bool,
+    /// The period in which a client requested the edits. An absence since then cancels them.
+    pub period: Period,
     /// The channel for the resulting map.
     pub reply: oneshot::Sender<Result<Arc<ClusterMap>, EditError>>,
 }

@@ -6,6 +6,7 @@ use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;
 use quorate_base::error::Result;
 use quorate_base::ids::NodeId;
+use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use tokio::sync::oneshot;
 
@@ -33,17 +34,25 @@ pub struct UsersMessage(pub NodeId, pub UsersGossip);
 /// The number of users that a change has deleted, or the error text for the client.
 pub type Outcome = Result<usize, CommandError>;
 
+/// The client that waits for a change of the users.
+pub struct ChangeClient {
+    /// The period in which the client sent its request. An absence since then cancels the change.
+    pub period: Period,
+    /// The channel for the outcome.
+    pub reply: oneshot::Sender<Outcome>,
+}
+
 /// Applies an edit to the users.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Change(pub UsersEdit, pub oneshot::Sender<Outcome>);
+pub struct Change(pub UsersEdit, pub ChangeClient);
 
 /// Rereads the node's configuration files and replaces all users with the ones declared there.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Reload(pub oneshot::Sender<Outcome>);
+pub struct Reload(pub ChangeClient);
 
 /// Writes the users to the node's ACL file.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Save(pub oneshot::Sender<Outcome>);
+pub struct Save(pub ChangeClient);

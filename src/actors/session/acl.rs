@@ -4,7 +4,7 @@ use super::Session;
 use super::guard::UNCONFIRMED;
 use crate::actors::messages::Accepts;
 use crate::actors::messages::bucket::ShowDenials;
-use crate::actors::messages::users::{self, Change, Reload, Save};
+use crate::actors::messages::users::{self, Change, ChangeClient, Reload, Save};
 use crate::net::credentials::random;
 use actix::Message;
 use quorate_acl::denials::DenialLog;
@@ -12,10 +12,12 @@ use quorate_acl::edit::UsersEdit;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::DEFAULT;
 use quorate_acl::{hex, replies};
+use quorate_batch::refusal::Refusal;
 use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::connection::{HelloOptions, hello};
 use quorate_commands::node_query::WorkerRequest;
+use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::SettingsChange;
 use quorate_commands::{CommandError, CommandResult, NOT_AN_INTEGER};
@@ -144,10 +146,7 @@ impl Session {
         DenialLog::merge(logs, self.worker.node.stats().settings.size("acllog-max-len"))
     }
 
-    async fn change<M>(
-        &self,
-        order: impl FnOnce(oneshot::Sender<Result<usize, CommandError>>) -> M,
-    ) -> Result<usize, CommandError>
+    async fn change<M>(&self, order: impl FnOnce(ChangeClient) -> M) -> Result<usize, CommandError>
     where
         M: Message<Result = ()> + Send + 'static,
         dyn users::Mailbox: Accepts<M>,
@@ -163,7 +162,11 @@ impl Session {
                     .into(),
             );
         }
-        let (client, outcome) = oneshot::channel();
+        if !self.executor.pass_gate().await {
+            return Err(refusal_text(&Refusal::Absent).into());
+        }
+        let (reply, outcome) = oneshot::channel();
+        let client = ChangeClient { period: self.executor.period(), reply };
         self.worker.router.users.do_send(order(client));
         outcome
             .await

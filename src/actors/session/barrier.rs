@@ -9,13 +9,14 @@ use super::next::Barrier;
 use super::outcome::write_result;
 use super::retry::may_plan_again;
 use super::{Session, catalog, cluster_mode, killed, place};
+use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{COUNTS_KEYS, Spec};
-use quorate_commands::{is_replaced, session, spec};
+use quorate_commands::{is_replaced, refusal_text, session, spec};
 use quorate_pubsub::TopicKind;
 use std::io;
 use tokio::time::Instant;
@@ -40,7 +41,13 @@ impl Session {
             may_start =
                 self.await_records(records).await || matches!(query, NodeQuery::Shutdown(_));
         }
+        if matches!(barrier, Barrier::Plan(Plan::PubSub(_), _)) {
+            self.catch_up().await?;
+        }
+        // Either wait may have outlasted a stall.
+        let is_current = self.executor.pass_gate().await;
         match barrier {
+            _ if !is_current => Reply::new(out, false).error(&*refusal_text(&Refusal::Absent)),
             _ if !may_start => Reply::new(out, false).error(NOT_STARTED),
             Barrier::Plan(plan, args) => {
                 // Subscription confirmations are pushes, so `CLIENT REPLY` does not suppress them.

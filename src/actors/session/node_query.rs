@@ -9,6 +9,7 @@ use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::net::http::NodeRequest;
 use quorate_archive::source::{ChunkRequest, Response};
 use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_batch::refusal::Refusal;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::{MapEdit, parse_edits};
 use quorate_commands::CommandError;
@@ -16,6 +17,7 @@ use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
 };
+use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::stats::NodeStats;
@@ -186,7 +188,8 @@ impl Session {
                 .map_err(|problem| format!("ERR {problem}"))?;
         }
         let (reply, outcome) = oneshot::channel();
-        self.worker.router.map_store.do_send(Edit { edits, is_dry_run, reply });
+        let period = self.executor.period();
+        self.worker.router.map_store.do_send(Edit { edits, is_dry_run, period, reply });
         match outcome.await {
             Ok(Ok(map)) => Ok(map),
             Ok(Err(EditError::Refused(reason))) => Err(format!("ERR {reason}").into()),
@@ -244,6 +247,10 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         let _turn = self.wait_for_query_turn().await?;
+        if !self.executor.pass_gate().await {
+            Reply::new(out, false).error(&*refusal_text(&Refusal::Absent));
+            return Ok(());
+        }
         let forgets = matches!(query, WorkerRequest::ResetCounters);
         let mut answers = Vec::new();
         for bucket in &self.worker.router.buckets {

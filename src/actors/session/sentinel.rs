@@ -45,6 +45,10 @@ impl Session {
                     events_due = Some(Instant::now() + EVENT_DELAY);
                 }
                 is_open = self.fill() => {
+                    self.executor.renew_period();
+                    if !self.executor.pass_gate().await {
+                        return self.close_after_absence().await;
+                    }
                     let view = views.borrow().clone();
                     if !is_open? || !self.answer_requests(&mut connection, &view).await? {
                         return self.finish().await;

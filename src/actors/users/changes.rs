@@ -4,7 +4,7 @@
 
 use super::{BACK_DOOR, UserStore, has_back_door, is_open};
 use crate::actors::catalog::{CatalogClient, CatalogError};
-use crate::actors::messages::users::{Change, Outcome, Reload, Save};
+use crate::actors::messages::users::{Change, ChangeClient, Outcome, Reload, Save};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_acl::edit::{Declarations, UsersEdit};
@@ -34,8 +34,8 @@ const UNPROTECTED: &str = "ERR this change would allow administration without a 
 /// A node's pending changes. Each connection has at most one.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// The queued changes, with their deadlines and the periods in which they arrived.
-    waiting: VecDeque<(Change, Instant, Period)>,
+    /// The queued changes, with their deadlines.
+    waiting: VecDeque<(Change, Instant)>,
     is_busy: bool,
     /// Whether a write with an unknown outcome may still reach the catalog without any node
     /// noticing. While this is set, every round rereads the catalog.
@@ -98,15 +98,17 @@ impl UserStore {
     pub(super) fn declare(&mut self, ctx: &mut Context<Self>) {
         if self.declared.is_some() && self.is_formed && !self.changes.is_busy && self.is_confirmed()
         {
-            self.handle(Change(UsersEdit::Declare, oneshot::channel().0), ctx);
+            let client = ChangeClient { period: Period::INTERNAL, reply: oneshot::channel().0 };
+            self.handle(Change(UsersEdit::Declare, client), ctx);
         }
     }
 
     fn begin_change(&mut self, ctx: &mut Context<Self>) {
         let Some(router) = self.router.clone().filter(|_| !self.changes.is_busy) else { return };
-        let Some((Change(edit, client), until, period)) = self.changes.waiting.pop_front() else {
+        let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else {
             return;
         };
+        let ChangeClient { period, reply: client } = client;
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
         let config = self.config.clone();
@@ -158,13 +160,13 @@ impl UserStore {
     fn change_after(
         &mut self,
         work: impl FnOnce() -> Result<UsersEdit, Error> + Send + 'static,
-        client: oneshot::Sender<Outcome>,
+        client: ChangeClient,
         ctx: &mut Context<Self>,
     ) {
         ctx.spawn(self.disk.run(work).into_actor(self).map(|edit, store, ctx| match edit {
             Ok(edit) => store.handle(Change(edit, client), ctx),
             Err(error) => {
-                drop(client.send(Err(format!("ERR {error}. The users are unchanged").into())))
+                drop(client.reply.send(Err(format!("ERR {error}. The users are unchanged").into())))
             }
         }));
     }
@@ -175,10 +177,9 @@ impl Handler<Change> for UserStore {
 
     fn handle(&mut self, change: Change, ctx: &mut Context<Self>) {
         if !self.is_formed {
-            return drop(change.1.send(Err("LOADING the cluster is not formed yet".into())));
+            return drop(change.1.reply.send(Err("LOADING the cluster is not formed yet".into())));
         }
-        let period = self.router.as_ref().map_or(Period::INTERNAL, |router| router.gate.period());
-        self.changes.waiting.push_back((change, Instant::now() + CHANGE_TIMEOUT, period));
+        self.changes.waiting.push_back((change, Instant::now() + CHANGE_TIMEOUT));
         self.begin_change(ctx);
     }
 }
@@ -205,7 +206,7 @@ impl Handler<Save> for UserStore {
 
     fn handle(&mut self, Save(client): Save, ctx: &mut Context<Self>) {
         let Some(file) = self.config.security.acl_file.clone() else {
-            return drop(client.send(Ok(0)));
+            return drop(client.reply.send(Ok(0)));
         };
         let users = self.users();
         let write = move || {

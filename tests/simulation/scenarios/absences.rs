@@ -2,7 +2,9 @@
 
 use crate::client::http;
 use crate::plan::{CLIENT_PORT, CLUSTER_PORT};
-use crate::scripted::{ABSENT, Client, Cluster, Condition, Point, Rule, Setup, ms, mset, seconds};
+use crate::scripted::{
+    ABSENT, Client, Cluster, Condition, LinkKind, Point, Rule, Setup, ms, mset, seconds,
+};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -179,6 +181,80 @@ fn node_that_was_cut_off_refuses_its_parked_requests_and_keeps_idle_clients() {
             }
         });
     }
+}
+
+/// These requests wait for the users' lease or in the queue of another actor, and not for a leader
+/// of their keys.
+#[test]
+fn resumed_node_refuses_its_waiting_changes_of_users_settings_and_the_map() {
+    let changes = |value: &str| {
+        let edit = format!(r#"CLUSTER RECONFIGURE [{{"set_rate":{value}}}]"#);
+        [format!("ACL SETUSER ann reset ~{value}"), format!("CONFIG SET timeout {value}"), edit]
+    };
+    setup().run(|cluster| {
+        [2, 3].into_iter().for_each(|id| cluster.pause(id));
+        cluster.advance(ms(2_600));
+        let mut clients = [1; 3].map(|id| cluster.connect(id));
+        clients.iter_mut().zip(changes("1111111")).for_each(|(client, line)| client.send(&line));
+        cluster.advance(ms(50));
+        cluster.pause(1);
+        [2, 3].into_iter().for_each(|id| cluster.resume(id));
+        // The replies would wait until the lease of node 1 has ended.
+        cluster.advance(seconds(1));
+        let mut others = [2; 3].map(|id| cluster.connect(id));
+        others.iter_mut().zip(changes("2222222")).for_each(|(client, line)| client.send(&line));
+        cluster.advance(seconds(1));
+        cluster.resume(1);
+        cluster.advance(seconds(2));
+        for line in ["ACL LIST", "CONFIG GET timeout", "CLUSTER RECONFIGURE []"] {
+            let reply = cluster.call(2, line);
+            assert!(reply.contains("2222222") && !reply.contains("1111111"), "{reply}");
+        }
+    });
+}
+
+/// After its first pause, the node holds the message until it knows the subscriptions of node 3.
+#[test]
+fn resumed_node_does_not_publish_a_waiting_message() {
+    setup().detects(Rule::AbsencesCloseConnections).run(|cluster| {
+        let mut subscriber = cluster.connect(2);
+        subscriber.call("SUBSCRIBE news");
+        cluster.pause(1);
+        cluster.stall(3, 1, LinkKind::Data);
+        cluster.advance(seconds(1));
+        cluster.resume(1);
+        cluster.advance(ms(20));
+        let mut client = cluster.connect(1);
+        client.send("PUBLISH news old");
+        assert_eq!(client.reply_within(ms(10)), None);
+        cluster.pause(1);
+        cluster.heal();
+        cluster.advance(seconds(2));
+        cluster.resume(1);
+        assert_eq!(client.reply(), ABSENT);
+        assert_eq!(subscriber.reply_within(seconds(1)), None);
+    });
+}
+
+#[test]
+fn restarted_node_that_stalls_before_it_meets_a_peer_starts_no_earlier_input() {
+    setup().detects(Rule::AbsencesCloseConnections).run(|cluster| {
+        let keys = cluster.keys_everywhere("version");
+        cluster.kill(1);
+        [2, 3].into_iter().for_each(|id| cluster.pause(id));
+        cluster.launch(1);
+        cluster.advance(ms(200));
+        let mut client = cluster.connect(1);
+        cluster.advance(ms(10));
+        cluster.pause(1);
+        [2, 3].into_iter().for_each(|id| cluster.resume(id));
+        client.send(&mset(&keys, "old"));
+        overwrite(cluster, &keys);
+        cluster.advance(seconds(1));
+        cluster.resume(1);
+        assert_eq!(client.reply(), CLOSED);
+        assert_new(cluster, &keys);
+    });
 }
 
 /// The node stops with a forwarded write on the wire, and more input arrives behind it.
