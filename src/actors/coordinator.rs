@@ -42,7 +42,7 @@ pub struct Coordinator {
     clients: BTreeMap<ClientId, (oneshot::Sender<TxnResult>, Period)>,
     /// The clients of interactive transactions.
     interactive: BTreeMap<ClientId, (mpsc::UnboundedSender<TxnEvent>, Period)>,
-    /// A period that no client's request precedes.
+    /// A lower bound on the periods of all clients' requests.
     earliest: Period,
     /// Whether `effects` has prepares that wait at the gate.
     is_holding: bool,

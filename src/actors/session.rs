@@ -329,18 +329,19 @@ impl Session {
                     self.end_reads();
                 }
             }
-            // The input in the socket may be as old as the requests that have waited.
-            if !self.worker.router.gate.is_current(self.executor.period())
-                && !Box::pin(self.executor.pass_gate()).await
-            {
-                return Box::pin(self.close_after_absence()).await;
-            }
             if self.state.redirects.must_close() && self.is_between_requests() {
                 break;
             }
             if self.input.needs_admission(&self.state, &self.executor.allowance) {
                 self.update_info();
                 Box::pin(self.input.admit(&self.state, &self.worker, &mut self.executor)).await;
+            }
+            // The socket was not read during any wait above, so its input may be old. No other wait
+            // may follow before `fill`.
+            if !self.worker.router.gate.is_current(self.executor.period())
+                && !Box::pin(self.executor.pass_gate()).await
+            {
+                return Box::pin(self.close_after_absence()).await;
             }
         }
         self.finish().await

@@ -122,11 +122,15 @@ impl Gate {
     pub fn renew(&self, period: Period) -> Period {
         // `update` stores these in the opposite order, so the period of a stall is never granted.
         let current = Period(self.period.load(Acquire));
-        if period >= current || period.0 < self.watched_from.load(Acquire) {
-            period
-        } else {
-            current
+        if period >= current {
+            return period;
         }
+        if period.0 >= self.watched_from.load(Acquire) {
+            return current;
+        }
+        // The input may be from a stall, but not from a cut that had ended before.
+        let after_cuts = period.max(Period(self.requests_from.load(Acquire)));
+        if self.closes(period) { period } else { after_cuts }
     }
 
     /// Returns a channel with the current period, and the first whose connections stay open.

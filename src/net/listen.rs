@@ -83,7 +83,8 @@ impl Acceptor {
         let mut periods = gate.watch();
         let accepted = loop {
             let (current, _) = *periods.borrow_and_update();
-            // Under a flood of connections, the backlog is never empty. But it is a queue.
+            // Under a flood, the backlog is never empty. It is first in, first out, so no older
+            // connection remains after `BACKLOG` accepts.
             if self.accepted_since > BACKLOG || !enabled(Rule::BacklogsKeepTheirPeriod) {
                 (self.period, self.accepted_since) = (current, 0);
             }

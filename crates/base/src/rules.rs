@@ -173,7 +173,7 @@ rules! {
     /// An operation that reads keys which it does not name, such as `SORT` with a pattern, is
     /// ordered like an operation on its whole partition.
     UnnamedKeysAreLocked,
-    /// A transaction gets a lock that the lock manager tracks only from the lock manager.
+    /// If the lock manager tracks a lock, a transaction must queue for it, even if it is free.
     TrackedLocksAreQueued,
     /// The replica that proposed an entry sends its keyspace events, even if it no longer leads.
     ProposersSendEvents,
@@ -231,7 +231,7 @@ SealedPartitionsKeepOutcomes,
     HungWorkersCountAsStalls,
     /// A node that was given up during a stall starts no request of an earlier connection.
     AbsencesCloseConnections,
-    /// A connection that has waited to be accepted counts as old as the listener's backlog.
+    /// A connection from the accept backlog gets the period in which the backlog was last empty.
     BacklogsKeepTheirPeriod,
     /// A node that was cut off and given up refuses the requests that have waited on it.
     CutOffNodesRefuseWaitingRequests,

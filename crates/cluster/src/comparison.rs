@@ -50,8 +50,9 @@ pub struct Comparison {
     next_slot: u16,
     /// Whether a voter has missed a round of the current pass.
     is_pass_partial: bool,
-    /// The first round of the current pass, and that of the latest pass in which all voters matched.
+    /// The first round of the current pass.
     pass_from: u64,
+    /// The first round of the latest pass in which all voters matched.
     matched_from: u64,
     /// The nodes that cannot be outvoted, each with the number of slots that must match first.
     protected: BTreeMap<NodeId, u16>,
@@ -126,7 +127,7 @@ pub struct Divergence {
     pub leaders: Vec<NodeId>,
     /// The nodes whose version will be discarded. They vote, but serve nothing.
     pub rejected: Vec<NodeId>,
-    /// The node whose version an operator has chosen, until the other versions are saved.
+    /// The node whose version an operator has chosen, until all voters have saved theirs.
     pub chosen: Option<NodeId>,
     /// The replica that must delete itself now, so that the leader rebuilds it.
     pub discarded: Option<ReplicaId>,
@@ -289,7 +290,11 @@ impl Comparison {
             saved.push(RoundResult { missing: unsaved.collect(), ..result.clone() });
         }
         let outvoted = self.outvoted(&result, reports);
+        let chosen = self.divergence().and_then(|divergence| divergence.chosen);
         match round.purpose {
+            RoundPurpose::Save if chosen.is_some_and(|node| result.missing.contains(&node)) => {
+                self.leave_undecided(None)
+            }
             _ if result.versions.len() <= 1 => self.on_match(round, leader, &result, now),
             RoundPurpose::Save => self.on_saved(result, outvoted),
             RoundPurpose::Routine | RoundPurpose::Check => {
@@ -392,16 +397,25 @@ impl Comparison {
         else {
             return;
         };
-        divergence.rejected = rejected(&result.versions, divergence.chosen.take(), outvoted);
+        divergence.rejected = rejected(&result.versions, divergence.chosen, outvoted);
         divergence.versions = result.versions;
         let is_saved = |node| saved.last().is_some_and(|round| !round.missing.contains(node));
         if !divergence.rejected.is_empty() && divergence.rejected.iter().all(is_saved) {
             divergence.stage = RepairStage::Rebuilding;
+            // The choice also applies to a missing voter, when that returns.
+            divergence.chosen.take_if(|_| result.missing.is_empty());
             return;
         }
-        // A failed choice must not leave a majority that serves nothing.
+        self.leave_undecided(outvoted);
+    }
+
+    /// Asks for an operator's decision. A failed choice must not leave a majority that serves
+    /// nothing, so only an outvoted replica stays rejected.
+    fn leave_undecided(&mut self, outvoted: Option<NodeId>) {
+        let Some(divergence) = &mut self.findings.divergence else { return };
         divergence.rejected.retain(|node| Some(*node) == outvoted);
-        (divergence.stage, self.event) = (RepairStage::Undecided, Some(ComparisonEvent::Undecided));
+        (divergence.stage, divergence.chosen) = (RepairStage::Undecided, None);
+        self.event = Some(ComparisonEvent::Undecided);
     }
 
     /// Returns the node that differs from all other voters, if it has not led since the last match,

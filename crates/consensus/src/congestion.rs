@@ -48,7 +48,8 @@ pub(crate) fn step(raw: &mut RawNode<Log>, message: Message) -> raft::Result<()>
             send_empty_append(&mut raw.raft, from);
             stepped
         }
-        // The crate ignores an acknowledgement without news, which is how an empty probe succeeds.
+        // The crate ignores an acknowledgement that does not advance `matched`, but a successful
+        // empty probe gets exactly that.
         MessageType::MsgAppendResponse
             if progress.state == ProgressState::Probe
                 && !message.reject
@@ -95,7 +96,7 @@ fn send_empty_append(raft: &mut Raft<Log>, to: u64) {
     }
 }
 
-/// Removes all entries from an append, except a first one without data, as begins each term.
+/// Removes all entries from an append, except a leading empty one, such as the first of a term.
 ///
 /// A follower needs that entry to notice that the leader has lost writes which are committed on the
 /// follower. It would otherwise acknowledge its own log again and again, and never be rebuilt.

@@ -752,7 +752,7 @@ fn follower_on_a_slow_link_is_not_sent_the_same_entries_again() {
         for _ in 0..200 {
             cluster.mono += 10;
             let now = at(cluster.mono);
-            cluster.replicas.values_mut().for_each(|replica| replica.group.tick(now));
+            cluster.replicas.values_mut().for_each(|replica| _ = replica.group.tick(now));
             let is_large = |(_, envelope): &(u16, Envelope)| envelope.bytes.len() > ENTRY.len();
             loop {
                 cluster.deliver_until(|cluster| cluster.sent.front().is_some_and(is_large));

@@ -186,6 +186,7 @@ pub struct Bucket<M> {
     pub succession: Succession,
     /// The monotonic time in ms at which the `CLIENT PAUSE` of each paused node ends.
     pauses: BTreeMap<NodeId, u64>,
+    node: NodeId,
     incarnation: Incarnation,
     reply_bytes_max: usize,
     counts: BucketCounts,
@@ -220,6 +221,7 @@ impl<M: StateMachine> Bucket<M> {
             succession: Succession::default(),
             pauses: BTreeMap::new(),
             liveness: Liveness::new(topology),
+            node,
             incarnation,
             reply_bytes_max: REPLY_BYTES_MAX,
             counts: BucketCounts::default(),
@@ -486,8 +488,8 @@ impl<M: StateMachine> Bucket<M> {
                     partition.call_roll(now, &self.liveness, &mut out.roll_calls);
                 }
             }
-            // Tracking clients are not sent the keys of this replica's intents any more, and another
-            // node may acknowledge those before the next leader reports the change.
+            // This replica no longer invalidates the keys of its intents, and another node may
+            // acknowledge their writes before the next leader reports them.
             Some(false) if self.maintenance.events_enabled => {
                 out.events.push(KeyEvent::table_change(TableIndex::default()));
             }

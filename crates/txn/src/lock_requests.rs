@@ -20,7 +20,7 @@ pub fn locks_for_part<M: StateMachine>(part: &TxnPart) -> Vec<LockRequest> {
         key: LockKey::Key(watched.table, watched.key.clone()),
         access: Access::Read,
     }));
-    // The lock would also hide the mistakes of a follower that decides.
+    // A test that disables `FollowersDoNotDecide` needs this lock off, or it would hide the bug.
     if lock_requests.is_empty()
         && enabled(Rule::KeylessPartsTakeALock)
         && enabled(Rule::FollowersDoNotDecide)

@@ -122,8 +122,8 @@ impl Handler<Execute> for Peer {
 
     fn handle(&mut self, execute: Execute, _: &mut Context<Self>) {
         let Execute { batch, replies: Replies { allowance, .. }, answer } = execute;
-        // No clock is read: after a stall that the gate has yet to learn of, the other node's
-        // serving lease has expired too.
+        // This skips the clock for speed. If a stall has not reached the gate yet, the receiver
+        // rejects the batch, because its serving lease has expired too.
         let is_stopped =
             |router: &Arc<Router>| answer.period() < router.gate.first_admitted(Now::default());
         if self.router.as_ref().is_some_and(is_stopped) {

@@ -41,7 +41,10 @@ impl Session {
             may_start =
                 self.await_records(records).await || matches!(query, NodeQuery::Shutdown(_));
         }
-        if matches!(barrier, Barrier::Plan(Plan::PubSub(_), _)) {
+        // A transaction without keys has not started while its `PUBLISH` waits.
+        if matches!(barrier, Barrier::Plan(Plan::PubSub(_), _))
+            || matches!(&barrier, Barrier::Exec(work, _) if work.parts.is_empty())
+        {
             self.catch_up().await?;
         }
         // Either wait may have outlasted a stall.

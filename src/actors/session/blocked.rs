@@ -410,15 +410,19 @@ impl Wait {
     /// Joins the queues of the leaders that do not have the client yet.
     fn join_queues(&mut self, call: &mut BlockedCall, worker: &Rc<WorkerState>) {
         for (partition, batch) in call.join_requests() {
+            let tenure = worker.blocked.leader_tenure(partition);
             if !self.is_same_leader(partition, worker) {
                 // The new entry in `leaders` would hide that the partition's other keys must rejoin.
                 call.on_queues_lost(|other| other == partition);
-                if call.has_slept() && enabled(Rule::HandoversAreNoStalls) {
+                // A node that has only reconnected may have restarted, and lead nothing.
+                let is_relinked = (self.leaders.iter())
+                    .any(|(id, known)| *id == partition && known.has_same_leader(tenure));
+                if call.has_slept() && !is_relinked && enabled(Rule::HandoversAreNoStalls) {
                     self.handovers.push(partition);
                 }
             }
             self.leaders.retain(|(known, _)| *known != partition);
-            self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
+            self.leaders.push((partition, tenure));
             let joined = execute_on_leader(worker, partition, batch, RetryBudget::default());
             self.joins.push(Box::pin(async move { Ok((partition, joined.await?.1)) }));
             if call.has_several_keys() {

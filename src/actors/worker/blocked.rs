@@ -23,6 +23,13 @@ pub struct LeaderTenure {
     link: u64,
 }
 
+impl LeaderTenure {
+    /// Returns whether the two differ at most in the link.
+    pub fn has_same_leader(self, other: LeaderTenure) -> bool {
+        (self.leader, self.term) == (other.leader, other.term)
+    }
+}
+
 /// A worker thread's count of blocked clients, and its state for detecting leader changes.
 #[derive(Debug)]
 pub struct BlockedClients {

@@ -183,6 +183,45 @@ fn node_that_was_cut_off_refuses_its_parked_requests_and_keeps_idle_clients() {
     }
 }
 
+/// The first requests take the node's budget for large reads, so the others wait in their sockets.
+#[test]
+fn node_that_was_cut_off_refuses_the_requests_that_waited_for_memory() {
+    setup().with("process_memory: 256MiB").run(|cluster| {
+        let keys = Vec::from_iter((0..30).map(|number| format!("version{number}")));
+        let mut clients = Vec::from_iter(keys.iter().map(|_| established(cluster, 1)));
+        cluster.isolate(&[1]);
+        cluster.advance(ms(700));
+        for (client, key) in clients.iter_mut().zip(&keys) {
+            client.send(&format!("SET {key} {}", "x".repeat(500_000)));
+        }
+        overwrite(cluster, &keys);
+        cluster.heal();
+        cluster.advance(seconds(2));
+        for key in keys {
+            assert_eq!(cluster.call(2, &format!("STRLEN {key}")), "3");
+        }
+    });
+}
+
+#[test]
+fn idle_client_survives_a_cut_and_a_later_pause_of_the_whole_cluster() {
+    setup().run(|cluster| {
+        let mut client = established(cluster, 1);
+        cluster.isolate(&[1]);
+        cluster.advance(seconds(1));
+        cluster.heal();
+        cluster.advance(seconds(1));
+        (1..=3).for_each(|id| cluster.pause(id));
+        cluster.advance(seconds(1));
+        cluster.resume(1);
+        cluster.advance(ms(20));
+        client.send("SET key 1");
+        cluster.advance(ms(50));
+        (2..=3).for_each(|id| cluster.resume(id));
+        assert_eq!(client.reply(), "OK");
+    });
+}
+
 /// These requests wait for the users' lease or in the queue of another actor, and not for a leader
 /// of their keys.
 #[test]
@@ -224,14 +263,16 @@ fn resumed_node_does_not_publish_a_waiting_message() {
         cluster.advance(seconds(1));
         cluster.resume(1);
         cluster.advance(ms(20));
-        let mut client = cluster.connect(1);
+        let [mut client, mut queued] = [1; 2].map(|id| cluster.connect(id));
+        assert_eq!(queued.pipeline(&["MULTI", "PUBLISH news old"]), ["OK", "QUEUED"]);
+        queued.send("EXEC");
         client.send("PUBLISH news old");
         assert_eq!(client.reply_within(ms(10)), None);
         cluster.pause(1);
         cluster.heal();
         cluster.advance(seconds(2));
         cluster.resume(1);
-        assert_eq!(client.reply(), ABSENT);
+        assert_eq!([client.reply(), queued.reply()], [ABSENT; 2]);
         assert_eq!(subscriber.reply_within(seconds(1)), None);
     });
 }

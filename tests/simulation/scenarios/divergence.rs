@@ -197,6 +197,32 @@ fn transactions_across_partitions_raise_no_false_alarm() {
     });
 }
 
+/// A leader releases an aborted intent at once, so it may write the key again before it applies the
+/// start of a round.
+#[test]
+fn write_after_an_aborted_transaction_raises_no_false_alarm() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let [key, watched] = [1, 2].map(|id| cluster.key_on(id, "key"));
+        let ([mut client, mut writer], partition) =
+            ([3, 1].map(|id| cluster.connect(id)), cluster.partition_of(&key));
+        assert_eq!(client.call(&format!("WATCH {watched}")), "OK");
+        assert_eq!(cluster.call(2, &format!("INCR {watched}")), "1");
+        cluster.cut_only(&[(3, 2)]);
+        client.send_all(&["MULTI", &format!("INCR {key}"), &format!("INCR {watched}"), "EXEC"]);
+        cluster.advance(ms(20));
+        [2, 3].into_iter().for_each(|id| cluster.impose(id, Condition::HungDisk));
+        assert!(cluster.call(1, &format!("CLUSTER VERIFY {partition}")).parse::<u64>().is_ok());
+        writer.send(&format!("INCR {key}"));
+        cluster.advance(ms(120));
+        cluster.heal();
+        cluster.advance(ms(40));
+        [2, 3].into_iter().for_each(|id| cluster.lift(id, Condition::HungDisk));
+        assert_eq!(writer.reply(), "1");
+        cluster.advance(seconds(1));
+        assert!(!cluster.log(1).contains("replicas differ"));
+    });
+}
+
 /// Some transaction has the key locked at almost every position of the log.
 #[test]
 fn key_that_transactions_keep_writing_is_compared() {

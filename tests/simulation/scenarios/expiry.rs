@@ -102,7 +102,9 @@ fn read_across_partitions_finishes_while_a_field_expires_every_millisecond() {
 #[test]
 fn paused_node_sees_expired_keys_as_absent_but_none_is_removed() {
     let replicated = || Setup::new().with("partitions: 3");
-    for setup in [replicated(), replicated().class(IN_MEMORY)] {
+    let small_table =
+        replicated().with("process_memory: 1GiB\ntables: [{ index: 1, memory: 10% }]");
+    for setup in [small_table, replicated().class(IN_MEMORY)] {
         setup.detects(Rule::PausesStopRemovals).run(|cluster| {
             let (keys, mut client) = (cluster.keys_everywhere("k"), cluster.connect(1));
             let mut expire_during = |pause: &str| {
@@ -131,6 +133,20 @@ fn paused_node_sees_expired_keys_as_absent_but_none_is_removed() {
             wait_for_removal();
         });
     }
+}
+
+#[test]
+fn pause_of_all_nodes_keeps_expired_keys_near_the_memory_limit() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        assert_eq!(cluster.call(1, "SET key 1 PX 300"), "OK");
+        assert_eq!(cluster.call(1, "SETRANGE large 900000 x"), "900001");
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 1mb"), "OK");
+        (1..=3).for_each(|id| assert_eq!(cluster.call(id, "CLIENT PAUSE 1500 WRITE"), "OK"));
+        cluster.advance(seconds(1));
+        assert_eq!(cluster.call(1, "DBSIZE"), "2");
+        cluster.advance(seconds(1));
+        assert_eq!(cluster.call(1, "CONFIG SET maxmemory 0"), "OK");
+    });
 }
 
 #[test]

@@ -179,6 +179,22 @@ fn client_keeps_its_turn_while_the_new_leader_of_another_key_is_slow() {
     });
 }
 
+/// The restarted node is the last known leader of `urgent`, but its partition has no quorum.
+#[test]
+fn new_link_to_a_former_leader_delays_no_other_queue() {
+    Setup::new().nodes(5).with("partitions: 5").run(|cluster| {
+        let [urgent, jobs] =
+            [(1, "urgent"), (4, "jobs")].map(|(id, name)| cluster.key_on(id, name));
+        let lines = [format!("BLPOP {urgent} {jobs} 0"), format!("BLPOP {jobs} 0")];
+        let [_first, mut second] = lines.map(|line| block(cluster, 5, &line));
+        (1..=3).for_each(|id| cluster.kill(id));
+        cluster.launch(1);
+        cluster.advance(ms(1_800));
+        assert_eq!(cluster.call(5, &format!("RPUSH {jobs} 0 1")), "2");
+        assert!(second.reply_within(ms(600)).is_some());
+    });
+}
+
 /// The old leader's disk hangs, so it learns of the commit only as a follower. After 4 s, it has
 /// even given up on the reply.
 #[test]

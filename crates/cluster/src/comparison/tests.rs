@@ -199,3 +199,25 @@ fn choice_applies_when_the_losing_replica_returns() {
     group.conclude("-bb");
     assert_eq!(group.diverge("abb"), (RepairStage::Rebuilding, nodes(&[1])));
 }
+
+#[test]
+fn choice_fails_if_its_replica_stops_before_it_has_saved() {
+    let mut group = Group::led_by(1);
+    group.diverge("abb");
+    group.state.choose(NodeId(1));
+    group.elect(2, 2);
+    group.conclude("-bb");
+    assert_eq!(group.decision(), UNDECIDED);
+}
+
+#[test]
+fn choice_outlasts_the_rebuild_of_one_replica_while_another_is_absent() {
+    let mut group = Group::led_by(1);
+    group.diverge("abb");
+    group.state.choose(NodeId(1));
+    group.conclude("ab-");
+    assert_eq!(group.rebuild([1, 1, 1], 0), Some(2));
+    assert_eq!(group.rebuild([1, 2, 1], 0), None);
+    assert_eq!(group.diverge("a@b"), (RepairStage::Rebuilding, nodes(&[3])));
+    assert_eq!(group.state.divergence().unwrap().chosen, None);
+}

@@ -175,12 +175,12 @@ impl Evictor {
         self.budget.node_room() == Some(0)
     }
 
-    /// Returns whether the node is short of memory, or a table has less than a quarter of a limit
-    /// left.
+    /// Returns whether memory is short, or the node or a table has used three quarters of its limit.
     pub(super) fn is_near_limit(&self) -> bool {
         let mut tables = self.limits.tables.iter().zip(self.budget.rooms);
         self.budget.is_tight
-            || tables.any(|(table, room)| room < table.bytes.max(self.limits.node) / 4)
+            || self.budget.node_room().is_some_and(|room| room < self.limits.node / 4)
+            || tables.any(|(table, room)| room < table.bytes / 4)
     }
 
     pub(super) fn tracked(&self) -> TrackedTables {

@@ -171,7 +171,7 @@ impl<M: StateMachine> Parking<M> {
         match partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects) {
             Some(ExecuteStatus::Done) => self.fill(waiter, &reply, out),
             Some(ExecuteStatus::Held) => {
-                // The outcome of a held reply closes a second hole.
+                // A held reply is filled twice: now, and when its outcome is known.
                 waiting.holes += 1;
                 self.fill(waiter, &reply, out);
             }

@@ -29,7 +29,10 @@ impl<M: StateMachine> Bucket<M> {
         self.pauses.retain(|_, until| now.mono < *until);
         let is_paused = !self.pauses.is_empty();
         self.memory.is_paused = is_paused;
-        let keeps_expired = is_paused && !self.memory.is_near_limit();
+        let may_write =
+            |node| !self.pauses.contains_key(node) && !self.liveness.is_unavailable(*node);
+        let has_writers = self.liveness.incarnations.keys().chain([&self.node]).any(may_write);
+        let keeps_expired = is_paused && !(has_writers && self.memory.is_near_limit());
         self.partitions.iter_mut().for_each(|one| one.local.keeps_expired = keeps_expired);
     }
 }

@@ -290,7 +290,7 @@ impl<M: StateMachine> Partition<M> {
         let Some(events) = self.local.replica.tables_mut().observers.events_mut() else { return };
         let mut held = std::mem::take(&mut own.events);
         if own.executed.is_none() && !held.is_empty() {
-            // The entry was undone. It has kept all its misses, including those of its writes.
+            // The entry was undone and applied again. All its `keymiss` events are still held.
             let mut repeated = Vec::new();
             events.hold(first, &mut repeated);
             held.extend(repeated.into_iter().filter(|one| one.event != MISSED));

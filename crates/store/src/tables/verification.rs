@@ -68,18 +68,19 @@ impl Tables {
     /// digest waits for a call of [`Tables::settle_digest`] for each transaction in `unwritten`.
     pub fn begin_digest(&mut self, slots: SlotRange, unwritten: &[UnwrittenKey<'_>]) {
         let omitted = Vec::from_iter(unwritten.iter().map(|(_, table, key)| (*table, *key)));
-        self.as_committed(|keyspace| keyspace.begin_verification(slots, &omitted));
-        let (keyspace, mut awaited) = (&self.keyspace, BTreeMap::<_, Vec<_>>::new());
-        let mut late = Keyspace::new(keyspace.hasher);
-        for &(txn, table, key) in unwritten.iter().filter(|_| enabled(Rule::DigestsCoverLockedKeys))
-        {
-            if (slots.first..=slots.last).contains(&slot_in(keyspace.hasher.hash(key)))
-                && keyspace.is_copied(Verification, table)
-            {
-                copy_key(keyspace, &mut late, table, key);
-                awaited.entry(txn).or_default().push((table, key.to_vec()));
+        let (mut awaited, mut late) = (BTreeMap::<_, Vec<_>>::new(), Keyspace::new(self.hasher()));
+        self.as_committed(|keyspace| {
+            keyspace.begin_verification(slots, &omitted);
+            for &(txn, table, key) in unwritten {
+                if (slots.first..=slots.last).contains(&slot_in(keyspace.hasher.hash(key)))
+                    && keyspace.is_copied(Verification, table)
+                    && enabled(Rule::DigestsCoverLockedKeys)
+                {
+                    copy_key(keyspace, &mut late, table, key);
+                    awaited.entry(txn).or_default().push((table, key.to_vec()));
+                }
             }
-        }
+        });
         let (digest, stage) = (PartialDigest::default(), DigestStage::Prefix);
         self.verifier = Verifier(Some(Box::new(RunningDigest { digest, stage, awaited, late })));
     }

@@ -2,7 +2,7 @@
 //! for.
 //!
 //! A leader cannot tell a slow client from one that has gone, but the client's node can. The node
-//! replies with its *pending* keys: those for which one of its clients is about to rejoin the
+//! replies with its *pending* keys. A key is pending while one of its clients is about to rejoin the
 //! queue, or to use its turn. The leader calls the roll in two cases:
 //!
 //! - It has just been elected, and its queues are empty. It grants no turn on a key until every

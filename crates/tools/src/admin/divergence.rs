@@ -138,14 +138,15 @@ fn describe(id: u32, leader: Option<u16>, found_at: &str, divergence: &Divergenc
     let stage = match divergence.stage {
         RepairStage::Saving => "each replica is saving its data".to_owned(),
         RepairStage::Undecided => "an operator must choose a version".to_owned(),
-        RepairStage::Rebuilding => format!("rebuilding {rejected}, while the others are healthy"),
+        RepairStage::Rebuilding => format!("rebuilding {rejected}, which needs a healthy quorum"),
         RepairStage::Confirming => "waiting for all replicas to match".to_owned(),
     };
     let mut text = format!("partition {id}: replicas have differed since {found_at}; {stage}");
     for version in &divergence.versions {
         let mut led = version.clone();
         led.retain(|node| divergence.leaders.contains(node));
-        let role = match leader.filter(|leader| version.contains(&NodeId(*leader))) {
+        let serves = |node| version.contains(&node) && !divergence.rejected.contains(&node);
+        let role = match leader.filter(|leader| serves(NodeId(*leader))) {
             Some(leader) => format!("clients see this version, because node {leader} leads"),
             None if led.is_empty() => "no client has seen this version".to_owned(),
             None => format!("clients may have seen this version on {}", name_nodes(&led)),
@@ -320,14 +321,16 @@ fn keep(
                 continue;
             };
             let has_saved = last_saved(&latest[&id]) != last_saved(&before[&id]);
-            if has_saved && divergence.stage == RepairStage::Undecided {
-                return Err(
-                    format!("partition {id} was not repaired: see `admin divergence`").into()
-                );
-            }
             let missing = latest[&id].saved.last().map(|one| name_nodes(&one.missing));
+            if has_saved && divergence.stage == RepairStage::Undecided {
+                let missing = missing.unwrap_or_default();
+                return Err(FailureKind::Failed.with(format!(
+                    "partition {id} was not repaired, because nothing was saved on {missing}: \
+                     see the status and the log"
+                )));
+            }
             if let Some(missing) = missing.filter(|_| has_saved && divergence.chosen.is_some())
-                && divergence.stage == RepairStage::Confirming
+                && divergence.stage != RepairStage::Saving
             {
                 return Err(FailureKind::Failed.with(format!(
                     "partition {id} waits for {missing}: the choice is recorded, and applies when \
