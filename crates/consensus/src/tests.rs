@@ -734,11 +734,12 @@ fn catch_up_prefers_disk_entries_to_snapshot() {
     assert!(cluster.data(3) == cluster.data(1));
 }
 
-/// The link to replica 3 delivers the heartbeats, while all appends wait in its queue.
+/// The link to replica 3 delivers the heartbeats, while the appends queue behind a large one.
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "a release build cannot break rules")]
 fn follower_on_a_slow_link_is_not_sent_the_same_entries_again() {
     const ENTRY: &[u8] = &[7; 100_000];
+    let is_large = |(_, envelope): &(u16, Envelope)| envelope.bytes.len() > ENTRY.len();
     let queued_copies = || {
         let mut cluster = Cluster::with_leader(3);
         cluster.isolate(3);
@@ -753,14 +754,19 @@ fn follower_on_a_slow_link_is_not_sent_the_same_entries_again() {
             cluster.mono += 10;
             let now = at(cluster.mono);
             cluster.replicas.values_mut().for_each(|replica| _ = replica.group.tick(now));
-            let is_large = |(_, envelope): &(u16, Envelope)| envelope.bytes.len() > ENTRY.len();
             loop {
-                cluster.deliver_until(|cluster| cluster.sent.front().is_some_and(is_large));
-                let Some(large) = cluster.sent.pop_front() else { break };
-                queue.push(large);
+                let is_behind = |(_, next): &(u16, Envelope)| {
+                    !queue.is_empty()
+                        && next.to == replica_id(3)
+                        && !wire::is_heartbeat(&next.bytes)
+                };
+                let waits = |next: &(u16, Envelope)| is_large(next) || is_behind(next);
+                cluster.deliver_until(|cluster| cluster.sent.front().is_some_and(waits));
+                let Some(append) = cluster.sent.pop_front() else { break };
+                queue.push(append);
             }
         }
-        let copies = queue.len();
+        let copies = queue.iter().filter(|append| is_large(append)).count();
         cluster.sent.extend(queue);
         cluster.run(300);
         assert!(cluster.data(3) == [ENTRY]);
