@@ -262,7 +262,23 @@ impl Session {
 
     /// Serves rounds of requests until the connection closes.
     async fn run(&mut self) -> io::Result<()> {
-        while self.fill().await? {
+        loop {
+            if self.feed.is_some() {
+                self.update_info();
+                self.entry.set_parked(true);
+                self.stream_monitor_feed().await?;
+                self.entry.set_parked(false);
+            }
+            // Input that arrived during a wait is as old as that wait. Only `fill` watches the
+            // socket, so nothing else may wait between this check and the new period.
+            if !self.worker.router.gate.is_current(self.executor.period())
+                && !Box::pin(self.executor.pass_gate()).await
+            {
+                return Box::pin(self.close_after_absence()).await;
+            }
+            if !self.fill().await? {
+                break;
+            }
             self.executor.renew_period();
             self.state.guard.has_waited = false;
             self.refresh_limits();
@@ -335,13 +351,6 @@ impl Session {
             if self.input.needs_admission(&self.state, &self.executor.allowance) {
                 self.update_info();
                 Box::pin(self.input.admit(&self.state, &self.worker, &mut self.executor)).await;
-            }
-            // The socket was not read during any wait above, so its input may be old. No other wait
-            // may follow before `fill`.
-            if !self.worker.router.gate.is_current(self.executor.period())
-                && !Box::pin(self.executor.pass_gate()).await
-            {
-                return Box::pin(self.close_after_absence()).await;
             }
         }
         self.finish().await
@@ -422,11 +431,6 @@ impl Session {
     /// close.
     async fn fill(&mut self) -> io::Result<bool> {
         self.update_info();
-        if self.feed.is_some() {
-            self.entry.set_parked(true);
-            self.stream_monitor_feed().await?;
-            self.entry.set_parked(false);
-        }
         let room = self.input.reserve(&self.executor.allowance, self.state.client.topics.any());
         self.charge(0)?;
         let Session { input, entry, .. } = self;

@@ -295,7 +295,7 @@ async fn handle_connection(
         let is_last = requests.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_REQUESTS_MAX;
         async move {
             let mut response = response.await?;
-            if is_last && !is_known.load(Ordering::Relaxed) || gate.refuses(period) {
+            if is_last && !is_known.load(Ordering::Relaxed) || !gate.is_current(period) {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -228,10 +228,11 @@ impl Comparison {
         self.findings.divergence.as_ref()
     }
 
-    /// Returns whether a node's replica must serve nothing, because its version is wrong.
+    /// Returns whether a node's replica must serve nothing, because its version is wrong, or is
+    /// unknown while an operator's choice is in force.
     #[inline]
     pub fn rejects(&self, node: NodeId) -> bool {
-        self.divergence().is_some_and(|divergence| divergence.rejected.contains(&node))
+        self.divergence().is_some_and(|divergence| divergence.rejects(node))
     }
 
     /// Returns whether two nodes have the same version, as far as is known.
@@ -376,7 +377,13 @@ impl Comparison {
 
     /// Raises the alarm. The round may have covered only some slots, so nothing is decided yet.
     fn on_difference(&mut self, result: RoundResult, outvoted: Option<NodeId>, now: Millis) {
-        let chosen = self.divergence().and_then(|divergence| divergence.chosen);
+        // An earlier choice covers only the voters that missed it. Otherwise a replica that keeps
+        // diverging would be rebuilt without end.
+        let missing = self.findings.saved.last().map_or(&[][..], |round| &round.missing);
+        let chosen = self.divergence().and_then(|divergence| divergence.chosen).filter(|chosen| {
+            let losers = other_versions(&result.versions, *chosen).unwrap_or_default();
+            losers.iter().all(|node| missing.contains(node))
+        });
         self.findings.divergence = Some(Divergence {
             stage: RepairStage::Saving,
             rejected: rejected(&result.versions, chosen, outvoted),
@@ -455,6 +462,13 @@ fn other_versions(versions: &[Vec<NodeId>], node: NodeId) -> Option<Vec<NodeId>>
     let own = versions.iter().position(|version| version.contains(&node))?;
     let others = versions.iter().enumerate().filter(|(at, _)| *at != own);
     Some(others.flat_map(|(_, version)| version).copied().collect())
+}
+
+impl Divergence {
+    fn rejects(&self, node: NodeId) -> bool {
+        let is_known = self.versions.iter().any(|version| version.contains(&node));
+        self.rejected.contains(&node) || !is_known && self.chosen.is_some_and(|one| one != node)
+    }
 }
 
 impl RoundResult {

@@ -169,6 +169,29 @@ fn rejected_replica_is_kept_for_the_quorum_and_wins_an_election_only_to_hand_ove
 }
 
 #[test]
+fn replica_that_misses_a_choice_serves_nothing_until_it_is_rebuilt() {
+    Setup::elastic().run(|cluster| {
+        let [chosen, other, absent] = write(cluster, "price", "100-euros");
+        cluster.corrupt(chosen, "price");
+        cluster.admin_fails("status --verify", "replicas DIFFER");
+        wait_for_stage(cluster, chosen, "undecided");
+        cluster.kill(absent);
+        for _ in 0..2 {
+            let waits = format!("waits for node {absent}");
+            cluster.admin_fails(&format!("divergence --keep {chosen}"), &waits);
+        }
+        cluster.advance(ms(500));
+        cluster.kill(chosen);
+        cluster.start(absent);
+        assert!(cluster.call(other, "GET price").starts_with("-CLUSTERDOWN"));
+
+        cluster.start(chosen);
+        cluster.wait_for_log(chosen, &["all replicas match again"]);
+        assert_eq!(read_replica(cluster, absent, "price"), "\"000-euros\"");
+    });
+}
+
+#[test]
 fn hung_disk_of_a_follower_ends_in_an_alarm_and_not_in_a_rebuild() {
     Setup::elastic().run(|cluster| {
         let [leader, faulty, _] = write(cluster, "price", "100-euros");

@@ -216,8 +216,20 @@ fn choice_outlasts_the_rebuild_of_one_replica_while_another_is_absent() {
     group.diverge("abb");
     group.state.choose(NodeId(1));
     group.conclude("ab-");
+    assert_eq!(nodes(&[1, 2, 3]).iter().filter(|node| group.state.rejects(**node)).count(), 2);
     assert_eq!(group.rebuild([1, 1, 1], 0), Some(2));
     assert_eq!(group.rebuild([1, 2, 1], 0), None);
     assert_eq!(group.diverge("a@b"), (RepairStage::Rebuilding, nodes(&[3])));
     assert_eq!(group.state.divergence().unwrap().chosen, None);
+}
+
+#[test]
+fn choice_rebuilds_a_replica_only_once() {
+    let mut group = Group::led_by(1);
+    group.diverge("abb");
+    group.state.choose(NodeId(1));
+    group.conclude("ab-");
+    group.rebuild([1, 1, 1], 0);
+    group.rebuild([1, 2, 1], 0);
+    assert_eq!(group.diverge("ab-"), UNDECIDED);
 }

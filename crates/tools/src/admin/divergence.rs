@@ -308,7 +308,7 @@ fn keep(
     }
     confirm(&format!("{}, after each replica has saved its data", losses.join(", ")))?;
     let last_saved = |findings: &ComparisonFindings| findings.saved.last().map(|one| one.round);
-    let (mut latest, mut idle) = (before.clone(), 0);
+    let (mut latest, mut idle, mut has_sent) = (before.clone(), 0, false);
     while idle < IDLE_POLLS_MAX {
         for (id, node) in chosen.clone() {
             let Some(divergence) = latest.get(&id).and_then(|one| one.divergence.as_ref()) else {
@@ -337,13 +337,15 @@ fn keep(
                      all replicas respond"
                 )));
             }
-            if !has_saved && divergence.chosen != Some(NodeId(node)) && idle % RESEND_POLLS == 0 {
+            let is_recorded = has_saved || has_sent && divergence.chosen == Some(NodeId(node));
+            if !is_recorded && idle % RESEND_POLLS == 0 {
                 send_choice(&cluster, id, node)?;
             }
         }
         if chosen.is_empty() {
             return Ok(());
         }
+        has_sent = true;
         blocking::sleep(POLL_INTERVAL);
         cluster.refresh_statuses();
         let earlier = std::mem::replace(&mut latest, findings(&cluster));
