@@ -405,7 +405,15 @@ impl Comparison {
             return;
         };
         divergence.rejected = rejected(&result.versions, divergence.chosen, outvoted);
-        divergence.versions = result.versions;
+        let earlier = std::mem::replace(&mut divergence.versions, result.versions);
+        // A missing voter that had the chosen version may still serve it.
+        let is_chosen =
+            |version: &[NodeId]| divergence.chosen.is_some_and(|n| version.contains(&n));
+        if let Some(before) = earlier.iter().find(|version| is_chosen(version))
+            && let Some(version) = divergence.versions.iter_mut().find(|version| is_chosen(version))
+        {
+            version.extend(before.iter().filter(|node| result.missing.contains(node)));
+        }
         let is_saved = |node| saved.last().is_some_and(|round| !round.missing.contains(node));
         if !divergence.rejected.is_empty() && divergence.rejected.iter().all(is_saved) {
             divergence.stage = RepairStage::Rebuilding;

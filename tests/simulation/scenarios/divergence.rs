@@ -149,9 +149,12 @@ fn write_that_both_followers_skip_is_kept_although_its_leader_has_moved() {
 fn rejected_replica_is_kept_for_the_quorum_and_wins_an_election_only_to_hand_over() {
     Setup::elastic().detects(Rule::RejectedReplicasServeNothing).run(|cluster| {
         let [leader, faulty, behind] = write(cluster, "price", "100-euros");
-        cluster.kill(behind);
+        // A former leader is not outvoted.
+        [faulty, leader].iter().for_each(|id| drop(read_replica(cluster, *id, "price")));
         cluster.corrupt(faulty, "price");
+        cluster.admin_fails("status --verify", "replicas DIFFER");
         wait_for_stage(cluster, leader, "undecided");
+        cluster.kill(behind);
         assert_eq!(cluster.call(leader, &format!("CLUSTER KEEP 0 {leader}")), "1");
         wait_for_stage(cluster, leader, "rebuilding");
         cluster.advance(seconds(2));

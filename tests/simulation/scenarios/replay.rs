@@ -156,22 +156,22 @@ fn write_waits_for_every_reader_of_the_whole_partition() {
     setup().detects(Rule::TrackedLocksAreQueued).run(|cluster| {
         let [mut first, mut second, mut writer] = [1; 3].map(|id| cluster.connect(id));
         cluster.cut_only(&[(1, 2), (1, 3)]);
-        send_exec(&mut first, &["KEYS *", "SELECT 1", "GET c"]);
+        send_exec(&mut first, &["DBSIZE", "SELECT 1", "GET c"]);
         cluster.advance(ms(10));
         assert_eq!(writer.call("GET key"), "nil");
-        send_exec(&mut second, &["KEYS *", "SELECT 1", "GET a"]);
+        send_exec(&mut second, &["DBSIZE", "SELECT 1", "GET a"]);
         cluster.advance(ms(10));
         writer.send("SET key 1");
         cluster.advance(ms(10));
         cluster.cut_only(&[(1, 3)]);
-        assert_eq!(first.reply(), "[[] OK nil]");
+        assert_eq!(first.reply(), "[0 OK nil]");
         // The write either waits, or wounds the second reader.
         let has_written = writer.reply_within(MOMENT).is_some();
         if has_written {
             assert_eq!(cluster.connect_to_table(3, 1).call("SET a 2"), "OK");
         }
         cluster.heal();
-        let expected = if has_written { r#"[["key"] OK "2"]"# } else { "[[] OK nil]" };
+        let expected = if has_written { r#"[1 OK "2"]"# } else { "[0 OK nil]" };
         assert_eq!(second.reply(), expected);
     });
 }
