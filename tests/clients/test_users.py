@@ -54,7 +54,8 @@ def test_returning_node_enforces_the_latest_users(protected):
     assert admin.call("ACL SETUSER ann -set") == "+OK"
     ann.send("SET a 1")
     cluster.processes[1].send_signal(signal.SIGCONT)
-    assert ann.reply().startswith("-NOPERM")
+    assert ann.reply() == "", "the node closes the connections from before its absence"
+    assert cluster.wire(1, "ann pw").call("SET a 1").startswith("-NOPERM")
     for old, new, loses_disk in [("pw", "second", False), ("second", "third", True)]:
         cluster.start_all().kill(3)
         assert admin.call(f"ACL SETUSER ann resetpass >{new}") == "+OK"

@@ -10,14 +10,18 @@ use smallvec::SmallVec;
 const KEYS_MAX: usize = 64;
 
 /// Prefetches the hash slots of the operations' keys, then their items, and then the collections
-/// that the operations search.
+/// that the operations search. An operation without a keyspace is skipped: unlike `filter_map`, that
+/// costs no call per operation.
 #[inline(always)]
-pub(crate) fn prefetch<'a, M: StateMachine>(mut ops: impl Iterator<Item = (&'a Keyspace, OpHead)>) {
+pub(crate) fn prefetch<'a, M: StateMachine>(
+    mut ops: impl Iterator<Item = (Option<&'a Keyspace>, OpHead)>,
+) {
     let mut keys = SmallVec::<[(Lookahead<'_>, OpCode); KEYS_MAX]>::new();
     loop {
         while keys.len() < KEYS_MAX
             && let Some((keyspace, head)) = ops.next()
         {
+            let Some(keyspace) = keyspace.filter(|_| head.hash != 0) else { continue };
             let Some(key) = keyspace.lookahead(head.table, head.hash) else { continue };
             key.prefetch_slot();
             keys.push((key, head.code));
@@ -54,5 +58,5 @@ pub(crate) fn prefetch_further_keys<'a, M: StateMachine>(
             break;
         }
     }
-    prefetch::<M>(further.iter().copied());
+    prefetch::<M>(further.iter().map(|(keyspace, head)| (Some(*keyspace), *head)));
 }

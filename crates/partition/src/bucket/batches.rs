@@ -225,9 +225,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Prefetches the operations' keys into the CPU cache, so that their cache misses overlap.
     #[inline]
     pub fn prefetch(&self, heads: impl Iterator<Item = OpHead>) {
-        prefetch::<M>(heads.filter(|head| head.hash != 0).filter_map(|head| {
-            let partition = self.partition(self.eventual.local_replica_for(head.partition))?;
-            Some((&partition.replica().tables().keyspace, head))
+        prefetch::<M>(heads.map(|head| {
+            let partition = self.partition(self.eventual.local_replica_for(head.partition));
+            (partition.map(|partition| &partition.replica().tables().keyspace), head)
         }));
     }
 }

@@ -221,8 +221,7 @@ impl<M: StateMachine> Engine<M> {
     pub(super) fn prefetch(&self, ops: BatchRef<'_>, from: usize) {
         let to = ops.len().min(from + PREFETCHED_OPS);
         if to - from > 1 {
-            let keyed = ops.heads(from, to).filter(|head| head.hash != 0);
-            prefetch::<M>(keyed.map(|head| (&self.tables.keyspace, head)));
+            prefetch::<M>(ops.heads(from, to).map(|head| (Some(&self.tables.keyspace), head)));
         }
     }
 
