@@ -41,6 +41,14 @@ pub struct Event {
     pub call: Call,
 }
 
+impl Event {
+    /// Returns whether `other` may have taken effect while this request ran.
+    fn overlaps(&self, other: &Event) -> bool {
+        let (own, other) = (&self.call, &other.call);
+        other.reply().is_none() || other.called < own.returned && own.called < other.returned
+    }
+}
+
 #[derive(Debug, PartialEq)]
 pub enum Finding {
     Serial,
@@ -151,9 +159,22 @@ impl Round {
             if program.form == Form::Script {
                 round_to_doubles(&mut expected);
             }
-            (!is_same_reply(command, &expected, reply, self.tolerance()))
+            let is_ignored = *reply == Value::Nil
+                && matches!(&expected, Value::Error(error) if error.starts_with("WRONGTYPE"))
+                && self.may_wait_behind_another(event);
+            (!is_ignored && !is_same_reply(command, &expected, reply, self.tolerance()))
                 .then(|| format!("{command} returns {}, not {}", show(reply), show(&expected)))
         })
+    }
+
+    /// Returns whether a blocking command overlaps another one. It may then have joined a queue
+    /// without finding its key empty, and ignores a later change of the key's type.
+    fn may_wait_behind_another(&self, event: &Event) -> bool {
+        let blocks = |event: &Event| {
+            event.program.form == Form::Alone && event.program.commands[0].spec.has(BLOCKING)
+        };
+        let others = self.events.iter().filter(|other| other.call.called != event.call.called);
+        blocks(event) && others.filter(|other| blocks(other)).any(|other| event.overlaps(other))
     }
 
     /// Returns whether a command's reply shows one instant of a predictable table.
@@ -161,14 +182,10 @@ impl Round {
     /// Outside scripts, `DBSIZE` and `KEYS` visit the partitions in turn, and may run after their
     /// transaction. They are then compared only if no write can have run meanwhile.
     fn is_compared(&self, event: &Event, command: &Command) -> bool {
-        let overlaps = |other: &Event| {
-            let (own, other) = (&event.call, &other.call);
-            other.reply().is_none() || other.called < own.returned && own.called < other.returned
-        };
         self.tables.contains(&command.table)
             && (command.spec.scope() != Scope::PartitionRead
                 || matches!(event.program.form, Form::Script | Form::Scripted)
-                || !self.events.iter().any(|other| other.program.writes() && overlaps(other)))
+                || !self.events.iter().any(|other| other.program.writes() && event.overlaps(other)))
     }
 }
 
