@@ -12,10 +12,11 @@
 //! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
 use super::{AbortReason, Workspace};
-use crate::codes;
-use crate::command::{Data, Spec, Split};
+use crate::argv::ArgvBuf;
+use crate::command::{BLOCKING, Data, Spec, Split};
 use crate::routing::RoutingContext;
 use crate::spec::{self, Redis, effects};
+use crate::{blocking_plan, codes};
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::source::KeySource;
@@ -68,7 +69,9 @@ impl Workspace {
                 let timestamp = at.map_or(latest, |at| self.overlay.timestamp(at));
                 self.record_effect(&piece.op(0), timestamp)?;
             }
-        } else if !self.execute_in_steps(&data, op, place, source, reply)? {
+        } else if has_invalid_timeout(spec, op)
+            || !self.execute_in_steps(&data, op, place, source, reply)?
+        {
             self.overlay.tables.observers.record_events(true);
             self.run_across(spec, op, &keys, reply);
             let events = self.overlay.tables.observers.take_changed_keys();
@@ -199,5 +202,13 @@ impl Workspace {
             effects::push_state(&mut self.effects, self.kind.unwrap_or(codes::EFFECT), at, &state);
         }
         Ok(())
+    }
+}
+
+/// Returns whether only the command's own handler may run, because its steps ignore the timeout.
+fn has_invalid_timeout(spec: &Spec, op: &Op<'_>) -> bool {
+    spec.has(BLOCKING) && {
+        let argv: ArgvBuf = [spec.name.as_bytes()].into_iter().chain(op.args.iter()).collect();
+        blocking_plan::check(spec, argv.argv()).is_err()
     }
 }
