@@ -358,7 +358,7 @@ SealedPartitionsKeepOutcomes,
 
     /// A digest includes the keys that are locked at its position, however busy they are.
     DigestsCoverLockedKeys,
-    /// A replica that may be a copy of another one has no say in outvoting a third.
+    /// A replica that may be a copy of another one does not count towards outvoting a third.
     CopiesOutvoteNobody,
     /// A digest waits for the outcomes of the intents, because a leader applies a committed intent
     /// before its outcome is logged.

@@ -20,7 +20,7 @@
 //!
 //! Each inquiry begins a new [`Period`]. Connections and requests carry the period in which they
 //! arrived, and an absence invalidates the earlier periods. A client that connects during the
-//! inquiry is thus served, whatever the answers are.
+//! inquiry is thus served even if the node was absent.
 //!
 //! Strict serialisability does not depend on this module, because a request without a reply may
 //! take effect at any time. It protects the clients that treat a timeout as a failure.

@@ -3,7 +3,7 @@
 //! A follower is *congested* while the leader may send it no more entries: its window is full, or
 //! a probe is unanswered. Those appends may have been lost, so the raft crate sends another one for
 //! each heartbeat response. Heartbeats overtake large appends, however, so that adds 256 KiB ten
-//! times a second, whatever the link can carry. A slower link falls ever further behind, and the
+//! times a second, regardless of bandwidth. A slower link falls ever further behind, and the
 //! queue takes the leader's memory.
 //!
 //! The leader therefore sends a congested follower an append without entries, as etcd does. The
