@@ -296,6 +296,11 @@ fn reads_are_consistent_and_writes_apply_once_under_faults() {
                     }
                     24 => cluster.isolate(&[standby.wait_status(|_| true)]),
                     26 => cluster.heal(),
+                    // The faults can come faster than a follower finishes one large cut. Without a
+                    // rest, the standby might then answer no read at all.
+                    31 => cluster.wait_for("the standby serves reads", 2 * TIMEOUT, || {
+                        standby.call("MGET a").starts_with("[\"").then_some(())
+                    }),
                     _ => {}
                 }
             }

@@ -112,10 +112,16 @@ impl Round {
             let tables = command.tables();
             let compared = tables.iter().filter(|table| self.tables.contains(table)).count();
             let blocks = event.program.form == Form::Alone && command.spec.has(BLOCKING);
+            // Beside an eventual table, a transaction or script may run without its `FLUSHALL`.
+            let may_be_rejected = command.spec.name == "flushall"
+                && event.program.commands.len() > 1
+                && !self.tables.contains(&super::VARIED_TABLE);
             if compared > 0 && compared < tables.len() {
                 Some("a command moves keys from or to a table that is not compared")
             } else if is_unknown
-                && (Store::needs_reply(command) || command.swapped_tables().is_some())
+                && (Store::needs_reply(command)
+                    || command.swapped_tables().is_some()
+                    || may_be_rejected)
             {
                 Some("only a missing reply shows the effect of a command")
             } else if blocks
@@ -370,6 +376,15 @@ mod tests {
         let is_violated = |result| matches!(judge(&events, result), Finding::Violated(_));
         let results = ["DEL a", "SET a 1", "SET a 2", "SET a 3"];
         assert_eq!(results.map(is_violated), [true, false, false, true]);
+    }
+
+    #[test]
+    fn lost_transaction_may_have_run_without_its_flush_beside_an_eventual_table() {
+        let mut lost = event("FLUSHALL", Outcome::Lost, 3, 4);
+        lost.program.form = Form::Transaction;
+        lost.program.commands.push(command("INCR a"));
+        let events = [event("INCR a", int(1), 1, 2), lost];
+        assert!(matches!(judge(&events, "SET a 2"), Finding::Undecided(_)));
     }
 
     #[test]
